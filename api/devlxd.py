@@ -4,6 +4,7 @@ The container is identified by its socket, and its root user by SO_PEERCRED. For
 or the main API's connection code.
 """
 
+import socket
 from collections.abc import Mapping
 from contextlib import closing
 from typing import Any, cast
@@ -23,8 +24,6 @@ from lxdnode.api.server.listener import accept, unix_peer
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.blocking_io import run_blocking
-from lxdnode.drivers.linux.idmap import to_host
-from lxdnode.drivers.linux.procfs import idmap_of
 from lxdnode.drivers.linux.scm_rights import Stream
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http import h11_limits
@@ -76,29 +75,28 @@ class _HttpError(Exception):
         self.status = status
 
 
-async def serve(node: Node, images: Images, reports: StatusWriter, id: str, live: InstanceHandle) -> None:
-    """Serve the devlxd socket of the container `id` until cancelled."""
-    assert live.devlxd_socket is not None
-    listening = trio.socket.from_stdlib_socket(live.devlxd_socket)
+async def serve(node: Node, images: Images, reports: StatusWriter, live: InstanceHandle, bound: socket.socket) -> None:
+    """Serve an instance's listening devlxd socket until cancelled."""
+    listening = trio.socket.from_stdlib_socket(bound)
     for_root, for_others = trio.CapacityLimiter(MAX_CONNECTIONS), trio.CapacityLimiter(MAX_CONNECTIONS)
     root: int | None = None
     async with trio.open_nursery() as nursery:
         while True:
             if root is None:
-                root = await _root_uid(id, live)
+                root = await _root_uid(live)
             accepted = await accept(listening)
             is_root = unix_peer(accepted).uid == root
             slots, stream = for_root if is_root else for_others, Stream(accepted)
             if not is_root and slots.available_tokens == 0:
                 stream.close()
                 continue
-            await nursery.start(_Connection(node, images, reports, id, live, stream, is_root).run, slots)
+            await nursery.start(_Connection(node, images, reports, live, stream, is_root).run, slots)
 
 
-async def _root_uid(id: str, live: InstanceHandle) -> int | None:
+async def _root_uid(live: InstanceHandle) -> int | None:
     """Return the host UID of a container's root user, or None if init's ID map is unreadable (e.g. after exit)."""
     try:
-        return to_host(await run_blocking(id, idmap_of, live.running.init), 0, 0)[0]
+        return (await run_blocking(live.id, live.host_ids, 0, 0))[0]
     except (OSError, DriverError):
         return None
 
@@ -107,19 +105,12 @@ class _Connection:
     """One devlxd connection from inside a container."""
 
     def __init__(
-        self,
-        node: Node,
-        images: Images,
-        reports: StatusWriter,
-        id: str,
-        live: InstanceHandle,
-        stream: Stream,
-        is_root: bool,
+        self, node: Node, images: Images, reports: StatusWriter, live: InstanceHandle, stream: Stream, is_root: bool
     ) -> None:
         self._node = node
         self._images = images
         self._reports = reports
-        self._id = id
+        self._id = live.id
         self._live = live
         self._stream = stream
         self._is_root = is_root
@@ -213,7 +204,7 @@ class _Connection:
             view = self._node.store.view()
             location = name_of(view, self._node.member) if is_clustered(view) else STANDALONE
             state = READY if self._reports.is_ready(self._id) else _STARTED
-            return _json({"state": state, "api_version": "1.0", "instance_type": "container", "location": location})
+            return _json({"state": state, "api_version": "1.0", "instance_type": container.type, "location": location})
         if path == "/1.0/devices":
             return _json(_devices(container))
         if path == "/1.0/config":
@@ -279,30 +270,30 @@ class _Connection:
 
     async def _events_over_websocket(self, request: h11.Request, types: frozenset[str]) -> None:
         try:
-            socket = wsproto.WSConnection(wsproto.ConnectionType.SERVER)
+            websocket = wsproto.WSConnection(wsproto.ConnectionType.SERVER)
             # Replace the unused Host header: wsproto would decode it, which a crafted value makes slow.
             plain = [(b"host", b"lxd"), *(header for header in request.headers if header[0] != b"host")]
-            socket.initiate_upgrade_connection(plain, request.target)
+            websocket.initiate_upgrade_connection(plain, request.target)
         except (wsproto.utilities.RemoteProtocolError, UnicodeError) as error:
             raise _HttpError(400, str(error)) from None
         with self._live.devlxd_events.listen(types) as events:
-            await self._send_websocket(socket, AcceptConnection())
+            await self._send_websocket(websocket, AcceptConnection())
             with unwrap_exception_groups():  # Unwrap, so that a disconnect is not logged as an error.
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._read_until_closed, socket, nursery.cancel_scope)
+                    nursery.start_soon(self._read_until_closed, websocket, nursery.cancel_scope)
                     async for event in events:
-                        await self._send_websocket(socket, TextMessage(msgspec.json.encode(event).decode()))
-                    await self._send_websocket(socket, CloseConnection(1008, "too slow"))
+                        await self._send_websocket(websocket, TextMessage(msgspec.json.encode(event).decode()))
+                    await self._send_websocket(websocket, CloseConnection(1008, "too slow"))
                     nursery.cancel_scope.cancel()
 
-    async def _read_until_closed(self, socket: wsproto.WSConnection, scope: trio.CancelScope) -> None:
+    async def _read_until_closed(self, websocket: wsproto.WSConnection, scope: trio.CancelScope) -> None:
         data = self._http.trailing_data[0]
         while True:
-            socket.receive_data(data)
-            for event in socket.events():
+            websocket.receive_data(data)
+            for event in websocket.events():
                 await trio.lowlevel.checkpoint()  # A frame can be as small as six bytes.
                 if isinstance(event, Ping | CloseConnection):
-                    await self._send_websocket(socket, event.response())
+                    await self._send_websocket(websocket, event.response())
                 if isinstance(event, CloseConnection):
                     scope.cancel()
             data = await self._stream.receive_some(_CHUNK)
@@ -310,10 +301,10 @@ class _Connection:
                 scope.cancel()
                 return
 
-    async def _send_websocket(self, socket: wsproto.WSConnection, event: wsproto.events.Event) -> None:
+    async def _send_websocket(self, websocket: wsproto.WSConnection, event: wsproto.events.Event) -> None:
         """Send one websocket message under a lock, because pongs and events come from different tasks."""
         async with self._sending:
-            await self._stream.send_all(socket.send(event))
+            await self._stream.send_all(websocket.send(event))
 
     async def _next(self) -> Any:
         while (event := self._http.next_event()) is h11.NEED_DATA:

@@ -99,6 +99,7 @@ def render_container(view: View, instance: Expanded, live_state: LiveState) -> I
     container, status = instance.container, instance.status
     state = displayed_state(instance, live_state.state(view, instance.id))
     return Instance(
+        type=instance.type,
         architecture=container.architecture,
         config=instance.local,
         devices=container.devices,

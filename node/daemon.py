@@ -26,6 +26,7 @@ from lxdnode.api.server.tls_listener import TlsListener
 from lxdnode.drivers import cpu_work
 from lxdnode.drivers.command import kill_orphans
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node import garbage_collector, logging, systemd
 from lxdnode.node.background import background_tasks
 from lxdnode.node.cluster import resync, voters
@@ -45,6 +46,7 @@ from lxdnode.node.images.images import Images
 from lxdnode.node.images.replication import ImageReplicator
 from lxdnode.node.instances import logs
 from lxdnode.node.instances.availability import policy as failover_policy
+from lxdnode.node.instances.driver.interface import Drivers
 from lxdnode.node.instances.lxc.driver import LxcDriver
 from lxdnode.node.instances.manager import InstanceManager
 from lxdnode.node.local_state import LocalState
@@ -200,7 +202,7 @@ class _Daemon:
         """Construct all services with their dependencies, without changing anything on the host."""
         images, networks = Images(node), Networks(node)
         downloads, storage = Downloads(node, images), Storage(node, images)
-        containers = InstanceManager(node, storage, networks, images, LxcDriver(node, storage))
+        containers = InstanceManager(node, storage, networks, images, instance_drivers(node, storage))
         resources = ResourceManagers(containers, images, storage, networks)
         configuration, endpoints = Configuration(node, listener, storage.daemon_storage), Endpoints(node, listener)
         return Services(
@@ -379,3 +381,8 @@ async def _on_signal(node: Node, end: Callable[[], None], task_status: trio.Task
             else:
                 end()
             return
+
+
+def instance_drivers(node: Node, storage: Storage) -> Drivers:
+    """Construct the driver for each supported instance type."""
+    return {CONTAINER: LxcDriver(node, storage)}

@@ -527,6 +527,7 @@ def _last_used(use: ImageUse | None) -> datetime:
 def _render(request: ApiRequest, view: View, fingerprint: str, record: Record) -> Image:
     project = _project(request)
     return Image(
+        type=record.type,
         auto_update=record.auto_update,
         properties=record.properties,
         public=record.public,

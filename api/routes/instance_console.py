@@ -42,12 +42,12 @@ async def attach_console(request: ApiRequest) -> Response:
 async def show_console_log(request: ApiRequest) -> Response:
     """Get a container's console log."""
     container = await find_local_container(request)
-    return raw(await console.read_log(request.services.containers.runner, container.qualified_name))
+    return raw(await console.read_log(request.services.containers.runner, container))
 
 
 @blueprint.api_route("DELETE", "/1.0/instances/<name>/console", permission=Permission.PROJECT, extension="console")
 async def clear_console_log(request: ApiRequest) -> Response:
     """Clear a container's console log."""
     container = await find_local_container(request)
-    await console.clear_log(request.services.containers.runner, container.qualified_name)
+    await console.clear_log(request.services.containers.runner, container)
     return empty()

@@ -269,7 +269,7 @@ async def _write(request: ApiRequest, container: Expanded, path: str, attributes
     try:
         if charged:
             async with aclosing(prepend(first, pieces)) as body:
-                await write_to_memory(container.id, charged, descriptor, body)
+                await write_to_memory(charged, descriptor, body)
             return
         async for piece in pieces:
             await trio.to_thread.run_sync(_write_all, descriptor, piece, limiter=thread_limiter(container.id))

@@ -28,6 +28,7 @@ from lxdnode.api.types.instances import (
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import canonical, number
+from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES, VIRTUAL_MACHINE
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.images.records import Remote
 from lxdnode.node.instances import (
@@ -67,15 +68,14 @@ async def list_containers(request: ApiRequest) -> Response:
     """
     view = await request.view()
     containers = view.all(CONTAINERS) if request.all_projects else view.in_project(CONTAINERS, request.project)
+    kind = _listed_type(request)
     entries = [
         (container.name, container.project, id)
         async for id, container in Sliced(containers)
-        if request.caller.may_access(container.project)
+        if kind in ("", container.type) and request.caller.may_access(container.project)
     ]
     entries.sort()
     live_state = _live_state(request, request.node.members.reachable())
-    if not _includes_containers(request.query.get("instance-type", "")):
-        entries = []
     text = request.query.get("filter", "")
     if text:
         entries = await apply_filter(
@@ -90,15 +90,12 @@ async def list_containers(request: ApiRequest) -> Response:
     return sync_list(_rendered.render_all(view, ids, live_state))
 
 
-def _includes_containers(kind: str) -> bool:
-    """Return whether an `instance-type` filter value includes containers.
-
-    Raises:
-        NodeError: The instance type is invalid.
-    """
-    if kind not in ("", "container", "virtual-machine"):
+def _listed_type(request: ApiRequest) -> str:
+    """Return the instance type that a listing is limited to, or "" for all. Raises NodeError if it is invalid."""
+    kind = request.query.get("instance-type", "")
+    if kind not in ("", *INSTANCE_TYPES):
         raise NodeError('Invalid instance type: lxd-node supports only "container"')
-    return kind != "virtual-machine"
+    return kind or (CONTAINER if request.is_legacy else "")
 
 
 async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> Iterator[WithList]:
@@ -142,9 +139,9 @@ async def create_container(request: ApiRequest) -> Response:
         return await _import(request)
     body = await request.json(InstancesPost)
     _authorize_source(request, body.source)
-    if body.type == "virtual-machine":
+    if body.type == VIRTUAL_MACHINE and body.type not in request.services.containers.runner.drivers:
         raise Invalid("lxd-node supports containers only: create the virtual machine on another server")
-    if body.type not in ("", "container"):
+    if body.type not in ("", *INSTANCE_TYPES):
         raise Invalid('Invalid instance type: lxd-node supports only "container"')
     if body.name:
         validation.check_name(body.name)
@@ -484,7 +481,7 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
         raise Invalid(with_remedy("Target node is offline", "Start that cluster member, or choose another target"))
     own = request.services.containers
     is_running = container.status.state != STOPPED
-    if is_running and live and not own.runner.checkpoints.is_available():
+    if is_running and live and not own.runner.can_checkpoint(container.type):
         raise Invalid(
             "Unable to perform container live migration. CRIU isn't installed on the source server. Install the "
             "package criu, or use --stateless to restart the container on the target"

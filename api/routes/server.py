@@ -16,6 +16,7 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.server import ServerPut
 from lxdnode.drivers.hardware import inventory
 from lxdnode.drivers.hardware.types import Inventory
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.server.environment import addresses_of, environment
 from lxdnode.node.settings.keys import PASSWORD, render
@@ -71,7 +72,7 @@ class _InfoCache:
         key = (
             (node.log, node.log.state.index, node.store.exclusion_reason, node.server_keypair.fingerprint),
             (addresses_of(node.settings.get("core.https_address")), socket.gethostname()),
-            request.services.containers.runner.driver.version,
+            request.services.containers.runner.drivers[CONTAINER].version,
             (request.caller.is_admin, request.project, _is_incus(request)),
         )
         if key != self._key:
@@ -101,8 +102,8 @@ def _environment(request: ApiRequest) -> dict[str, Any]:
         node.server_keypair,
         node.settings.get("core.https_address"),
         services.storage.driver_versions(),
-        services.containers.runner.driver.version,
-        services.containers.runner.driver.features,
+        services.containers.runner.drivers[CONTAINER].version,
+        services.containers.runner.drivers[CONTAINER].features,
         node.store.exclusion_reason,
     )
 

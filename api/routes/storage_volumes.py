@@ -144,7 +144,7 @@ async def create_volume(request: ApiRequest) -> Response:
             partial(request.services.storage.volumes.create, pool, fresh, request.caller.author)
         )
         return empty()
-    refresh = request.services.containers.runner.volume_shifter.check_not_in_use if body.source.refresh else None
+    refresh = request.services.containers.runner.check_volume_not_in_use if body.source.refresh else None
     target = CopyTarget(pool, fresh, request.caller.author, refresh, body.source.volume_only or "/" in body.source.name)
     if body.source.type != "migration":
         return operation(_copy(request, body.source, target))
@@ -445,7 +445,7 @@ async def _restore(request: ApiRequest, view: View, snapshot: str) -> Record:
     """Restore a custom volume from a snapshot, and return its updated record."""
     if request.arguments["type"] != "custom":
         raise Invalid('Only custom volumes can be restored through the storage API: use "lxc restore" for a container')
-    id, check_idle = locate(request, view)[1], request.services.containers.runner.volume_shifter.check_not_in_use
+    id, check_idle = locate(request, view)[1], request.services.containers.runner.check_volume_not_in_use
     await request.services.storage.volumes.snapshots.restore(id, snapshot, check_idle, request.caller.author)
     return volumes_db.locate(request.node.store.view(), id)[1]
 

@@ -1,5 +1,6 @@
 """Interface that every device type implements: its configuration keys, validation and start callbacks."""
 
+from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -121,6 +122,7 @@ class DeviceType:
         fixed_keys: Returns the keys that are declared live, but cannot be updated in place on this device.
         unsupported: Keys of features that are not implemented, as for `Table`.
         ignored: Keys that are accepted without effect, as for `Table`.
+        instance_types: The types of the instances that can have such a device.
     """
 
     name: str
@@ -136,6 +138,7 @@ class DeviceType:
     fixed_keys: Callable[[Device], Collection[str]] = no_fixed_keys
     unsupported: Mapping[str, str] = field(default_factory=dict)
     ignored: tuple[Key, ...] = ()
+    instance_types: tuple[str, ...] = (CONTAINER,)
 
     @cached_property
     def table(self) -> Table:

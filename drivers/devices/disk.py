@@ -1,5 +1,6 @@
 """The `disk` device type: the root file system, bind mounts and custom volumes."""
 
+from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES
 import stat
 import subprocess
 from collections.abc import Iterator
@@ -232,5 +233,5 @@ DISK = DeviceType(
         only_off("Attaching the volume of a virtual machine", "source.type", off="custom"),
         *only_for("`ceph:` and `cephfs:` sources", "ceph.cluster_name", "ceph.user_name"),
         *only_for("virtual machines", "io.threads"),
-    ),
+    ), instance_types=INSTANCE_TYPES
 )

@@ -1,5 +1,6 @@
 """Registry of device types, and validation of a container's or profile's devices."""
 
+from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES
 import re
 from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address
@@ -18,7 +19,7 @@ from lxdnode.drivers.devices.unix_hotplug import UNIX_HOTPLUG
 from lxdnode.drivers.devices.usb import USB
 from lxdnode.drivers.errors import with_remedy
 
-NONE = DeviceType("none", (), no_validation, lambda context: [])
+NONE = DeviceType("none", (), no_validation, lambda context: [], instance_types=INSTANCE_TYPES)
 """The `none` device type, which masks a profile's device of the same name."""
 DEVICE_TYPES: dict[str, DeviceType] = {
     kind.name: kind for kind in (NONE, NIC, DISK, UNIX_CHAR, UNIX_BLOCK, UNIX_HOTPLUG, USB, GPU, INFINIBAND, PROXY)

@@ -95,6 +95,25 @@ class RunningContainer:
     is_start_incomplete: bool = False
     """The start did not complete, so init may still see the host's root directory."""
 
+    @property
+    def pid(self) -> int:
+        """The PID of init on the host."""
+        return self.init.pid
+
+    @property
+    def cgroup(self) -> str:
+        """The name of the container's cgroup."""
+        return self.groups.name
+
+    @property
+    def has_cgroups(self) -> bool:
+        """Whether the daemon has opened the container's cgroup control files."""
+        return not self.groups.is_pinning
+
+    async def wait_exited(self) -> None:
+        """Wait until init has exited."""
+        await self.init.wait()
+
     async def wait_stopped(self) -> StopReason:
         """Wait until the container has stopped, and remove its cgroups.
 

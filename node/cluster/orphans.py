@@ -113,7 +113,7 @@ class Orphans:
         await self._node.wait_until_ready()
         done = []
         async with self._locked_orphans(names) as volumes:
-            running = await self._containers.runner.driver.running_names()
+            running = await self._containers.runner.running_names()
             for orphan in volumes:
                 item = OrphanResult(orphan.name, "deleted")
                 try:

@@ -5,6 +5,7 @@ Image files are not replicated through Raft. Each member that has an image's fil
 
 from typing import Literal, Protocol, Self
 
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Record, Table
 
 Phase = Literal["created", "deleting"]
@@ -72,6 +73,7 @@ class Image(Record, frozen=True):
         update_source: Where to check for a newer version. None if the image was not requested by alias.
         profiles: The profiles for new containers, by the ID of the project that owns them (see `profiles.py`). A
             project without an entry uses its default profile.
+        type: The type of the instances that the image creates.
     """
 
     size: int
@@ -88,6 +90,7 @@ class Image(Record, frozen=True):
     phase: Phase = "created"
     update_source: Remote | None = None
     profiles: dict[str, list[str]] = {}
+    type: str = CONTAINER
 
 
 class ImageUse(Record, frozen=True):

@@ -113,8 +113,9 @@ class Autostart:
         Used when the database is older than the host's state and so cannot identify the containers.
         """
         async with trio.open_nursery() as nursery:
-            for running in (await self._containers.runner.driver.find_all()).values():
-                nursery.start_soon(_shut_down, running)
+            for driver in self._containers.runner.drivers.values():
+                for running in (await driver.find_all()).values():
+                    nursery.start_soon(_shut_down, running)
 
     async def _stop_and_log_errors(self, instance: Expanded) -> None:
         try:

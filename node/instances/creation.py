@@ -13,6 +13,7 @@ from typing import Protocol, TypedDict
 
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import canonical
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.errors import Invalid, NodeError, NotImplementedHere
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images import profiles as image_profiles
@@ -93,6 +94,7 @@ class CreateRequest(Protocol):
     """
 
     name: str
+    type: str
     architecture: str
     config: dict[str, str]
     devices: dict[str, dict[str, str]]
@@ -191,7 +193,10 @@ def resolve_request(
             raise Invalid(str(error)) from None
     origin = _find_origin(view, node, project, request.source)
     size = instance_types.limits(request.instance_type) if request.instance_type else {}
+    if request.type and origin.type and request.type != origin.type:
+        raise Invalid(f'Cannot create an instance of type "{request.type}" from a source of type "{origin.type}"')
     wanted = db.InstanceSpec(
+        type=origin.type or request.type or CONTAINER,
         name=request.name or generate_name(lambda name: view.find(KIND, name, project) is not None),
         architecture=origin.architecture or _architecture(request.architecture),
         description=request.description,
@@ -317,6 +322,7 @@ def _local_image_source(view: View, project: str, owner: str, fingerprint: str) 
     return ImageSource(
         fingerprint=fingerprint,
         project=owner,
+        type=image.type,
         architecture=image.architecture,
         config=config,
         profiles=image_profiles.names(view, project, image),
@@ -380,6 +386,7 @@ def _copy_source(view: View, node: Node, project: str, request: CreateRequestSou
 
 
 class _Inherited(TypedDict):
+    type: str
     architecture: str
     config: dict[str, str]
     devices: dict[str, dict[str, str]]
@@ -392,6 +399,7 @@ class _Inherited(TypedDict):
 
 def _inherited(instance: Expanded, request: CreateRequestSource) -> _Inherited:
     return {
+        "type": instance.type,
         "architecture": instance.container.architecture,
         "config": {key: value for key, value in instance.local.items() if _is_copied(key)},
         "devices": instance.container.devices,

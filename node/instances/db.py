@@ -17,6 +17,7 @@ from lxdnode.drivers.config import is_true, without_empty
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.keys import default_size, known_volume_keys
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, error_context, instance_busy
@@ -111,6 +112,7 @@ class InstanceSpec:
     source_config: validation.LocalConfig = validation.EMPTY_LOCAL_CONFIG
     project: str = DEFAULT_PROJECT
     is_adopted: bool = False
+    type: str = CONTAINER
 
 
 def url(project: str, name: str) -> str:
@@ -163,13 +165,16 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
         config, devices = validation.validate_and_expand(
             tx, project, own, local, [profile for _, profile in profiles], wanted.source_config, host.pools, is_new=True
         )
+        validation.check_device_types(wanted.type, local)
     volatile_keys |= {"volatile.apply_template": wanted.trigger} if wanted.trigger else {}
     volatile_keys = volatile.without_foreign_macs(tx.peek, project, volatile_keys)
     volatile_keys = volatile.fill(tx, id, cloud_init.new_id() | volatile_keys, devices)
-    volatile.set_idmap(tx, id, host.member, host.range, config, volatile_keys)
+    if wanted.type == CONTAINER:
+        volatile.set_idmap(tx, id, host.member, host.range, config, volatile_keys)
     pool = validation.root_disk_pool(devices)
     container = Instance(
         name=wanted.name,
+        type=wanted.type,
         project=project,
         member=host.member,
         phase="pending",
@@ -257,6 +262,7 @@ def update(
     expanded, expanded_devices = validation.validate_and_expand(
         tx, old.project, own, local, [profile for _, profile in profile_records], previous, host.pools
     )
+    validation.check_device_types(old.type, local)
     validation.check_root_disk(old.container, expanded_devices)
     volatile_keys = volatile.with_own_macs(
         tx.peek, old.project, old.status.volatile, volatile_keys, is_restored=is_restored
@@ -268,7 +274,7 @@ def update(
     volatile_keys = volatile.fill(tx, id, volatile.merge_update(old.status.volatile, volatile_keys), expanded_devices)
     if cloud_init.differs(old, expanded, expanded_devices):
         volatile_keys |= cloud_init.new_id()
-    if any(old.config.get(key) != expanded.get(key) for key in volatile.IDMAP_KEYS):
+    if old.type == CONTAINER and any(old.config.get(key) != expanded.get(key) for key in volatile.IDMAP_KEYS):
         volatile.set_idmap(tx, id, old.container.member, host.range, expanded, volatile_keys)
     changed = msgspec.structs.replace(
         old.container,
@@ -535,7 +541,7 @@ def fill_volatile(tx: Tx, id: str, host: Host) -> None:
     """Allocate the NIC names, MAC addresses and ID map that a container needs after its profiles have changed."""
     instance = expand(tx, id)
     volatile_keys = volatile.fill(tx, id, instance.status.volatile, instance.devices)
-    if not volatile.is_idmap_current(host.range, instance.config, volatile_keys):
+    if instance.type == CONTAINER and not volatile.is_idmap_current(host.range, instance.config, volatile_keys):
         volatile.set_idmap(tx, id, host.member, host.range, instance.config, volatile_keys)
     if volatile_keys != instance.status.volatile:
         tx.put(STATUS, id, msgspec.structs.replace(instance.status, volatile=volatile_keys))

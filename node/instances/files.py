@@ -1,29 +1,23 @@
-"""Select the root directory and ID map through which a running or stopped container's files are accessed.
-
-Path resolution inside that root is confined by the runtime driver.
-"""
+"""Coordinate access to an instance's files with its moves, stops and memory limit. Its driver opens the files."""
 
 import os
 import signal
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import trio
 
 from lxdnode.drivers import command
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux.blocking_io import close, open_files, run_blocking
+from lxdnode.drivers.linux.blocking_io import close, run_blocking
 from lxdnode.drivers.linux.files import TMPFS, Root, file_system_type
-from lxdnode.drivers.linux.idmap import IdMap, decode
-from lxdnode.drivers.linux.process import Process
-from lxdnode.drivers.linux.procfs import idmap_of, root_of
-from lxdnode.drivers.sftp import server as sftp
 from lxdnode.drivers.storage.tar_transfer import feed
 from lxdnode.node.errors import NodeError, Unavailable, instance_busy
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.lifecycle import COPY_ACTIONS
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.instances.running.runner import Runner
@@ -39,20 +33,9 @@ _KEEP_RUNNING_FILES = _KEEP_FILES | {"start", "stop", "restart"}
 
 
 def open_root(node: Node, runner: Runner, id: str) -> Root:
-    """Open the root directory of a local container. This call blocks, and the caller must close the result.
-
-    A running container is accessed through its init process, so its mounts are visible. A stopped one is accessed
-    through its rootfs with the on-disk ID map.
-    """
-    live = runner.live(id)
-    if live is not None and live.running.alive:
-        return root_of(live.running.init, idmap_of(live.running.init))
+    """Open the root directory of a local instance. This call blocks, and the caller must close the result."""
     instance = expand(node.store.view(), id)
-    return Root(runner.rootfs(instance), _disk_map(instance))
-
-
-def _disk_map(instance: Expanded) -> IdMap:
-    return decode(instance.status.volatile.get("volatile.last_state.idmap", ""))
+    return runner.driver(instance.type).open_files(instance, runner.live(id))
 
 
 def has_memory_limit(live: InstanceHandle | None) -> bool:
@@ -60,15 +43,7 @@ def has_memory_limit(live: InstanceHandle | None) -> bool:
     return live is not None and bool(live.applied.get("limits.memory"))
 
 
-async def _charge_memory(id: str, live: InstanceHandle, pid: int) -> None:
-    """Charge a child process's memory to a container. Files in a tmpfs are charged to whoever writes them."""
-    if live.is_frozen and live.running.groups.freezes_charged:
-        raise DriverError("the transfer must run within limits.memory, but the container is frozen. Resume it first")
-    if process := Process.open(pid):
-        await run_blocking(id, live.running.groups.charge_memory, process)
-
-
-async def write_to_memory(id: str, live: InstanceHandle, descriptor: int, chunks: AsyncIterator[bytes]) -> None:
+async def write_to_memory(live: InstanceHandle, descriptor: int, chunks: AsyncIterator[bytes]) -> None:
     """Write to an open file in a running container's tmpfs or ramfs, within the container's memory limit.
 
     Raises:
@@ -80,11 +55,11 @@ async def write_to_memory(id: str, live: InstanceHandle, descriptor: int, chunks
         async with command.running(
             "cat", name="Writing the file", stdin=subprocess.PIPE, stdout=descriptor, allowed=(0, -signal.SIGKILL)
         ) as process:
-            await _charge_memory(id, live, process.pid)
+            await live.charge_memory(process.pid)
             await feed(process, chunks)
         return process.returncode
 
-    if await run_until(write, live.running.init.wait) != 0:
+    if await run_until(write, live.running.wait_exited) != 0:
         raise DriverError("The file is kept in memory, and the container has reached its limits.memory or has stopped")
 
 
@@ -96,8 +71,8 @@ async def release_at_stop(runner: Runner, id: str, live: InstanceHandle | None, 
     """
     done = trio.Event()
 
-    async def watch(init: Process) -> None:
-        await run_until(init.wait, done.wait)
+    async def watch(running: RunningInstance) -> None:
+        await run_until(running.wait_exited, done.wait)
         if not done.is_set():
             with suppress(OSError), os.fdopen(os.memfd_create("empty")) as empty:
                 last = os.dup(descriptor)  # Freeing the memory takes too long for the event loop.
@@ -105,7 +80,7 @@ async def release_at_stop(runner: Runner, id: str, live: InstanceHandle | None, 
                 await close(id, last)
 
     if live and has_memory_limit(live) and await run_blocking(id, file_system_type, descriptor) == TMPFS:
-        runner.start_task(watch, live.running.init)
+        runner.start_task(watch, live.running)
     try:
         yield
     finally:
@@ -128,19 +103,9 @@ async def serve_sftp(node: Node, runner: Runner, id: str, relay: Callable[[trio.
         if intents.readable(node, id).phase == "moving" or runner.lease.is_handing_over(id):
             raise instance_busy("move")
         instance = expand(node.store.view(), id)
-        charge = partial(_charge_memory, id, live) if live and has_memory_limit(live) else None
         try:
-            if live:
-                open_container = partial(sftp.open_running, live.running.init)
-            else:
-                open_container = partial(sftp.open_stopped, runner.rootfs(instance), _disk_map(instance))
-            descriptors = await open_files(id, open_container, lambda opened: opened)
-            async with AsyncExitStack() as stack:
-                try:
-                    stream = await stack.enter_async_context(sftp.serve(descriptors, charge))
-                finally:
-                    await close(id, *descriptors)
-                await run_until(partial(relay, stream), live.running.init.wait if live else trio.sleep_forever)
+            async with runner.driver(instance.type).open_sftp(instance, live) as stream:
+                await run_until(partial(relay, stream), live.running.wait_exited if live else trio.sleep_forever)
         except (OSError, DriverError) as error:
             raise NodeError(f"Cannot open an SFTP session to container {instance.name}: {error}") from None
 

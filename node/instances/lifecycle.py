@@ -21,7 +21,7 @@ from lxdnode.node.instances import db, unsupported_keys
 from lxdnode.node.instances.availability.lease import NoLease
 from lxdnode.node.instances.availability.policy import pools_of
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.driver.interface import InstanceDriver
+from lxdnode.node.instances.driver.interface import Drivers
 from lxdnode.node.instances.held_allocations import HeldAllocations
 from lxdnode.node.instances.inflight import Transfers
 from lxdnode.node.instances.intents import check_no_pending_intent
@@ -61,14 +61,12 @@ class Lifecycle:
     Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
     """
 
-    def __init__(
-        self, node: Node, storage: Storage, networks: Networks, images: Images, driver: InstanceDriver
-    ) -> None:
+    def __init__(self, node: Node, storage: Storage, networks: Networks, images: Images, drivers: Drivers) -> None:
         self._node = node
         self._storage = storage
         self._networks = networks
         self._images = images
-        self.runner = Runner(node, storage, networks, driver, self._on_exit)
+        self.runner = Runner(node, storage, networks, drivers, self._on_exit)
         self.root_volumes = RootVolumes(node, storage, self.runner)
         self.renames = Renames(node, self.runner, self.root_volumes)
         self.held_allocations = HeldAllocations(node, self.runner, self.root_volumes)
@@ -172,14 +170,15 @@ class Lifecycle:
         await self.held_allocations.release(id)
 
     async def _check_raw(self, old: Expanded, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
-        """Raise Invalid if an update changes volatile keys illegally or sets a `raw.lxc` that liblxc rejects."""
+        """Raise Invalid if an update changes volatile keys illegally or sets a `raw.*` key that its driver rejects."""
         wanted = change(old)
         await self._node.store.evaluate(lambda _tx: db.check_volatile(old, wanted["config"]))
-        raw = wanted["config"].get("raw.lxc", "")
-        if raw and raw != old.local.get("raw.lxc"):
+        driver = self.runner.driver(old.type)
+        raw = wanted["config"].get(driver.raw_key, "")
+        if raw and raw != old.local.get(driver.raw_key):
             # Dry run first: its error messages are clearer.
             await self._node.store.evaluate(lambda tx: db.update(tx, old.id, self.host, **wanted))
-            await self.runner.driver.validate(wanted["config"])
+            await driver.validate(wanted["config"])
 
     async def rename(self, id: str, new: str, requestor: str, project: str = "") -> None:
         """Rename a stopped container, along with its volume and logs, and move it to `project` if one is given."""
@@ -245,7 +244,7 @@ class Lifecycle:
             return
         if not self.runner.reports.expand_with_pending(id).status.stateful:
             raise NodeError(with_remedy("Container has no existing state to restore", "Start it with --stateless"))
-        self.runner.checkpoints.require("Failed to restore container state.")
+        self.runner.checkpoints(self._get(id).type).require("Failed to restore container state.")
         await self.runner.start(id, event="", stateful=True)
 
     async def stop(self, id: str, *, timeout: int = -1, force: bool = False, stateful: bool = False) -> None:
@@ -265,7 +264,7 @@ class Lifecycle:
             return
         live = self._require_running(id, "The instance is already stopped")
         if stateful:
-            self.runner.checkpoints.require("Unable to checkpoint the container.")
+            self.runner.checkpoints(live.type).require("Unable to checkpoint the container.")
         if force and self._node.locks.holder(id) == "stop":
             await live.running.kill()
             async with self._node.locks.hold(id, "stop"):
@@ -283,9 +282,12 @@ class Lifecycle:
             await self._delete_ephemeral(id)
 
     async def _abort_start(self, id: str) -> bool:
-        if self._node.locks.holder(id) == "start" and self.runner.checkpoints.abort_restore(id):
-            return True
-        return self.runner.discovered.is_set() and await self.runner.driver.abort_start(self.runner.reports.name(id))
+        for driver in self.runner.drivers.values():  # The instance may have been deleted meanwhile.
+            if self._node.locks.holder(id) == "start" and driver.checkpoints and driver.checkpoints.abort_restore(id):
+                return True
+            if self.runner.discovered.is_set() and await driver.abort_start(self.runner.reports.name(id)):
+                return True
+        return False
 
     async def restart(self, id: str, *, timeout: int = -1, force: bool = False) -> None:
         """Stop a container, cleanly or by force, and start it again.
@@ -431,13 +433,13 @@ class Lifecycle:
         await self._thaw(id, live)
         live.busy = True
         try:
-            async with self.runner.checkpoints.checkpointed(id, live, stop=True):
+            async with self.runner.checkpoints(live.type).checkpointed(id, live, stop=True):
                 pass
             await live.ended.wait()
         finally:
             live.busy = live.ended.is_set()
         await self.runner.reports.report(id, STOPPED, "instance-stopped", stateful=True)
-        await self.runner.checkpoints.clear_intent(id)
+        await self.runner.checkpoints(live.type).clear_intent(id)
 
     async def shut_down(self, id: str, live: InstanceHandle, timeout: int) -> None:
         """Ask a container to shut down cleanly, and wait until it has stopped.

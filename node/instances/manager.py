@@ -1,5 +1,6 @@
 """Entry point to the container services of this member, and their order at daemon startup."""
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import trio
@@ -10,7 +11,8 @@ from lxdnode.node.instances import db
 from lxdnode.node.instances.autostart import Autostart
 from lxdnode.node.instances.backups.manager import Backups
 from lxdnode.node.instances.backups.recovery_writer import RecoveryWriter
-from lxdnode.node.instances.driver.interface import InstanceDriver
+from lxdnode.node.instances.driver.handle import DevlxdHandler
+from lxdnode.node.instances.driver.interface import Drivers
 from lxdnode.node.instances.evacuation.manager import Evacuations
 from lxdnode.node.instances.evacuation.steps import EvacuationSteps
 from lxdnode.node.instances.failover import db as failover_db
@@ -24,7 +26,6 @@ from lxdnode.node.instances.profile_changes import ProfileChanges
 from lxdnode.node.instances.reconcile import InstanceReconciler
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.instances.refresh import Refreshes
-from lxdnode.node.instances.running.runner import InstanceCallback
 from lxdnode.node.instances.snapshots.manager import Snapshots
 from lxdnode.node.instances.snapshots.scheduler import Scheduler
 from lxdnode.node.local_state import log_recovery_errors
@@ -41,11 +42,9 @@ class InstanceManager:
     It constructs the services, such as `lifecycle`, `snapshots` and `moves`, and runs their crash recovery in order.
     """
 
-    def __init__(
-        self, node: Node, storage: Storage, networks: Networks, images: Images, driver: InstanceDriver
-    ) -> None:
+    def __init__(self, node: Node, storage: Storage, networks: Networks, images: Images, drivers: Drivers) -> None:
         self._node = node
-        self.lifecycle = Lifecycle(node, storage, networks, images, driver)
+        self.lifecycle = Lifecycle(node, storage, networks, images, drivers)
         self.runner = self.lifecycle.runner
         self._storage = storage
         self.launches = Launches(node)
@@ -68,7 +67,7 @@ class InstanceManager:
     async def run(
         self,
         recorded: trio.Event,
-        serve_guest: InstanceCallback,
+        serve_guest: DevlxdHandler,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Supervise containers until cancelled. Reports readiness once the API may create and update containers.
@@ -102,18 +101,17 @@ class InstanceManager:
 
     async def _recover(self, nursery: trio.Nursery) -> None:
         await drop_taken_over_intents(self._node.local_state, self._node.store.view(), self._node.member)
-        for finish in (
+        steps: tuple[Callable[[], Awaitable[None]], ...] = (
             self._storage.recover,
-            self.runner.rootfs_shifter.recover,
-            self.runner.volume_shifter.recover,
-            partial(self.runner.checkpoints.recover, self.runner.all()),
+            *(partial(driver.recover, self.runner.all()) for driver in self.runner.drivers.values()),
             self.refreshes.recover,  # Before pending snapshots are deleted.
             self.snapshots.recover,
             self.backups.recover,
             partial(self.moves.recover, nursery),
             self._recover_volumes,
             self.lifecycle.renames.recover,
-        ):
+        )
+        for finish in steps:
             with log_recovery_errors():  # The intent records may be unreadable.
                 await finish()
 

@@ -15,7 +15,7 @@ from lxdnode.drivers.storage.base import STATE
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.driver.handle import InstancePaths
+from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths
 from lxdnode.node.instances.driver.interface import CheckpointDriver
 from lxdnode.node.instances.records import Snapshot, expand
 from lxdnode.node.instances.validation import profile_ids
@@ -49,7 +49,7 @@ class InstanceSink:
         self,
         node: Node,
         storage: Storage,
-        checkpoints: CheckpointDriver,
+        checkpoints: CheckpointDriver[InstanceHandle],
         id: str,
         sockets: MigrationSockets,
         report: ProgressCallback,

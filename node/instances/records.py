@@ -10,6 +10,7 @@ from typing import Literal
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
 from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux.idmap import IdMap, decode
 from lxdnode.node.errors import NotFound, instance_busy
 from lxdnode.node.networks.records import find_network
@@ -48,6 +49,7 @@ class Instance(Record, frozen=True):
         pool: Name of the root disk's pool. An update cannot change it.
         volume: Configuration of the root volume.
         created_at: Unix timestamp.
+        type: The instance type, which selects the driver. It never changes.
     """
 
     name: str
@@ -66,6 +68,7 @@ class Instance(Record, frozen=True):
     volume_description: str = ""
     created_at: float = 0.0
     project: str = DEFAULT_PROJECT
+    type: str = CONTAINER
 
     @property
     def qualified_name(self) -> str:
@@ -197,6 +200,11 @@ class Expanded:
     def name(self) -> str:
         """The container's name within its project."""
         return self.container.name
+
+    @property
+    def type(self) -> str:
+        """The instance type."""
+        return self.container.type
 
     @property
     def project(self) -> str:

@@ -131,7 +131,7 @@ class RootVolumes:
                 await storage.create_container(pool, name, image=origin.fingerprint, size=size)
             case _:
                 path = await storage.create_container(pool, name, size=size)
-                await trio.Path(path / "rootfs").mkdir(mode=0o755)
+                await self._runner.driver(instance.type).initialize_volume(path)
                 await fsutil.sync_directories(path)
 
     async def _copy(self, pool: str, name: str, size: str, origin: source.CopySource) -> None:
@@ -248,7 +248,7 @@ class RootVolumes:
         """Delete a container's local data, including all snapshots and backups."""
         remove_backups(self._node.directory, [backup for backup, _ in self._node.store.view().all(BACKUPS, id)])
         await self.remove(container, self.snapshot_names(id))
-        await self._runner.rootfs_shifter.clear_intent(id)
+        await self._node.local_state.delete(intents.SHIFTS, id)
 
     async def copy_to_pool(self, instance: Expanded, pool: str, snapshots: Iterable[str]) -> None:
         """Copy a stopped container's volume and the named snapshots to another pool."""

@@ -17,10 +17,12 @@ class InstanceSource:
     This base class itself stands for an empty container.
 
     Attributes:
+        type: The instance type, or "" if the request decides it.
         volume: Configuration of the root volume.
         resources: Names of other containers to list in the operation's resources.
     """
 
+    type: str = ""
     architecture: str = ""
     config: dict[str, str] = field(default_factory=dict)
     devices: dict[str, dict[str, str]] = field(default_factory=dict)

@@ -5,7 +5,6 @@ For a listing (API extension `container_full`), all members are queried in paral
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -75,7 +74,7 @@ async def read(
         with suppress(DriverError, OSError, NodeError):  # Its volume is being created, moved or deleted.
             empty["disk"] = await _disk(runner, instance)
         return state | empty
-    used = usages[live] if usages and live in usages else await run_blocking(instance.id, _read_usage, runner, live)
+    used = usages[live] if usages and live in usages else await run_blocking(instance.id, live.usage)
     if host_interfaces is None:
         host_interfaces = await trio.to_thread.run_sync(interface_names)
     return state | {
@@ -88,13 +87,9 @@ async def read(
             "swap_usage_peak": used.swap_peak,
         },
         "network": {interface.name: _interface(interface, host_interfaces) for interface in used.interfaces},
-        "pid": live.running.init.pid,
+        "pid": live.running.pid,
         "processes": used.processes,
     }
-
-
-def _read_usage(runner: Runner, live: InstanceHandle) -> usage.Usage:
-    return usage.read(live.running.init, live.running.groups, runner.layout)
 
 
 async def _disk(runner: Runner, instance: Expanded) -> dict[str, Any]:
@@ -139,7 +134,7 @@ async def _read_states(runner: Runner, view: View, ids: list[str]) -> States:
     await runner.wait_until_discovered()
     host_interfaces = await trio.to_thread.run_sync(interface_names)
     running = (live for live in map(runner.live, ids) if live and live.running.alive)
-    usages = await run_until_blocked({live: partial(_read_usage, runner, live) for live in running}, _SLOT_TIMEOUT)
+    usages = await run_until_blocked({live: live.usage for live in running}, _SLOT_TIMEOUT)
 
     async def read_as_json(id: str) -> msgspec.Raw:
         return msgspec.Raw(msgspec.json.encode(await read(runner, expand(view, id), host_interfaces, usages)))

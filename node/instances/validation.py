@@ -3,6 +3,7 @@
 Unsupported keys that a container brought from a newer server are preserved.
 """
 
+from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -76,6 +77,13 @@ def validate_and_expand(
             if device.get("source"):
                 volumes_db.check_disk(view, project, device)
     return expanded, expanded_devices
+
+
+def check_device_types(instance_type: str, devices: Devices) -> None:
+    """Raise Invalid if one of an instance's own, otherwise valid devices does not exist for its instance type."""
+    for name, device in devices.items():
+        if instance_type not in DEVICE_TYPES[device["type"]].instance_types:
+            raise Invalid(f'Invalid devices: a {instance_type} cannot have a {device["type"]} device. Remove "{name}"')
 
 
 @contextmanager

@@ -27,6 +27,7 @@ class Reading:
     """The statistics of a container, with its qualified name and the `source` of each disk device by mount point."""
 
     name: str
+    type: str
     sources: Mapping[str, str]
     stats: container_stats.Stats
 
@@ -34,25 +35,23 @@ class Reading:
 async def read_all(runner: Runner) -> tuple[list[Reading], int]:
     """Read this member's running containers. Return the readings, and how many containers could not be read."""
     handles = {id: handle for id, handle in runner.all().items() if handle.running.alive}
-    readings = await read_each(handles, partial(_read, runner, handles))
+    readings = await read_each(handles, partial(_read, handles))
     unreadable = sum(id not in readings and handle.running.alive for id, handle in handles.items())
     return sorted(readings.values(), key=lambda reading: reading.name), unreadable
 
 
-async def _read(runner: Runner, handles: Mapping[str, InstanceHandle], id: str) -> Reading:
+async def _read(handles: Mapping[str, InstanceHandle], id: str) -> Reading:
     handle = handles[id]
     disks = (device for device in handle.desired_devices.values() if device.get("type") == "disk")
     sources = {disk["path"]: disk.get("source", "") for disk in disks if disk.get("path")}
-    running = handle.running
-    stats = await run_blocking(id, container_stats.read, running.init, running.groups, runner.layout, sources)
-    return Reading(running.name, sources, stats)
+    return Reading(handle.running.name, handle.type, sources, await run_blocking(id, handle.stats, sources))
 
 
 def add_samples(samples: Samples, readings: list[Reading]) -> None:
     """Add the samples of containers. This call blocks."""
     disk_names = container_stats.block_device_names()
     for reading in readings:
-        stats, instance = reading.stats, (*split_qualified(reading.name), "container")
+        stats, instance = reading.stats, (*split_qualified(reading.name), reading.type)
         samples.add("lxd_procs_total", stats.processes, *instance)
         for cpu, time in stats.cpus.items():
             samples.add("lxd_cpu_seconds_total", time.user, *instance, str(cpu), "user")

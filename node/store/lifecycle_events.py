@@ -96,7 +96,7 @@ def _instance(_view: View, _group: str, _id: str, record: Instance) -> _Visible 
         return None
     settings = (record.config, record.devices, record.profiles, record.description, record.ephemeral)
     content = (*settings, record.architecture, record.member, record.pool)
-    context = {"type": "container", "storage-pool": record.pool}
+    context = {"type": record.type, "storage-pool": record.pool}
     return _Visible(url("instances", record.name, project=record.project), record.name, content, context)
 
 
@@ -113,7 +113,7 @@ def _image(_view: View, group: str, fingerprint: str, record: Image) -> _Visible
         return None
     content = (record.public, record.auto_update, record.properties, record.expires_at, record.profiles)
     return _Visible(
-        url("images", fingerprint, project=group or DEFAULT_PROJECT), content=content, context={"type": "container"}
+        url("images", fingerprint, project=group or DEFAULT_PROJECT), content=content, context={"type": record.type}
     )
 
 

@@ -13,7 +13,7 @@ from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.linux.terminal import open_terminal, resize
 from lxdnode.drivers.lxc.attach import attach
 from lxdnode.drivers.lxc.forkserver import client as forkserver_client
-from lxdnode.node.instances.running.start_settings import raise_file_limit
+from lxdnode.node.instances.running.runner import raise_file_limit
 from tests.harness.lxc_runtime import RuntimeHost, within
 
 

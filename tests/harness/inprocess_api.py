@@ -251,7 +251,10 @@ async def _start(
         endpoints=Endpoints(node, network),
         storage=cast(Any, SimpleNamespace(driver_versions=list)),
         containers=cast(
-            Any, SimpleNamespace(runner=SimpleNamespace(driver=SimpleNamespace(version="5.0.2", features={})))
+            Any,
+            SimpleNamespace(
+                runner=SimpleNamespace(drivers={"container": SimpleNamespace(version="5.0.2", features={})})
+            ),
         ),
         image_replicator=cast(Any, None),
         **dict.fromkeys(

@@ -1,5 +1,6 @@
 """The `nic` device type: network interfaces of containers."""
 
+from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES
 import secrets
 from collections.abc import Collection
 from typing import Literal
@@ -200,5 +201,5 @@ NIC = DeviceType(
     unused=keys.unused,
     fixed_keys=_fixed_keys,
     unsupported=keys.UNSUPPORTED,
-    ignored=keys.IGNORED,
+    ignored=keys.IGNORED, instance_types=INSTANCE_TYPES
 )

@@ -7,35 +7,29 @@ import os
 import shutil
 import socket
 import stat
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
-import structlog
 import trio
 
 from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices import cleanup
-from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux import scm_rights
-from lxdnode.drivers.linux.blocking_io import open_files, run_blocking
+from lxdnode.drivers.linux.container_stats import Stats
 from lxdnode.drivers.linux.fsync import sync_directory
-from lxdnode.drivers.linux.procfs import open_namespace
+from lxdnode.drivers.linux.usage import Usage
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice, save_attached_devices
-from lxdnode.node.instances.driver.instance import RunningInstance
+from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec, RunningInstance
 from lxdnode.node.instances.records import Devices, Expanded
-from lxdnode.node.instances.running.device_cgroup import DeviceCgroup
 from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
-logger = structlog.get_logger(__name__)
 DEVLXD_EVENT_TYPES = ("config", "device")
 """Event types that a container can subscribe to through devlxd."""
-_BACKLOG = 16
 _MAX_QUEUED_EVENTS = 64
 """Maximum number of queued events before a listener is closed, so that a container cannot exhaust the daemon's memory.
 """
@@ -47,16 +41,10 @@ class InstancePaths:
     def __init__(self, directory: Path, name: str) -> None:
         self.logs = directory / "logs" / name
         self.devices = directory / "devices" / name
-        self.stage = directory / "starts" / name
-        self.lxc_log = self.logs / "lxc.log"
-        self.configuration = self.logs / "lxc.conf"
-        self.console = self.logs / "console.log"
-        self.stopped = self.devices / "stopped"
         self.starting = self.devices / "starting"
         """Marker file that exists while a start is in progress."""
         self.attached_devices = self.devices / "plugged"
         self.applied = self.devices / "applied"
-        self.devlxd = self.devices / "devlxd"
 
     def create_directories(self) -> None:
         """Create the log and device directories for a start. This also clears the `is_autostart_blocked` flag."""
@@ -116,33 +104,6 @@ class InstancePaths:
         self.remove()
 
 
-def listen(directory: Path) -> socket.socket:
-    """Create the listening devlxd socket `sock` in a directory.
-
-    The directory is mounted into only one container, which identifies the client. Call this through `run_blocking`: a
-    process in the container can list the directory into a buffer whose page fault never completes, which blocks file
-    creation in it.
-    """
-    directory.mkdir(mode=0o755, exist_ok=True)
-    listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY)
-    path = Path(
-        f"/proc/self/fd/{directory_fd}/sock"
-    )  # The full path may exceed the 107-byte limit of a socket address.
-    try:
-        path.unlink(missing_ok=True)
-        listening.bind(str(path))
-        path.chmod(0o666)
-        listening.listen(_BACKLOG)
-        listening.setblocking(False)
-    except BaseException:
-        listening.close()
-        raise
-    finally:
-        os.close(directory_fd)
-    return listening
-
-
 class DevlxdEvents:
     """Publishes devlxd events to the listeners inside one container."""
 
@@ -186,8 +147,10 @@ class AppliedConfig(msgspec.Struct, frozen=True):
     devices: Devices
 
 
-class InstanceHandle:
-    """Handle and runtime state of a running container.
+class InstanceHandle(ABC):
+    """The state of a running instance, and access to its guest. Each instance driver has a subclass.
+
+    The guest can stall the methods that block, so call them through `run_blocking`.
 
     Attributes:
         ended: Set once the container has exited and been cleaned up.
@@ -200,26 +163,18 @@ class InstanceHandle:
         pausing: The container is briefly frozen while its files are copied.
         held: Set for a live-migrated container that stays frozen until the migration commits. Calling it records the
             start.
-        network: Descriptor of the network namespace, while the host must keep it alive.
-        devlxd_socket: The /dev/lxd/sock socket. After a daemon restart, None until the socket is recreated.
-        devlxd_scope: Cancel scope of the devlxd server.
     """
 
     def __init__(
-        self,
-        running: RunningInstance,
-        instance: Expanded,
-        attached: dict[str, AttachedDevice],
-        listening: socket.socket | None,
+        self, running: RunningInstance, instance: Expanded, paths: InstancePaths, attached: dict[str, AttachedDevice]
     ) -> None:
+        self.id = instance.id
+        self.type = instance.type
         self.running = running
-        self.devlxd_socket = listening
-        self.devlxd_scope = trio.CancelScope()
+        self.paths = paths
         self.applied: Mapping[str, str] = instance.config
         self.desired_devices: Devices = instance.devices
         self.attached_devices = attached
-        self.device_cgroup = DeviceCgroup(running, attached)
-        self.network: int | None = None
         self.lock = trio.Lock()
         self.devlxd_events = DevlxdEvents()
         self.busy = False
@@ -227,21 +182,6 @@ class InstanceHandle:
         self.held: Callable[[], Awaitable[None]] | None = None
         self.ended = trio.Event()
         self.target: Literal["stop", "reboot"] = "stop"
-
-    async def serve_devlxd(self, directory: Path, handler: Callable[[], Awaitable[None]]) -> None:
-        """Serve the devlxd API by running `handler` until the container exits.
-
-        The socket is created in `directory` if necessary.
-        """
-        with self.devlxd_scope:
-            try:
-                if self.devlxd_socket is None:
-                    self.devlxd_socket = await run_blocking(self.running.name, listen, directory)
-            except (DriverError, OSError) as error:
-                logger.warning("failed to create the devlxd socket", container=self.running.name, error=str(error))
-                return
-            with scm_rights.closing(self.devlxd_socket):
-                await handler()
 
     async def abort(self) -> None:
         """Kill the container and wait for its cleanup, without recording the stop. May raise DriverError."""
@@ -273,53 +213,83 @@ class InstanceHandle:
             if isinstance(part, Nic) and part.type == "veth" and device.entry and "host_name" not in device.entry
         }
 
-    async def hold_network_namespace(self) -> None:
-        """Hold the container's network namespace open if it has a physical or ipvlan NIC.
-
-        When the namespace is destroyed, the NIC would be lost or return to the host under its name inside the
-        container. An ipvlan NIC must be deleted at once, because it occupies its addresses while the namespace lingers.
-        """
-        init, parts = self.running.init, (part for device in self.attached_devices.values() for part in device.parts)
-        is_needed = any(isinstance(part, Nic) and part.type in ("phys", "ipvlan") for part in parts)
-        if is_needed and self.network is None and not self.running.is_hook:
-            open_netns = partial(open_namespace, init, "net")
-            with suppress(OSError, DriverError):  # Init is exiting, or container root is blocking access.
-                self.network = await open_files(init, open_netns, lambda device: [device])
-            if not init.alive:  # Its exit may already have been handled.
-                self.release_network_namespace()
-
-    def save_attached_devices(self, file: Path) -> None:
+    def save_attached_devices(self) -> None:
         """Save the attached devices for the next daemon process.
 
         Does nothing after the container has exited, because the file may belong to its next run.
         """
         if not self.ended.is_set():
-            save_attached_devices(file, self.attached_devices)
+            save_attached_devices(self.paths.attached_devices, self.attached_devices)
 
-    def release_network_namespace(self) -> None:
-        """Close the descriptor that holds the container's network namespace open."""
-        if self.network is not None:
-            os.close(self.network)
-            self.network = None
+    def save_applied(self) -> None:
+        """Save a running container's applied configuration for the next daemon process.
+
+        The database may change before that process starts. The file is readable only by root, because keys may hold
+        secrets.
+        """
+        if self.ended.is_set():
+            return  # The file may belong to the container's next run.
+        file = self.paths.applied
+        temporary = file.with_name(file.name + ".new")
+        with open(temporary, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as opened:
+            opened.write(msgspec.json.encode(AppliedConfig(dict(self.applied), self.desired_devices)))
+        temporary.rename(file)
+
+    def load_applied(self) -> None:
+        """Load the applied configuration that a previous daemon process saved, if there is any."""
+        with suppress(FileNotFoundError):
+            saved = msgspec.json.decode(self.paths.applied.read_bytes(), type=AppliedConfig)
+            self.applied = saved.config
+            self.desired_devices = saved.devices
+
+    def set_applied(self, instance: Expanded) -> None:
+        """Record that a new configuration is applied, and notify the guest."""
+        before = self.applied
+        self.applied = instance.config
+        self.desired_devices = instance.devices
+        self.save_applied()
+        self.devlxd_events.publish_config_events(before, instance.config)
+
+    @abstractmethod
+    def restrict_devices(self, devices: Devices) -> None:
+        """Revoke access to all but the given devices in the background, even if the guest is blocking an update."""
+
+    @abstractmethod
+    def usage(self) -> Usage:
+        """Return the resource usage for the instance's state. This call blocks."""
+
+    @abstractmethod
+    def stats(self, mount_points: Iterable[str]) -> Stats:
+        """Return the statistics for the metrics, with the file systems at the given guest paths. This call blocks."""
+
+    @abstractmethod
+    def host_ids(self, user: int, group: int) -> tuple[int, int]:
+        """Return the UID and GID with which a guest's user accesses the host's pipes and sockets. This call blocks."""
+
+    @abstractmethod
+    async def charge_memory(self, pid: int) -> None:
+        """Charge a child process's memory to the instance. Files in a tmpfs are charged to whoever writes them."""
+
+    @abstractmethod
+    def open_terminal(self, user: int, group: int) -> tuple[int, int]:
+        """Allocate a terminal for a command of a guest's user, and return (master, slave). This call blocks."""
+
+    @abstractmethod
+    async def environment(self, config: Mapping[str, str], requested: Mapping[str, str]) -> dict[str, str]:
+        """Return a command's variables: a default PATH, overridden by the configured and then the requested ones."""
+
+    @abstractmethod
+    async def exec(self, spec: ExecSpec) -> Command:
+        """Start a command in the guest."""
+
+    @abstractmethod
+    def attach_console(self) -> AbstractAsyncContextManager[Console]:
+        """Attach to the console during the block. Only one client can be attached."""
+
+    @abstractmethod
+    async def resize_console(self, width: int, height: int) -> None:
+        """Set the size of the console."""
 
 
-def save_applied(file: Path, live: InstanceHandle) -> None:
-    """Save a running container's applied configuration for the next daemon process.
-
-    The database may change before that process starts. The file is readable only by root, because keys may hold
-    secrets.
-    """
-    if live.ended.is_set():
-        return  # The file may belong to the container's next run.
-    temporary = file.with_name(file.name + ".new")
-    with open(temporary, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as opened:
-        opened.write(msgspec.json.encode(AppliedConfig(dict(live.applied), live.desired_devices)))
-    temporary.rename(file)
-
-
-def load_applied(file: Path) -> AppliedConfig | None:
-    """Load a container's saved applied configuration, or return None if the file does not exist."""
-    try:
-        return msgspec.json.decode(file.read_bytes(), type=AppliedConfig)
-    except FileNotFoundError:
-        return None
+DevlxdHandler = Callable[[InstanceHandle, socket.socket], Awaitable[None]]
+"""Serves the devlxd API of a running instance on a listening socket, until cancelled."""

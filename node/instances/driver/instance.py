@@ -1,10 +1,11 @@
-"""Interface of one running instance, which an instance driver returns from a start or a reattach."""
+"""Interfaces to the processes of a running instance, to the commands in it and to its console."""
 
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from dataclasses import dataclass
 from typing import Literal, Protocol
 
-from lxdnode.drivers.linux.cgroup import ContainerCgroups
-from lxdnode.drivers.linux.process import Process
+import trio
 
 
 class RunningInstance(Protocol):
@@ -15,12 +16,12 @@ class RunningInstance(Protocol):
         """The name under which the instance was started."""
 
     @property
-    def init(self) -> Process:
-        """The instance's main process on the host."""
+    def pid(self) -> int:
+        """The ID of the main process on the host, for display. Its files and namespaces need not be the guest's."""
 
     @property
-    def groups(self) -> ContainerCgroups:
-        """The cgroups that contain the instance's processes."""
+    def cgroup(self) -> str:
+        """The name of the cgroup that contains the instance's processes, or "" if it is unknown."""
 
     @property
     def alive(self) -> bool:
@@ -31,21 +32,24 @@ class RunningInstance(Protocol):
         """Whether the instance's processes are frozen. Unreliable until `wait_for_cgroups` has returned."""
 
     @property
-    def is_hook(self) -> bool:
-        """Whether `init` is a hook process on the host, because the instance was found starting or stopping."""
+    def has_cgroups(self) -> bool:
+        """Whether `wait_for_cgroups` would return at once."""
 
     @property
     def is_start_incomplete(self) -> bool:
         """Whether a daemon crash interrupted the start, so that the instance may not be confined yet."""
 
+    async def wait_exited(self) -> None:
+        """Wait until the main process has exited. Unlike `wait_stopped`, this cleans nothing up."""
+
     async def wait_stopped(self) -> Literal["stop", "reboot"]:
         """Wait until the instance has exited, and return whether it stopped or requested a reboot."""
 
     async def wait_for_cgroups(self) -> None:
-        """Wait until `groups` can be read and written."""
+        """Wait until the instance's cgroups can be read and written."""
 
     async def shut_down(self) -> None:
-        """Ask the guest to shut down cleanly, and wait until `init` has exited."""
+        """Ask the guest to shut down cleanly, and wait until its main process has exited."""
 
     async def kill(self) -> None:
         """Kill the instance, even if it is frozen."""
@@ -55,3 +59,45 @@ class RunningInstance(Protocol):
 
     def while_frozen(self) -> AbstractAsyncContextManager[None]:
         """Freeze the instance during the block. It stays frozen if the block is cancelled."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExecSpec:
+    """A command to run in an instance.
+
+    Attributes:
+        streams: Descriptors for stdin, stdout and stderr. The caller closes them.
+        environment: The complete environment.
+        directory: Working directory.
+        user: UID inside the instance.
+        group: GID inside the instance.
+    """
+
+    command: Sequence[str]
+    streams: tuple[int, int, int]
+    environment: Mapping[str, str]
+    directory: str
+    user: int
+    group: int
+
+
+class Command(AbstractContextManager["Command", None], Protocol):
+    """A command that runs in an instance. Leaving its context releases its descriptors but does not kill it."""
+
+    async def wait(self) -> int:
+        """Wait for the command and return its exit status as a shell would, or -1 if the exit was not observed."""
+
+    def signal(self, number: int) -> None:
+        """Send a signal to the command. Does nothing if it has exited or the number is invalid."""
+
+
+class Console(Protocol):
+    """An attached console."""
+
+    @property
+    def input(self) -> trio.abc.SendStream:
+        """The stream to the guest."""
+
+    @property
+    def output(self) -> trio.abc.ReceiveStream:
+        """The stream from the guest."""

@@ -1,30 +1,27 @@
 """The instance driver interface, which separates instance management from the runtime that executes instances.
 
-The runner decides when an instance starts, records its state, and prepares its storage, addresses and limits. The
-driver runs its processes. `lxc/` is the only implementation, and only the daemon's entry point names it; import-linter
-enforces both. All methods raise DriverError if a host operation fails. Instance names are qualified names.
+The runner decides when an instance starts, records its state, and prepares its volumes, addresses and lease. The
+driver for the instance's type does the rest. Only the daemon's entry point names a driver, which import-linter
+enforces. All methods raise DriverError if a host operation fails. Instance names are qualified names.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol, TypeVar
 
 import trio
 
-from lxdnode.drivers.linux.apparmor import AppArmor
-from lxdnode.drivers.linux.cgroup import Setting
-from lxdnode.drivers.linux.idmap import IdMap
-from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.instances.driver.attached_devices import AttachedDevice
-from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.drivers.linux.files import Root
+from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.instances.running.device_cgroup import DeviceRuleWriter
 
-ShiftVolumes = Callable[[str, Iterable[Mapping[str, str]], IdMap], AbstractAsyncContextManager[None]]
-"""Shifts the custom volumes of the given devices to an instance's ID map while they are being attached."""
+Handle = TypeVar("Handle", bound=InstanceHandle, contravariant=True)
+"""A driver's own handle class. A driver receives only the handles that it has created."""
+Supervise = Callable[[InstanceHandle], None]
+"""Hands an instance to the runner as soon as it has processes. The runner calls `post_stop` when they have exited."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,100 +29,22 @@ class StartSpec:
     """The host resources that were prepared for one start of an instance.
 
     Attributes:
-        idmapped: Use an ID-mapped mount for the rootfs.
-        limits: Initial cgroup settings.
-        devices: The result of `DeviceDriver.prepare`.
-        apparmor: The host's AppArmor support. The instance's profile is already loaded.
+        volume: Mount point of the root volume.
         stateful: Restore the instance's checkpoint instead of booting it.
         held: Leave the restored processes frozen.
         permit: A file that must still exist when the first process has been created, or the start must fail.
+        before_boot: To be called when the volume is ready, before a boot writes to it. It takes the `@startup`
+            snapshot, and returns the instance with its latest volatile keys.
     """
 
-    rootfs: Path
-    idmapped: bool
-    limits: Iterable[Setting]
-    devices: Mapping[str, AttachedDevice]
-    apparmor: AppArmor
+    volume: Path
     stateful: bool
     held: bool
-    permit: Path | None = None
+    permit: Path | None
+    before_boot: Callable[[], Awaitable[Expanded]]
 
 
-@dataclass(frozen=True, kw_only=True)
-class ExecSpec:
-    """A command to run in an instance.
-
-    Attributes:
-        streams: Descriptors for stdin, stdout and stderr. The caller closes them.
-        environment: The complete environment.
-        directory: Working directory.
-        user: UID inside the instance.
-        group: GID inside the instance.
-    """
-
-    command: Sequence[str]
-    streams: tuple[int, int, int]
-    environment: Mapping[str, str]
-    directory: str
-    user: int
-    group: int
-
-
-class Command(AbstractContextManager["Command", None], Protocol):
-    """A command that runs in an instance. Leaving its context releases its descriptors but does not kill it."""
-
-    async def wait(self) -> int:
-        """Wait for the command and return its exit status as a shell would, or -1 if the exit was not observed."""
-
-    def signal(self, number: int) -> None:
-        """Send a signal to the command. Does nothing if it has exited or the number is invalid."""
-
-
-class Console(Protocol):
-    """An attached console."""
-
-    @property
-    def input(self) -> trio.abc.SendStream:
-        """The stream to the guest."""
-
-    @property
-    def output(self) -> trio.abc.ReceiveStream:
-        """The stream from the guest."""
-
-
-class DeviceDriver(Protocol):
-    """The part of an instance driver that attaches and detaches devices."""
-
-    def prepare(self, instance: Expanded) -> dict[str, AttachedDevice]:
-        """Create the host-side resources for the devices of an instance that is about to start. This call blocks."""
-
-    async def post_start(self, instance: Expanded, live: InstanceHandle) -> None:
-        """Finish the device setup that needs a running instance."""
-
-    async def reattach(self, live: InstanceHandle) -> None:
-        """Resume supervising the devices of an instance that a previous daemon process started."""
-
-    async def reconcile(self, instance: Expanded, live: InstanceHandle) -> None:
-        """Attach, detach and update devices so that a running instance matches its configuration."""
-
-    async def detach_unconfigured(self, instance: Expanded, live: InstanceHandle) -> None:
-        """After a failed update, detach the devices that are no longer configured, as far as possible."""
-
-    async def post_stop(self, live: InstanceHandle) -> None:
-        """Clean up the devices of an instance that has exited."""
-
-    def clean(self, name: str) -> None:
-        """Remove the host-side device resources of the stopped instance `name`. This call blocks."""
-
-    def clean_all(self, running: Collection[str]) -> set[str]:
-        """Remove the host-side device resources of all instances that are not named in `running`.
-
-        Returns:
-            The instances whose start was interrupted.
-        """
-
-
-class CheckpointDriver(Protocol):
+class CheckpointDriver(Protocol[Handle]):
     """The part of an instance driver that saves the state of running processes. Methods take instance IDs."""
 
     def is_available(self) -> bool:
@@ -137,7 +56,7 @@ class CheckpointDriver(Protocol):
     async def can_predump(self, config: Mapping[str, str]) -> bool:
         """Return whether an instance's configuration asks for memory pre-dumps, and the host supports them."""
 
-    async def predump(self, id: str, live: InstanceHandle, config: Mapping[str, str]) -> list[int]:
+    async def predump(self, id: str, live: Handle, config: Mapping[str, str]) -> list[int]:
         """Pre-dump a running instance's memory in rounds before its final checkpoint.
 
         Returns:
@@ -145,7 +64,7 @@ class CheckpointDriver(Protocol):
         """
 
     def checkpointed(
-        self, id: str, live: InstanceHandle, *, stop: bool, predumps: Sequence[int] = (), directory: Path | None = None
+        self, id: str, live: Handle, *, stop: bool, predumps: Sequence[int] = (), directory: Path | None = None
     ) -> AbstractAsyncContextManager[None]:
         """Checkpoint an instance and keep it frozen for the duration of the `async with` block.
 
@@ -180,12 +99,9 @@ class CheckpointDriver(Protocol):
     async def clear_intent(self, id: str) -> None:
         """Delete a checkpoint's crash recovery record, once the checkpoint's outcome is in the database."""
 
-    async def recover(self, running: Collection[str]) -> None:
-        """Complete stateful stops that a daemon crash interrupted, and delete partial checkpoints."""
 
-
-class InstanceDriver(DeviceRuleWriter, Protocol):
-    """Runs the instances of this member.
+class InstanceDriver(Protocol[Handle]):
+    """Runs this member's instances of one type.
 
     `run` must have started before an instance is started or changed. Instances can be found and stopped without it.
     """
@@ -199,34 +115,57 @@ class InstanceDriver(DeviceRuleWriter, Protocol):
         """Whether the runtime has each of its optional features. Empty until `run` has started."""
 
     @property
-    def devices(self) -> DeviceDriver:
-        """Device operations."""
+    def raw_key(self) -> str:
+        """The configuration key whose value is passed to the runtime, such as `raw.lxc`."""
 
     @property
-    def checkpoints(self) -> CheckpointDriver:
-        """Checkpoint operations."""
+    def checkpoints(self) -> CheckpointDriver[Handle] | None:
+        """Checkpoint operations, or None if the driver has none."""
 
-    async def run(
-        self, shift_volumes: ShiftVolumes, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
-    ) -> None:
+    async def run(self, devlxd: DevlxdHandler, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the driver's helper processes and tasks until cancelled. Instances keep running afterwards."""
 
-    async def maintain(self, live: Mapping[str, InstanceHandle]) -> None:
-        """Keep the host services that the driver provides to the running instances working, until cancelled."""
+    async def maintain(self, update: Callable[[str], object]) -> None:
+        """Adapt the running instances to changes of the host until cancelled. `update` schedules an update by ID."""
+
+    async def recover(self, running: Collection[str]) -> None:
+        """Complete or roll back the work that a daemon crash interrupted, given the IDs of the running instances."""
 
     async def validate(self, config: Mapping[str, str]) -> None:
-        """Raise NodeError if the runtime rejects its `raw.*` key in an instance's configuration."""
+        """Raise NodeError if the runtime rejects the value of `raw_key` in an instance's configuration."""
 
-    async def builtin_devices(self) -> dict[str, AttachedDevice]:
-        """Return the devices that the driver adds to every instance that starts now."""
+    async def check_next_start(self, instance: Expanded) -> None:
+        """Raise NodeError or DriverError if an update has set an invalid value that only the next start would use."""
 
-    async def start(self, instance: Expanded, spec: StartSpec, undo: Rollback) -> RunningInstance:
-        """Start an instance.
+    def check_host(self, instance: Expanded) -> None:
+        """Raise NodeError if this host cannot run an instance."""
 
-        Args:
-            undo: Rollback of the whole start. The driver adds its own steps, and discards all steps if the start is
-                cancelled but continues on the host.
+    def check_volume_not_in_use(self, id: str) -> None:
+        """Raise NodeError if a running or starting instance uses the custom volume `id`."""
+
+    async def initialize_volume(self, volume: Path) -> None:
+        """Create the content of an instance without an image in its empty root volume."""
+
+    async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> InstanceHandle:
+        """Start an instance, or leave no processes and devices behind.
+
+        Create the `starting` marker before the first process. The runner removes it once the start is recorded.
         """
+
+    async def reattach(self, instance: Expanded, running: RunningInstance, supervise: Supervise) -> InstanceHandle:
+        """Resume managing an instance that `find` or `find_all` returned."""
+
+    async def update(self, instance: Expanded, live: Handle) -> None:
+        """Apply the configured limits and confinement to a running instance, and call `live.set_applied`."""
+
+    async def update_devices(self, instance: Expanded, live: Handle) -> None:
+        """Attach, detach and update devices so that a running instance matches its configuration."""
+
+    async def detach_unconfigured(self, instance: Expanded, live: Handle) -> None:
+        """After a failed update, detach the devices that are no longer configured, as far as possible."""
+
+    async def post_stop(self, live: Handle) -> None:
+        """Release the host resources of an instance that has exited. Failures are only logged."""
 
     async def abort_start(self, name: str) -> bool:
         """Abort a start that hangs, and return whether there was one."""
@@ -243,20 +182,30 @@ class InstanceDriver(DeviceRuleWriter, Protocol):
     def cgroup_name(self, id: str, name: str) -> str:
         """Return the name of the cgroup in which an instance's processes are started."""
 
-    async def remove_cgroups(self, id: str, name: str) -> None:
-        """Remove the cgroups of an instance that stopped while the daemon was down."""
+    def clean_devices(self, name: str) -> None:
+        """Remove the host-side device resources of a stopped instance that has no handle. This call blocks."""
 
-    async def exec(self, running: RunningInstance, spec: ExecSpec) -> Command:
-        """Start a command in an instance."""
+    def clean_all_devices(self, running: Collection[str]) -> set[str]:
+        """Call `clean_devices` for all instances not named in `running`. Return those whose start was interrupted."""
 
-    def attach_console(self, id: str, running: RunningInstance) -> AbstractAsyncContextManager[Console]:
-        """Attach to an instance's console during the block. Only one client can be attached."""
+    async def clean_confinement(self, id: str, name: str) -> None:
+        """Remove the cgroups and profiles of an instance that stopped while the daemon was down. Logs failures."""
 
-    async def resize_console(self, id: str, running: RunningInstance, width: int, height: int) -> None:
-        """Set the size of an instance's console."""
+    def remove_files(self, name: str) -> None:
+        """Remove the files outside `InstancePaths` for a name that is no longer used. This call blocks."""
+
+    def open_files(self, instance: Expanded, live: Handle | None) -> Root:
+        """Open the root directory of a running or stopped guest. This call blocks, and the caller closes the result."""
+
+    def open_sftp(self, instance: Expanded, live: Handle | None) -> AbstractAsyncContextManager[trio.abc.Stream]:
+        """Connect to an SFTP server for the files of a running or stopped guest during the block."""
 
     async def read_console_log(self, name: str) -> bytes:
         """Return the end of an instance's console log. Raises FileNotFoundError if the instance has never run."""
 
     async def clear_console_log(self, name: str) -> None:
         """Truncate an instance's console log. Raises FileNotFoundError if the instance has never run."""
+
+
+Drivers = Mapping[str, InstanceDriver[Any]]
+"""The instance drivers of a member, by instance type."""

@@ -118,7 +118,7 @@ class EvacuationSteps:
         send = partial(self._moves.send, id, request.target, request.name or instance.name, requestor=requestor)
         if request.mode == policy.LIVE_MIGRATE:
             if self._runner.live(id):
-                self._runner.checkpoints.require("Unable to perform container live migration.")
+                self._runner.checkpoints(instance.type).require("Unable to perform container live migration.")
             await send(operation=str(uuid.uuid4()), live_migration=True)
             return
         if request.mode == policy.AUTO and (live := self._runner.live(id)) and self._may_checkpoint(live):
@@ -137,7 +137,7 @@ class EvacuationSteps:
         return request.mode != policy.LIVE_MIGRATE and (bool(request.name) or self._moves.is_shared(id))
 
     def _may_checkpoint(self, live: InstanceHandle) -> bool:
-        return self._runner.checkpoints.is_available() and not live.is_frozen
+        return self._runner.can_checkpoint(live.type) and not live.is_frozen
 
     async def start(self, id: str, requestor: str) -> None:
         """Start a container if it was running before the evacuation or restore."""

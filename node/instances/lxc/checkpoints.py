@@ -31,8 +31,8 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths
 from lxdnode.node.instances.intents import CHECKPOINTS, CheckpointIntent
+from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, expand
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.state import Node
@@ -109,14 +109,14 @@ class Checkpoints:
     def abort_restore(self, id: str) -> bool:
         """Abort a container's CRIU restore, which fails its start. Return False if no restore is in progress."""
         return checkpoint.abort_restore(
-            InstancePaths(self._node.directory, expand(self._node.store.view(), id).qualified_name).logs
+            ContainerPaths(self._node.directory, expand(self._node.store.view(), id).qualified_name).logs
         )
 
     async def delete(self, id: str) -> None:
         """Delete a container's checkpoint, if it has one."""
         await fsutil.remove(self.checkpoint_path(id))
 
-    async def predump(self, id: str, live: InstanceHandle, config: Mapping[str, str]) -> list[int]:
+    async def predump(self, id: str, live: ContainerHandle, config: Mapping[str, str]) -> list[int]:
         """Pre-dump a running container's memory in rounds before its final checkpoint.
 
         Returns:
@@ -130,7 +130,7 @@ class Checkpoints:
         await self.delete(id)
         await self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent())
         try:
-            target = _subject(live, self._paths(live))
+            target = _subject(live)
             rounds = await self._runtime.precopy_memory(target, self.checkpoint_path(id), limits)
         except DriverError as error:
             await self.delete(id)
@@ -142,7 +142,7 @@ class Checkpoints:
     async def checkpointed(
         self,
         id: str,
-        live: InstanceHandle,
+        live: ContainerHandle,
         *,
         stop: bool,
         predumps: Sequence[int] = (),
@@ -158,7 +158,7 @@ class Checkpoints:
             predumps: Page counts returned by `predump`.
             directory: Alternative directory for the checkpoint, which is then always deleted afterwards.
         """
-        if interception.pid_file(self._paths(live).devices).exists():
+        if interception.pid_file(live.paths.devices).exists():
             raise DriverError(
                 f"Cannot checkpoint container {live.running.name}: CRIU cannot restore system call interception. "
                 "Stop the container first, or unset security.syscalls.intercept.* and restart it"
@@ -166,17 +166,16 @@ class Checkpoints:
         state, is_kept = directory or self.checkpoint_path(id), stop and directory is None
         if not predumps:
             await fsutil.remove(state)
-        paths = self._paths(live)
         await self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent(folder=str(directory or "")))
         try:
-            async with self._runtime.dumped(_subject(live, paths), state, paths.logs, stop):
+            async with self._runtime.dumped(_subject(live), state, live.paths.logs, stop):
                 yield
                 if is_kept:
                     await trio.to_thread.run_sync(_sync, state)
                     await self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent(ends=True))
         except BaseException as error:
             with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(_save_dump_log, state, paths.logs)
+                await trio.to_thread.run_sync(_save_dump_log, state, live.paths.logs)
                 await fsutil.remove(state)
             await self.clear_intent(id)
             if isinstance(error, DriverError):
@@ -188,9 +187,6 @@ class Checkpoints:
         if not is_kept:
             await fsutil.remove(state)
             await self.clear_intent(id)
-
-    def _paths(self, live: InstanceHandle) -> InstancePaths:
-        return InstancePaths(self._node.directory, live.running.name)
 
     async def clear_intent(self, id: str) -> None:
         """Delete the crash recovery record of a container's checkpoint."""
@@ -224,13 +220,13 @@ class Checkpoints:
         )
 
 
-def _subject(live: InstanceHandle, paths: InstancePaths) -> DumpTarget:
+def _subject(live: ContainerHandle) -> DumpTarget:
     if not live.running.alive:  # The process that stands in for its init may be a hook on the host.
         raise DriverError(f"Container {live.running.name} is not running")
     mounts = [
         part.path for plugged in live.attached_devices.values() for part in plugged.parts if isinstance(part, Mount)
     ]
-    return DumpTarget(live.running.init, live.running.groups, paths.configuration, mounts)
+    return DumpTarget(live.running.init, live.running.groups, live.paths.configuration, mounts)
 
 
 def _save_dump_log(state: Path, logs: Path) -> None:

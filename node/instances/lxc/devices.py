@@ -33,8 +33,8 @@ from lxdnode.drivers.lxc.interception import supervisor as interception
 from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.errors import NotFound, error_message
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice, load_attached_devices
-from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths
-from lxdnode.node.instances.driver.interface import ShiftVolumes
+from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
+from lxdnode.node.instances.lxc.idmap_shift import VolumeShifter
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.volatile import device_keys
 from lxdnode.node.networks.records import find_bridge
@@ -49,18 +49,17 @@ _PROXY_RESTART_DELAY = 0.5
 
 
 class DeviceManager:
-    """Attaches devices to this member's containers and detaches them. Implements `DeviceDriver`."""
+    """Attaches devices to this member's containers and detaches them."""
 
     def __init__(
-        self, node: Node, storage: Storage, runtime: Runtime, nursery: trio.Nursery, shift_volumes: ShiftVolumes
+        self, node: Node, storage: Storage, runtime: Runtime, nursery: trio.Nursery, shifter: VolumeShifter
     ) -> None:
         """Initialize the device manager.
 
         Args:
             nursery: Nursery for the tasks that supervise proxy processes.
-            shift_volumes: Context manager that shifts custom volumes to a container's ID map.
         """
-        self._shift_volumes = shift_volumes
+        self._shifter = shifter
         self._directory = node.directory
         self._store = node.store
         self._storage = storage
@@ -79,7 +78,7 @@ class DeviceManager:
             attached[DEVLXD] = self._devlxd_device(instance)
         return attached
 
-    async def post_start(self, instance: Expanded, live: InstanceHandle) -> None:
+    async def post_start(self, instance: Expanded, live: ContainerHandle) -> None:
         """Finish the device setup that LXC does not do at start, such as proxies and limits.
 
         As in LXD, a limit that cannot be set does not fail a start, although it fails an update.
@@ -106,7 +105,7 @@ class DeviceManager:
                     "failed to set device limits", container=instance.qualified_name, device=plug.name, error=str(error)
                 )
 
-    async def reattach(self, live: InstanceHandle) -> None:
+    async def reattach(self, live: ContainerHandle) -> None:
         """Resume supervising the devices of a container that a previous daemon process started."""
         await live.hold_network_namespace()
         self._nursery.start_soon(self._supervise_interception, live)
@@ -115,7 +114,7 @@ class DeviceManager:
                 if isinstance(part, Forward):
                     self._nursery.start_soon(self._supervise_proxy, live, name, part)
 
-    async def reconcile(self, instance: Expanded, live: InstanceHandle) -> None:
+    async def reconcile(self, instance: Expanded, live: ContainerHandle) -> None:
         """Attach, detach and update devices so that a running container matches its configuration.
 
         Raises:
@@ -134,24 +133,24 @@ class DeviceManager:
                     # Use the current ID map. An update may have changed the one for the next start.
                     with _as_device_error(name):
                         idmap = await run_blocking(pid, idmap_of, live.running.init) if context.path else ()
-                    async with self._shift_volumes(instance.id, [context.entry], idmap):
+                    async with self._shifter.shifted_for(instance.id, [context.entry], idmap):
                         await self._attach(instance, live, context)
                 elif dict(context.entry) != live.attached_devices[name].entry:
                     await self._update_in_place(live, context)
                 elif DEVICE_TYPES[context.entry["type"]].matches_many:
-                    await self._sync_matching_nodes(instance, live, replace(context, is_attached=True))
+                    await self._sync_matching_nodes(live, replace(context, is_attached=True))
             await self._reconcile_devlxd(instance, live)
         finally:
-            live.save_attached_devices(self._paths(instance).attached_devices)
+            live.save_attached_devices()
 
-    async def detach_unconfigured(self, instance: Expanded, live: InstanceHandle) -> None:
+    async def detach_unconfigured(self, instance: Expanded, live: ContainerHandle) -> None:
         """After a failed update, detach the devices that are no longer configured, as far as possible."""
         live.desired_devices = {name: entry for name, entry in live.desired_devices.items() if name in instance.devices}
         with suppress(DriverError):  # The failed update already reports an error.
             await self._detach_obsolete(instance, live, with_nat_targets(instance.devices))
-        live.save_attached_devices(self._paths(instance).attached_devices)
+        live.save_attached_devices()
 
-    async def post_stop(self, live: InstanceHandle) -> None:
+    async def post_stop(self, live: ContainerHandle) -> None:
         """Clean up the devices of a container that has exited.
 
         A veth with a configured `host_name` is deleted immediately. Otherwise the kernel keeps it while a connection
@@ -175,7 +174,7 @@ class DeviceManager:
 
     def clean(self, name: str) -> None:
         """Remove the host-side device resources of a stopped container. This call blocks."""
-        paths = InstancePaths(self._directory, name)
+        paths = ContainerPaths(self._directory, name)
         staging_mount.clear(paths.stage)
         attached = load_attached_devices(paths.attached_devices).values()
         for entry, part in (
@@ -200,7 +199,7 @@ class DeviceManager:
         directory, pending = self._directory / "devices", set[str]()
         for path in directory.iterdir() if directory.is_dir() else ():
             if path.name not in running:
-                paths = InstancePaths(self._directory, path.name)
+                paths = ContainerPaths(self._directory, path.name)
                 try:
                     if paths.starting.exists():
                         pending.add(path.name)
@@ -210,14 +209,14 @@ class DeviceManager:
                     logger.error("failed to clean up container devices", container=path.name, exc_info=error)
         return pending
 
-    async def _attach(self, instance: Expanded, live: InstanceHandle, context: DeviceContext) -> None:
+    async def _attach(self, instance: Expanded, live: ContainerHandle, context: DeviceContext) -> None:
         done: list[Part] = []
-        self._save_pending(instance, live, context.name, AttachedDevice({}, done))
+        self._save_pending(live, context.name, AttachedDevice({}, done))
         try:
             with live.device_cgroup.attaching(context.name, context.entry):
                 parts = await trio.to_thread.run_sync(_start, context)
                 for part in parts:
-                    self._save_pending(instance, live, context.name, AttachedDevice({}, [*done, part]))
+                    self._save_pending(live, context.name, AttachedDevice({}, [*done, part]))
                     await self._add(live, context.name, part)
                     done.append(part)
                 await DEVICE_TYPES[context.entry["type"]].set(context, parts, True)
@@ -228,16 +227,16 @@ class DeviceManager:
         live.attached_devices[context.name] = AttachedDevice(dict(context.entry), parts)
         live.devlxd_events.publish_device_event("added", context.name, context.entry)
 
-    def _save_pending(self, instance: Expanded, live: InstanceHandle, name: str, attached: AttachedDevice) -> None:
+    def _save_pending(self, live: ContainerHandle, name: str, attached: AttachedDevice) -> None:
         """Record a device's mounts, NICs and other resources on disk before they are attached.
 
         The next daemon process can then remove them after a crash.
         """
         _check_not_ended(live)
         live.attached_devices[name] = attached
-        live.save_attached_devices(self._paths(instance).attached_devices)
+        live.save_attached_devices()
 
-    async def _detach_obsolete(self, instance: Expanded, live: InstanceHandle, wanted: Mapping[str, Device]) -> None:
+    async def _detach_obsolete(self, instance: Expanded, live: ContainerHandle, wanted: Mapping[str, Device]) -> None:
         """Detach a running container's devices that were removed or cannot be updated in place.
 
         Container root can make a detach fail, so the first DriverError is raised only after all devices were tried.
@@ -252,12 +251,12 @@ class DeviceManager:
         if failures:
             raise failures[0]
 
-    async def _detach(self, instance: Expanded, live: InstanceHandle, name: str) -> None:
+    async def _detach(self, instance: Expanded, live: ContainerHandle, name: str) -> None:
         entry = live.attached_devices[name].entry
         await self._remove_parts(instance, live, name)
         live.devlxd_events.publish_device_event("removed", name, entry)
 
-    async def _remove_parts(self, instance: Expanded, live: InstanceHandle, name: str) -> None:
+    async def _remove_parts(self, instance: Expanded, live: ContainerHandle, name: str) -> None:
         """Remove a device's mounts, NICs, proxies and cgroup rules from a running container.
 
         A device without cgroup rules does not wait for liblxc, which other processes can block.
@@ -274,7 +273,7 @@ class DeviceManager:
         if has_rules:  # The device may still be configured, with its path now assigned to another device.
             await live.device_cgroup.sync(self._runtime)
 
-    async def _update_in_place(self, live: InstanceHandle, context: DeviceContext) -> None:
+    async def _update_in_place(self, live: ContainerHandle, context: DeviceContext) -> None:
         """Update an attached device in place. On DriverError, the previous settings are restored."""
         attached, kind = live.attached_devices[context.name], DEVICE_TYPES[context.entry["type"]]
         try:
@@ -285,7 +284,7 @@ class DeviceManager:
         live.attached_devices[context.name] = AttachedDevice(dict(context.entry), attached.parts)
         live.devlxd_events.publish_device_event("updated", context.name, context.entry)
 
-    async def _sync_matching_nodes(self, instance: Expanded, live: InstanceHandle, context: DeviceContext) -> None:
+    async def _sync_matching_nodes(self, live: ContainerHandle, context: DeviceContext) -> None:
         """Attach host device nodes that newly match a device, and detach the nodes that have disappeared."""
         attached, parts = live.attached_devices[context.name], await trio.to_thread.run_sync(_start, context)
         for part in [part for part in attached.parts if part not in parts]:
@@ -295,13 +294,13 @@ class DeviceManager:
         try:
             with live.device_cgroup.attaching(context.name, context.entry):
                 for part in [part for part in parts if part not in attached.parts]:
-                    self._save_pending(instance, live, context.name, AttachedDevice({}, [*attached.parts, part]))
+                    self._save_pending(live, context.name, AttachedDevice({}, [*attached.parts, part]))
                     await self._add(live, context.name, part)
                     attached.parts.append(part)
         finally:
             live.attached_devices[context.name] = attached
 
-    async def _reconcile_devlxd(self, instance: Expanded, live: InstanceHandle) -> None:
+    async def _reconcile_devlxd(self, instance: Expanded, live: ContainerHandle) -> None:
         """Mount or unmount /dev/lxd according to `security.devlxd`."""
         wanted = not is_false(instance.config.get("security.devlxd"))
         if DEVLXD in live.attached_devices and not (wanted and live.attached_devices[DEVLXD].entry):
@@ -309,7 +308,7 @@ class DeviceManager:
             del live.attached_devices[DEVLXD]
         if wanted and DEVLXD not in live.attached_devices:
             attached = self._devlxd_device(instance)
-            self._save_pending(instance, live, DEVLXD, AttachedDevice({}, attached.parts))
+            self._save_pending(live, DEVLXD, AttachedDevice({}, attached.parts))
             await self._add(live, DEVLXD, attached.parts[0])
             live.attached_devices[DEVLXD] = attached
 
@@ -320,7 +319,7 @@ class DeviceManager:
             {"type": "devlxd"}, [Mount(directory, DEVLXD, ("bind", "ro"), owns_target=True, locked=True)]
         )
 
-    async def _add(self, live: InstanceHandle, name: str, part: Part) -> None:
+    async def _add(self, live: ContainerHandle, name: str, part: Part) -> None:
         init = live.running.init
         with _as_device_error(name):
             init.check()
@@ -334,7 +333,7 @@ class DeviceManager:
             else:
                 await live.device_cgroup.sync(self._runtime)
 
-    async def _remove(self, live: InstanceHandle, name: str, part: Part) -> None:
+    async def _remove(self, live: ContainerHandle, name: str, part: Part) -> None:
         init = live.running.init
         # A device node. Revoking its cgroup rule has already cut off access.
         if isinstance(part, Mount) and part.owns_target and name != DEVLXD:
@@ -347,7 +346,7 @@ class DeviceManager:
         elif isinstance(part, Forward):
             await trio.to_thread.run_sync(supervisor.stop, part.file)
 
-    async def _start_proxy(self, live: InstanceHandle, name: str, part: Forward) -> None:
+    async def _start_proxy(self, live: ContainerHandle, name: str, part: Forward) -> None:
         try:
             await supervisor.start(part, live.running.init)
         except DriverError as error:
@@ -356,7 +355,7 @@ class DeviceManager:
             ) from None
         self._nursery.start_soon(self._supervise_proxy, live, name, part)
 
-    async def _supervise_proxy(self, live: InstanceHandle, name: str, part: Forward) -> None:
+    async def _supervise_proxy(self, live: ContainerHandle, name: str, part: Forward) -> None:
         """Restart a proxy process whenever it dies, for as long as the device is attached."""
         while True:
             process = supervisor.find(part.file)
@@ -383,9 +382,9 @@ class DeviceManager:
                         )
             await trio.sleep(_PROXY_RESTART_DELAY)
 
-    async def _supervise_interception(self, live: InstanceHandle) -> None:
+    async def _supervise_interception(self, live: ContainerHandle) -> None:
         """Restart the process that answers a container's intercepted system calls, if it has one, whenever it dies."""
-        devices = InstancePaths(self._directory, live.running.name).devices
+        devices = live.paths.devices
         pid_file = interception.pid_file(devices)
         while pid_file.exists():
             if process := supervisor.find(pid_file):
@@ -437,11 +436,11 @@ class DeviceManager:
             raise NotFound(f"Device '{name}' cannot be added: {error}") from None
         return path, is_mapped and volume.is_mapped and supports_idmapped_mount(path)
 
-    def _paths(self, instance: Expanded) -> InstancePaths:
-        return InstancePaths(self._directory, instance.qualified_name)
+    def _paths(self, instance: Expanded) -> ContainerPaths:
+        return ContainerPaths(self._directory, instance.qualified_name)
 
 
-def _check_not_ended(live: InstanceHandle) -> None:
+def _check_not_ended(live: ContainerHandle) -> None:
     """Raise DriverError if a container has exited, because its host resources may now belong to its next run."""
     if live.ended.is_set():
         raise DriverError(f"Container {live.running.name} stopped while its devices were being updated")

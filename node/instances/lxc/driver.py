@@ -1,33 +1,53 @@
 """The instance driver that runs containers with liblxc. `InstanceDriver` documents the methods."""
 
-from collections.abc import Mapping
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 
 import structlog
 import trio
 
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.devices.nic import start_barrier
+from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux import cgroup
-from lxdnode.drivers.linux.blocking_io import run_blocking
-from lxdnode.drivers.lxc import attach, console
-from lxdnode.drivers.lxc.config_file import cgroup_names
+from lxdnode.drivers.linux import cgroup, kernel_modules, scm_rights
+from lxdnode.drivers.linux.apparmor import AppArmor
+from lxdnode.drivers.linux.blocking_io import close, open_files, run_blocking
+from lxdnode.drivers.linux.files import Root
+from lxdnode.drivers.linux.procfs import idmap_of, root_of
+from lxdnode.drivers.lxc import console
+from lxdnode.drivers.lxc.config_file import Configuration, cgroup_names
 from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
 from lxdnode.drivers.lxc.interception import supervisor as interception
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.driver.attached_devices import AttachedDevice
-from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths
+from lxdnode.drivers.sftp import server as sftp
+from lxdnode.drivers.storage.base import POOLS, rootfs_of
+from lxdnode.node.errors import (
+    Invalid,
+)
+from lxdnode.node.instances.driver.attached_devices import load_attached_devices, save_attached_devices
+from lxdnode.node.instances.driver.handle import DevlxdHandler
 from lxdnode.node.instances.driver.instance import RunningInstance
-from lxdnode.node.instances.driver.interface import Command, Console, ExecSpec, ShiftVolumes, StartSpec
+from lxdnode.node.instances.driver.interface import (
+    StartSpec,
+    Supervise,
+)
+from lxdnode.node.instances.lxc import start_settings
 from lxdnode.node.instances.lxc.checkpoints import Checkpoints
 from lxdnode.node.instances.lxc.config import build_lxc_config
 from lxdnode.node.instances.lxc.devices import DeviceManager, lxc_parts
+from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths, listen
+from lxdnode.node.instances.lxc.host_watch import DeviceNodeWatcher
+from lxdnode.node.instances.lxc.idmap_shift import RootfsShifter, VolumeShifter, rootfs_idmap
+from lxdnode.node.instances.lxc.limits import CgroupLimits, ignored_limits, ignored_rates
 from lxdnode.node.instances.lxc.lxcfs_watch import LxcfsWatcher
+from lxdnode.node.instances.lxc.start_settings import cgroup_name, confinement
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.instances.running.start_settings import cgroup_name
+from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 
@@ -42,19 +62,27 @@ seccomp_notify seccomp_proxy_send_notify_fd""".split()
 class LxcDriver:
     """Implements `InstanceDriver` with liblxc and CRIU. Constructing it changes nothing on the host."""
 
+    raw_key = "raw.lxc"
+
     def __init__(self, node: Node, storage: Storage) -> None:
         self._node = node
         self._storage = storage
         self._runtime = Runtime(ForkServer(), cgroup.detect(), node.directory / "containers")
-        self._lxcfs = LxcfsWatcher(node.directory)
+        self._lxcfs = LxcfsWatcher()
+        self._apparmor = AppArmor(node.directory)
+        self._live: dict[str, ContainerHandle] = {}
+        self._limits = CgroupLimits(storage, self._runtime.layout, self._live, node.directory / POOLS)
+        self._device_watcher = DeviceNodeWatcher(self._live, node.directory / POOLS)
+        self._rootfs_shifter = RootfsShifter(node, storage)
+        self._volume_shifter = VolumeShifter(node, storage, self._live)
         self.version = ""
         self.features: dict[str, bool] = {}
         self.checkpoints = Checkpoints(node, storage, self._runtime)
-        self.devices: DeviceManager
+        self._devices: DeviceManager
+        self._devlxd: DevlxdHandler
+        self._nursery: trio.Nursery
 
-    async def run(
-        self, shift_volumes: ShiftVolumes, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
-    ) -> None:
+    async def run(self, devlxd: DevlxdHandler, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         self._runtime.directory.mkdir(mode=0o711, exist_ok=True)
         async with trio.open_nursery() as nursery:
             await nursery.start(self._runtime.spawner.run)
@@ -63,12 +91,22 @@ class LxcDriver:
                 self.features = {name: name in present for name in _FEATURES}
             except DriverError as error:  # The member can still vote, which is all that a witness does.
                 logger.warning("the instance driver is not operational", error=str(error))
-            self.devices = DeviceManager(self._node, self._storage, self._runtime, nursery, shift_volumes)
+            self._devlxd = devlxd
+            self._nursery = nursery
+            self._devices = DeviceManager(self._node, self._storage, self._runtime, nursery, self._volume_shifter)
             await self._lxcfs.check()
             task_status.started()
 
-    async def maintain(self, live: Mapping[str, InstanceHandle]) -> None:
-        await self._lxcfs.run(self._runtime.spawner, live)
+    async def maintain(self, update: Callable[[str], object]) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._lxcfs.run, self._runtime.spawner, self._live)
+            await self._device_watcher.run(update)
+
+    async def recover(self, running: Collection[str]) -> None:
+        for shifter in (self._rootfs_shifter, self._volume_shifter):
+            with log_recovery_errors():  # The intent records may be unreadable.
+                await shifter.recover()
+        await self.checkpoints.recover(running)
 
     async def validate(self, config: Mapping[str, str]) -> None:
         try:
@@ -77,22 +115,106 @@ class LxcDriver:
         except DriverError:
             raise Invalid("Failed to load raw.lxc: liblxc rejected a key or a value") from None
 
-    async def builtin_devices(self) -> dict[str, AttachedDevice]:
-        return await self._lxcfs.mounts_for_start()
+    async def check_next_start(self, instance: Expanded) -> None:
+        if instance.config.get("raw.apparmor") and instance.id not in self._live:
+            await self._apparmor.check(confinement(instance.qualified_name, instance.config))
+        await self.validate(instance.config)
 
-    async def start(self, instance: Expanded, spec: StartSpec, undo: Rollback) -> RunningInstance:
-        paths = self._paths(instance.qualified_name)
+    def check_host(self, instance: Expanded) -> None:
+        start_settings.check_image_requirements(instance.config)
+
+    def check_volume_not_in_use(self, id: str) -> None:
+        self._volume_shifter.check_not_in_use(id)
+
+    async def initialize_volume(self, volume: Path) -> None:
+        await trio.Path(volume / "rootfs").mkdir(mode=0o755)
+
+    async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> ContainerHandle:
+        id = instance.id
+        self._warn_about_host(instance)
+        if modules := instance.config.get("linux.kernel_modules"):
+            await kernel_modules.load(modules)
+        rootfs = rootfs_of(spec.volume)
+        idmapped, disk_map = await self._rootfs_shifter.prepare(instance, rootfs)
+        if not spec.stateful:
+            queue = f"templates of {instance.project} in {instance.container.pool}"  # A pool may hang.
+            await compute(start_settings.apply_templates, await spec.before_boot(), rootfs, disk_map, queue=queue)
+        cpus = self._limits.balance({id: instance.config.get("limits.cpu", "")})
+        async with self._volume_shifter.shifted_for(id, instance.devices.values(), instance.idmap), Rollback() as undo:
+            live = await self._launch(instance, spec, undo, idmapped, cpus.pop(id, ""))
+            live.pausing = spec.held
+            undo.add(f"kill {instance.qualified_name}", live.abort)
+            self._watch(live)
+            supervise(live)
+            async with live.lock:  # A concurrent update would not yet find the proxy processes that it must stop.
+                await self._devices.post_start(instance, live)
+                if spec.stateful:
+                    await run_blocking(id, self._limits.reapply, live, rootfs)
+                    self._limits.write_cpus(self._limits.balance({}))
+                live.save_applied()
+        self._limits.write_cpus(cpus)
+        return live
+
+    def _warn_about_host(self, instance: Expanded) -> None:
+        """Log the supported keys that this host cannot apply. LXD ignores them on such a host too."""
+        ignored = ignored_limits(instance.config, instance.devices, self._runtime.layout)
+        ignored |= ignored_rates(instance.devices, self._storage.driver)
+        if instance.config.get("raw.apparmor") and not self._apparmor.label(instance.qualified_name):
+            ignored["raw.apparmor"] = "the kernel has no AppArmor support"
+        if (
+            root_disk(instance.devices)[1].get("size")
+            and not self._storage.driver(instance.container.pool).capabilities.quotas
+        ):
+            ignored["size"] = f'storage pool "{instance.container.pool}" does not support quotas'
+        for key, cause in ignored.items():
+            logger.warning(
+                "configuration key has no effect on this host", container=instance.qualified_name, key=key, cause=cause
+            )
+
+    async def _launch(
+        self, instance: Expanded, spec: StartSpec, undo: Rollback, idmapped: bool, cpus: str
+    ) -> ContainerHandle:
+        """Set up a container's devices, AppArmor profile and devlxd socket, and start its processes.
+
+        Args:
+            idmapped: Use an ID-mapped mount for the rootfs.
+            cpus: The container's cpuset, or "" for all CPUs.
+        """
+        name = instance.qualified_name
+        paths = self._paths(name)
+        rootfs = rootfs_of(spec.volume)
+        undo.add(f"remove the devices of {name}", self._devices.clean, name)
+        attached = await trio.to_thread.run_sync(self._devices.prepare, instance)
+        attached |= await self._lxcfs.mounts_for_start()
+        limits = await run_blocking(
+            instance.id, self._limits.start_settings, instance.project, instance.config, instance.devices, rootfs, cpus
+        )
+        undo.add(f"unload the AppArmor profile of {name}", self._apparmor.unload, name)
+        await self._apparmor.load(confinement(name, instance.config))
+        listening = await run_blocking(instance.id, listen, paths.devlxd)
+        undo.add("close the devlxd socket", partial(scm_rights.close, listening))
+        save_attached_devices(paths.attached_devices, attached)
+        paths.starting.touch()
         configuration = build_lxc_config(
             instance,
             paths,
-            spec.rootfs,
+            rootfs,
             member=self._node.member,
-            idmapped=spec.idmapped,
-            limits=spec.limits,
-            parts=lxc_parts(spec.devices),
-            apparmor=spec.apparmor,
+            idmapped=idmapped,
+            limits=limits,
+            parts=lxc_parts(attached),
+            apparmor=self._apparmor,
         )
-        configuration, state = replace(configuration, permit=spec.permit), None
+        running = await self._start_processes(instance, replace(configuration, permit=spec.permit), spec, undo)
+        live = ContainerHandle(self._runtime, running, instance, paths, attached)
+        live.devlxd_socket = listening
+        return live
+
+    async def _start_processes(
+        self, instance: Expanded, configuration: Configuration, spec: StartSpec, undo: Rollback
+    ) -> RunningContainer:
+        paths = self._paths(instance.qualified_name)
+        state = None
         if spec.stateful and configuration.seccomp_proxy:
             raise DriverError(
                 f"Cannot restore the state of container {instance.name}: CRIU cannot restore system call interception. "
@@ -110,6 +232,58 @@ class LxcDriver:
                     # liblxc continues. The `starting` marker makes the next daemon process kill the result.
                     undo.discard()
                 raise
+
+    async def reattach(self, instance: Expanded, running: RunningInstance, supervise: Supervise) -> ContainerHandle:
+        assert isinstance(running, RunningContainer)  # This driver returned it.
+        paths = self._paths(instance.qualified_name)
+        live = ContainerHandle(self._runtime, running, instance, paths, load_attached_devices(paths.attached_devices))
+        live.load_applied()
+        self._watch(live)
+        supervise(live)
+        await self._devices.reattach(live)
+        return live
+
+    def _watch(self, live: ContainerHandle) -> None:
+        self._live[live.id] = live
+        self._device_watcher.add(live)
+        self._nursery.start_soon(live.device_cgroup.run, self._runtime)
+        self._nursery.start_soon(live.serve_devlxd, self._devlxd)
+
+    async def update(self, instance: Expanded, live: ContainerHandle) -> None:
+        old = live.applied
+        new = instance.config
+        await live.device_cgroup.sync(self._runtime)
+        if new.get("linux.kernel_modules") != old.get("linux.kernel_modules"):
+            await kernel_modules.load(new.get("linux.kernel_modules", ""))
+        async with Rollback() as undo:
+            if any(new.get(key) != old.get(key) for key in start_settings.APPARMOR_KEYS):
+                before = confinement(instance.qualified_name, old)
+                undo.add("restore the previous AppArmor profile", self._apparmor.load, before)
+                await self._apparmor.load(confinement(instance.qualified_name, new))
+            await run_blocking(instance.id, self._limits.apply, live, new, instance.devices, self._rootfs(instance))
+        if instance.devices != live.desired_devices:
+            self._device_watcher.refresh()
+        live.set_applied(instance)
+        if new.get("limits.cpu") != old.get("limits.cpu"):
+            self._limits.write_cpus(self._limits.balance({}))
+
+    async def update_devices(self, instance: Expanded, live: ContainerHandle) -> None:
+        await self._devices.reconcile(instance, live)
+
+    async def detach_unconfigured(self, instance: Expanded, live: ContainerHandle) -> None:
+        await self._devices.detach_unconfigured(instance, live)
+
+    async def post_stop(self, live: ContainerHandle) -> None:
+        live.devlxd_scope.cancel()
+        live.device_cgroup.wake()
+        try:
+            await self._devices.post_stop(live)
+        except Exception as error:  # The container has exited regardless. Never crash the daemon.
+            logger.error("failed to clean up container devices", container=live.running.name, exc_info=error)
+        await self._unload_apparmor_profile(live.running.name)
+        if self._live.get(live.id) is live:
+            del self._live[live.id]
+        self._nursery.start_soon(self._limits.rebalance_soon)
 
     async def abort_start(self, name: str) -> bool:
         return await self._runtime.abort_start(name)
@@ -129,36 +303,49 @@ class LxcDriver:
     def cgroup_name(self, id: str, name: str) -> str:
         return cgroup_names(cgroup_name(name, id, self._node.member))[0]
 
-    async def remove_cgroups(self, id: str, name: str) -> None:
+    def clean_devices(self, name: str) -> None:
+        self._devices.clean(name)
+
+    def clean_all_devices(self, running: Collection[str]) -> set[str]:
+        return self._devices.clean_all(running)
+
+    async def clean_confinement(self, id: str, name: str) -> None:
         names = cgroup_names(cgroup_name(name, id, self._node.member))
-        await trio.to_thread.run_sync(cgroup.remove, self._runtime.layout, names)
+        try:
+            await trio.to_thread.run_sync(cgroup.remove, self._runtime.layout, names)
+        except DriverError as error:
+            logger.error("failed to remove container cgroups", container=name, error=str(error))
+        await self._unload_apparmor_profile(name)
 
-    async def set_device_rule(self, name: str, rule: str, allowed: bool) -> None:
-        await self._runtime.set_device_rule(name, rule, allowed)
+    async def _unload_apparmor_profile(self, name: str) -> None:
+        """Unload the AppArmor profile of a stopped container. A failure is logged."""
+        try:
+            await trio.to_thread.run_sync(self._apparmor.unload, name)
+        except OSError as error:
+            logger.error("failed to unload AppArmor profile", container=name, error=error.strerror)
 
-    async def exec(self, running: RunningInstance, spec: ExecSpec) -> Command:
-        return await attach.attach(
-            self._runtime.spawner,
-            self._runtime.directory,
-            running.name,
-            spec.command,
-            spec.streams,
-            init=running.init,
-            groups=running.groups,
-            configuration=self._paths(running.name).configuration,
-            environment=spec.environment,
-            working_directory=spec.directory,
-            user=spec.user,
-            group=spec.group,
-            has_interception=interception.pid_file(self._paths(running.name).devices).exists(),
-        )
+    def remove_files(self, name: str) -> None:
+        self._apparmor.remove(name)
 
-    def attach_console(self, id: str, running: RunningInstance) -> AbstractAsyncContextManager[Console]:
-        assert isinstance(running, RunningContainer)  # This driver returned it.
-        return console.attach(self._runtime.spawner, self._runtime.directory, running, id)
+    def open_files(self, instance: Expanded, live: ContainerHandle | None) -> Root:
+        if live is not None and live.running.alive:  # Through init, so that the container's mounts are visible.
+            return root_of(live.running.init, idmap_of(live.running.init))
+        return Root(self._rootfs(instance), rootfs_idmap(instance))
 
-    async def resize_console(self, id: str, running: RunningInstance, width: int, height: int) -> None:
-        await run_blocking(id, console.resize, running.init, width, height)
+    @asynccontextmanager
+    async def open_sftp(self, instance: Expanded, live: ContainerHandle | None) -> AsyncIterator[trio.abc.Stream]:
+        charge = live.charge_memory if live and live.applied.get("limits.memory") else None
+        if live:
+            open_container = partial(sftp.open_running, live.running.init)
+        else:
+            open_container = partial(sftp.open_stopped, self._rootfs(instance), rootfs_idmap(instance))
+        descriptors = await open_files(instance.id, open_container, lambda opened: opened)
+        async with AsyncExitStack() as stack:
+            try:
+                stream = await stack.enter_async_context(sftp.serve(descriptors, charge))
+            finally:
+                await close(instance.id, *descriptors)
+            yield stream
 
     async def read_console_log(self, name: str) -> bytes:
         return await trio.to_thread.run_sync(console.read_log, self._paths(name).console)
@@ -172,5 +359,8 @@ class LxcDriver:
     def _with_start_marker(self, running: RunningContainer) -> RunningContainer:
         return replace(running, is_start_incomplete=self._paths(running.name).starting.exists())
 
-    def _paths(self, name: str) -> InstancePaths:
-        return InstancePaths(self._node.directory, name)
+    def _paths(self, name: str) -> ContainerPaths:
+        return ContainerPaths(self._node.directory, name)
+
+    def _rootfs(self, instance: Expanded) -> Path:
+        return self._storage.root(instance.container.pool, instance.qualified_name)

@@ -1,7 +1,6 @@
 """Keep lxcfs mounted in running containers when it is restarted on the host. This module does not start lxcfs."""
 
 from collections.abc import Mapping
-from pathlib import Path
 
 import structlog
 import trio
@@ -13,7 +12,7 @@ from lxdnode.drivers.linux import lxcfs
 from lxdnode.drivers.lxc import mounts
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
-from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths
+from lxdnode.node.instances.lxc.handle import ContainerHandle
 
 logger = structlog.get_logger(__name__)
 _POLL_INTERVAL = 2.0
@@ -29,8 +28,7 @@ _LXCFS_TIMEOUT = 5.0
 class LxcfsWatcher:
     """Keeps lxcfs mounted in running containers: unmounts it when it dies and remounts it when it returns."""
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
+    def __init__(self) -> None:
         self._thread = trio.CapacityLimiter(1)
         self._current: AttachedDevice | None = None
         self._is_down = False
@@ -43,7 +41,7 @@ class LxcfsWatcher:
             await self.check()  # liblxc would wait forever for a hung lxcfs.
         return {LXCFS: self._current} if self._current else {}
 
-    async def run(self, spawner: ForkServer, running: Mapping[str, InstanceHandle]) -> None:
+    async def run(self, spawner: ForkServer, running: Mapping[str, ContainerHandle]) -> None:
         """Poll lxcfs and repair its mounts in running containers, until cancelled.
 
         A container with hung files does not block the other containers.
@@ -72,7 +70,7 @@ class LxcfsWatcher:
         else:
             logger.info("lxcfs is responding again: containers see their own memory and CPUs")
 
-    async def _remount(self, spawner: ForkServer, live: InstanceHandle) -> None:
+    async def _remount(self, spawner: ForkServer, live: ContainerHandle) -> None:
         """Update a container's lxcfs mounts to match the current lxcfs instance on the host."""
         async with live.lock:
             try:
@@ -95,12 +93,12 @@ class LxcfsWatcher:
         return pause
 
     async def _replace_mounts(
-        self, spawner: ForkServer, live: InstanceHandle, old: AttachedDevice | None, new: AttachedDevice | None
+        self, spawner: ForkServer, live: ContainerHandle, old: AttachedDevice | None, new: AttachedDevice | None
     ) -> None:
-        init, file = live.running.init, InstancePaths(self._directory, live.running.name).attached_devices
+        init = live.running.init
         # Until this completes, the saved state matches neither instance, so that a retry starts over.
         live.attached_devices[LXCFS] = AttachedDevice({}, [*_mounts(new or old)])
-        live.save_attached_devices(file)
+        live.save_attached_devices()
         for mount in _mounts(old):
             await mounts.detach(init, mount)
         for mount in _mounts(new):
@@ -108,7 +106,7 @@ class LxcfsWatcher:
         del live.attached_devices[LXCFS]
         if new:
             live.attached_devices[LXCFS] = new
-        live.save_attached_devices(file)
+        live.save_attached_devices()
 
 
 def _mounts(plugged: AttachedDevice | None) -> list[Mount]:

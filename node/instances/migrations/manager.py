@@ -14,6 +14,7 @@ from typing import Literal
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import number
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.storage.base import Freezer
 from lxdnode.node.errors import Invalid, NodeError
@@ -74,7 +75,7 @@ class Migrations:
         Args:
             side: This server's role in the migration, for the error message.
         """
-        if not self._containers.runner.checkpoints.is_available():
+        if not self._containers.runner.can_checkpoint(CONTAINER):
             raise NodeError(_NO_CRIU.format(side))
 
     def is_live(self, id: str, wanted: bool) -> bool:
@@ -111,7 +112,7 @@ class Migrations:
         sink = InstanceSink(
             self._node,
             self._storage,
-            self._containers.runner.checkpoints,
+            self._containers.runner.checkpoints(CONTAINER),
             id,
             sockets,
             report,
@@ -146,7 +147,7 @@ class Migrations:
             with_checkpoints: Accept the checkpoints of stateful snapshots.
         """
         await self._node.wait_until_ready()
-        checkpoints = self._containers.runner.checkpoints
+        checkpoints = self._containers.runner.checkpoints(CONTAINER)
         sink = InstanceSink(
             self._node, self._storage, checkpoints, id, sockets, report, lambda: None, False, with_checkpoints
         )

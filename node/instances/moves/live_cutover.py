@@ -53,10 +53,12 @@ async def live_cutover(
         predumps: Page counts of the memory pre-dumps taken while the container was running.
     """
     check_not_frozen(live)
-    runner, is_written, has_left = containers.runner, False, False
+    checkpoints = containers.runner.checkpoints(live.type)
+    is_written = False
+    has_left = False
     live.busy = True
     try:
-        written = runner.checkpoints.checkpointed(instance.id, live, stop=True, predumps=predumps, directory=directory)
+        written = checkpoints.checkpointed(instance.id, live, stop=True, predumps=predumps, directory=directory)
         with ExitStack() as stack:
             stack.enter_context(containers.transfers.checkpointing(instance.id))
             async with written, live.running.while_frozen():
@@ -79,4 +81,4 @@ async def live_cutover(
             with trio.CancelScope(shield=True):
                 await live.running.freeze(False)
     await live.ended.wait()
-    await runner.checkpoints.clear_intent(instance.id)
+    await checkpoints.clear_intent(instance.id)

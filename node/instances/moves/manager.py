@@ -225,7 +225,8 @@ class Moves:
         self, id: str, live: InstanceHandle, target: int, handover: HandoverRequest, *, may_fail: bool
     ) -> bool:
         """Checkpoint a container and complete its live move. With `may_fail`, return False if CRIU cannot dump it."""
-        checkpoints, instance = self._containers.runner.checkpoints, expand(self._node.store.view(), id)
+        checkpoints = self._containers.runner.checkpoints(live.type)
+        instance = expand(self._node.store.view(), id)
         predumps = list[int]()
         try:
             if await checkpoints.can_predump(instance.config):
@@ -453,7 +454,8 @@ class Moves:
                     await self._try_finalize(other)
         await self._check_no_orphans(pool, self._new_volume_name(id, request), snapshots)
         if request.live:
-            self._containers.runner.checkpoints.require("Unable to perform container live migration.")
+            checkpoints = self._containers.runner.checkpoints(expand(self._node.store.view(), id).type)
+            checkpoints.require("Unable to perform container live migration.")
         self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
 
     def _check_not_restarted(self, id: str, request: HandoverRequest) -> None:

@@ -43,4 +43,4 @@ class _Freezer:
                 live.pausing = False
 
     async def wait_stopped(self) -> None:
-        await self.live.running.init.wait()
+        await self.live.running.wait_exited()

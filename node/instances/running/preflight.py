@@ -2,7 +2,6 @@
 
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.records import expand
-from lxdnode.node.instances.running import start_settings
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.state import Node
 
@@ -18,6 +17,4 @@ async def check_next_start(node: Node, runner: Runner, id: str) -> None:
     """
     instance = expand(node.store.view(), id)
     await node.store.evaluate(lambda tx: instance_db.fill_volatile(tx, id, runner.host))  # For validation only.
-    if instance.config.get("raw.apparmor") and runner.live(id) is None:
-        await runner.apparmor.check(start_settings.confinement(instance.qualified_name, instance.config))
-    await runner.driver.validate(instance.config)
+    await runner.driver(instance.type).check_next_start(instance)

@@ -15,7 +15,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
-from lxdnode.node.instances.driver.interface import InstanceDriver
+from lxdnode.node.instances.driver.interface import Drivers
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, Expanded, expand, find_qualified
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.state import Node
@@ -29,7 +29,6 @@ class LiveInstances(Protocol):
 
     def live(self, id: str) -> InstanceHandle | None: ...
     def state(self, id: str) -> str: ...
-    async def unload_apparmor_profile(self, name: str) -> None: ...
 
 
 class Reattacher:
@@ -39,11 +38,11 @@ class Reattacher:
         ran_before_ready: IDs of the containers that were running at any time before the daemon became ready.
     """
 
-    def __init__(self, node: Node, containers: LiveInstances, reports: StatusWriter, driver: InstanceDriver) -> None:
+    def __init__(self, node: Node, containers: LiveInstances, reports: StatusWriter, drivers: Drivers) -> None:
         self._node = node
         self._containers = containers
         self._reports = reports
-        self._driver = driver
+        self._drivers = drivers
         self.ran_before_ready: set[str] = set()
 
     def mark_running(self, id: str) -> None:
@@ -51,16 +50,16 @@ class Reattacher:
         if not self._node.ready.is_set():
             self.ran_before_ready.add(id)
 
-    def own_containers(
-        self, view: View, running_now: Mapping[str, RunningInstance]
+    def own_instances(
+        self, view: View, type: str, running_now: Mapping[str, RunningInstance]
     ) -> Iterator[tuple[Expanded, RunningInstance]]:
-        """Yield the running containers that belong to this member, and log a warning for each of the others."""
+        """Yield the running instances of a type that belong to this member, and log a warning for the others."""
         for name, running in running_now.items():
             id = find_qualified(view, name)
             container = None if id is None else view.get(CONTAINERS, id)
-            if id is None or container is None or container.member != self._node.member:
+            if id is None or container is None or container.member != self._node.member or container.type != type:
                 message = "running container is not recorded on this member (see lxd-node adopt)"
-                logger.warning(message, container=name, pid=running.init.pid)
+                logger.warning(message, container=name, pid=running.pid)
             else:
                 yield expand(view, id), running
 
@@ -127,9 +126,5 @@ class Reattacher:
         }
 
     async def _clear(self, id: str, name: str) -> None:
-        """Remove the cgroups and AppArmor profile of a container that stopped while the daemon was down."""
-        try:
-            await self._driver.remove_cgroups(id, name)
-        except DriverError as error:
-            logger.error("failed to remove container cgroups", container=name, error=str(error))
-        await self._containers.unload_apparmor_profile(name)
+        for driver in self._drivers.values():
+            await driver.clean_confinement(id, name)

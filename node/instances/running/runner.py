@@ -5,41 +5,32 @@ only from /proc.
 """
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+import resource
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import structlog
 import trio
 
-from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.device_parts import Nic
-from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux import idmap, kernel_modules, scm_rights
-from lxdnode.drivers.linux.apparmor import AppArmor
-from lxdnode.drivers.linux.blocking_io import run_blocking
-from lxdnode.drivers.linux.cgroup import Setting, detect
-from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.storage.base import POOLS, STATE
 from lxdnode.node.auth.identity import current_requestor
-from lxdnode.node.errors import Unavailable, error_message, first_exception, is_internal_error
+from lxdnode.node.errors import NodeError, Unavailable, error_message, first_exception, is_internal_error
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import unsupported_keys, volatile
 from lxdnode.node.instances.availability.lease import LeaseHolder
-from lxdnode.node.instances.driver.attached_devices import AttachedDevice, load_attached_devices, save_attached_devices
-from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths, listen, load_applied, save_applied
+from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle, InstancePaths
 from lxdnode.node.instances.driver.instance import RunningInstance
-from lxdnode.node.instances.driver.interface import InstanceDriver, StartSpec
+from lxdnode.node.instances.driver.interface import CheckpointDriver, Drivers, InstanceDriver, StartSpec
 from lxdnode.node.instances.logs import LogBudget
 from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import FROZEN, RUNNING, STOPPED, Expanded, expand
-from lxdnode.node.instances.running import start_settings
 from lxdnode.node.instances.running.address_conflicts import AddressGuard
-from lxdnode.node.instances.running.host_watch import DeviceNodeWatcher
-from lxdnode.node.instances.running.idmap_shift import RootfsShifter, VolumeShifter
-from lxdnode.node.instances.running.limits import CgroupLimits, ignored_limits, ignored_rates
 from lxdnode.node.instances.running.reattach import Reattacher
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.members.db import find_member
@@ -125,54 +116,39 @@ class Runner:
     The `discovered` event is set once all containers that were already running have been found.
 
     Args:
-        driver: Runs the containers' processes.
         on_end: Called with the ID and handle of a container that exited by itself.
     """
 
     def __init__(
-        self, node: Node, storage: Storage, networks: Networks, driver: InstanceDriver, on_end: InstanceCallback
+        self, node: Node, storage: Storage, networks: Networks, drivers: Drivers, on_end: InstanceCallback
     ) -> None:
         self._node = node
         self._storage = storage
-        self.driver = driver
+        self.drivers = drivers
         self._live: dict[str, InstanceHandle] = {}
-        self.apparmor = AppArmor(node.directory)
         self._networks = networks
         self._on_end = on_end
-        self.layout = detect()
         self.range = idmap.host_range()
-        self.checkpoints = driver.checkpoints
-        self.rootfs_shifter = RootfsShifter(node, storage)
-        self.volume_shifter = VolumeShifter(node, storage, self._attached_device_configs)
-        self._devlxd_handler: InstanceCallback
         self.before_start: Callable[[Expanded], Awaitable[None]] | None = None
         """Hook that takes the `@startup` snapshot. It is injected because the snapshot code depends on the runner."""
         self.reports = StatusWriter(node, self.state)
         self.addresses = AddressGuard(node, networks, self.reports, self._live)
         networks.held_addresses = self.addresses.held
-        self.reattacher = Reattacher(node, self, self.reports, driver)
+        self.reattacher = Reattacher(node, self, self.reports, drivers)
         self.discovered = trio.Event()
-        self._limits = CgroupLimits(storage, self.layout, self._live, node.directory / POOLS)
         self._updates = LiveUpdateQueue(self.apply, self.start_task)
         self.log_budget = LogBudget(node)
-        self._device_watcher = DeviceNodeWatcher(self._live, self._updates.schedule, node.directory / POOLS)
         self._nursery: trio.Nursery
         self._deferred_tasks: list[Callable[[], Awaitable[None]]] = []
         self.maas = Registration(node, self.start_task)
         self.lease = LeaseHolder(node, self._cgroup_of)
 
-    async def run(
-        self, devlxd_handler: InstanceCallback, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
-    ) -> None:
-        """Run the instance driver and supervise containers until cancelled. The containers keep running afterwards.
-
-        Args:
-            devlxd_handler: Serves devlxd for one running container.
-        """
-        self._devlxd_handler = devlxd_handler
-        start_settings.raise_file_limit()
+    async def run(self, devlxd: DevlxdHandler, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run the instance drivers and supervise instances until cancelled. The instances keep running afterwards."""
+        raise_file_limit()
         async with trio.open_nursery() as nursery:
-            await nursery.start(self.driver.run, self.volume_shifter.shifted_for)
+            for driver in self.drivers.values():
+                await nursery.start(driver.run, devlxd)
             self._nursery = nursery
             self.reports.start(nursery)
             await self._reattach_all()
@@ -180,8 +156,9 @@ class Runner:
             while self._deferred_tasks:
                 nursery.start_soon(self._deferred_tasks.pop(0))
             task_status.started()
-            nursery.start_soon(self.driver.maintain, self._live)
-            await self._device_watcher.run()
+            for driver in self.drivers.values():
+                nursery.start_soon(driver.maintain, self._updates.schedule)
+            await trio.sleep_forever()
 
     async def wait_until_discovered(self) -> None:
         """Wait until it is known which containers are running. Before that, all of them would appear to be stopped.
@@ -205,6 +182,31 @@ class Runner:
             self._node.member, member.incarnation if member else 0, self.range, self._node.directory / POOLS
         )
 
+    def driver(self, type: str) -> InstanceDriver[Any]:
+        """Return the driver for an instance type, or raise NodeError."""
+        if type not in self.drivers:
+            raise NodeError(f'This member cannot run instances of type "{type}"')
+        return self.drivers[type]
+
+    def checkpoints(self, type: str) -> CheckpointDriver[Any]:
+        """Return the checkpoint operations for an instance type, or raise NodeError if its driver has none."""
+        if (checkpoints := self.driver(type).checkpoints) is None:
+            raise NodeError(f'The running state of an instance of type "{type}" cannot be saved. Stop it first')
+        return checkpoints
+
+    def can_checkpoint(self, type: str) -> bool:
+        """Return whether this host can save and restore the running state of instances of a type."""
+        return self.driver(type).checkpoints is not None and self.checkpoints(type).is_available()
+
+    def check_volume_not_in_use(self, id: str) -> None:
+        """Raise NodeError if a running or starting instance uses a custom volume."""
+        for driver in self.drivers.values():
+            driver.check_volume_not_in_use(id)
+
+    async def running_names(self) -> set[str]:
+        """Return the names of the instances that are running on this host, whether or not they have a record."""
+        return {name for driver in self.drivers.values() for name in await driver.running_names()}
+
     def live(self, id: str) -> InstanceHandle | None:
         """Return the handle of a running container, or None if it is not running."""
         return self._live.get(id)
@@ -217,11 +219,6 @@ class Runner:
         """Yield (container name, NIC) for each bridged NIC of each running container."""
         return ((live.running.name, nic) for live in self._live.values() for nic in live.bridged)
 
-    def _attached_device_configs(self) -> Iterator[tuple[str, str, list[Mapping[str, str]]]]:
-        """Yield (ID, name, configurations of the attached devices) for each running container."""
-        for id, live in self._live.items():
-            yield id, live.running.name, [attached.entry for attached in live.attached_devices.values()]
-
     def state(self, id: str) -> str:
         """Return a container's actual state on this host: stopped, running or frozen."""
         live = self._live.get(id)
@@ -231,36 +228,24 @@ class Runner:
 
     def _cgroup_of(self, instance: Expanded) -> str:
         live = self._live.get(instance.id)  # An adopted container has the cgroup of its former record.
-        return (live and live.running.groups.name) or self.driver.cgroup_name(instance.id, instance.qualified_name)
+        driver = self.driver(instance.type)
+        return (live and live.running.cgroup) or driver.cgroup_name(instance.id, instance.qualified_name)
 
     def paths(self, name: str) -> InstancePaths:
         """Return the paths of a container's logs and runtime files."""
         return InstancePaths(self._node.directory, name)
 
-    async def unload_apparmor_profile(self, name: str) -> None:
-        """Unload the AppArmor profile of a stopped container. A failure is logged."""
-        try:
-            await trio.to_thread.run_sync(self.apparmor.unload, name)
-        except OSError as error:
-            logger.error("failed to unload AppArmor profile", container=name, error=error.strerror)
-
     def remove_runtime_files(self, name: str) -> None:
-        """Remove a container's device directory, AppArmor profile and logs (see `InstancePaths.remove`)."""
+        """Remove a container's device directory, logs and driver files (see `InstancePaths.remove`)."""
         self.paths(name).remove()
-        self.apparmor.remove(name)
+        for driver in self.drivers.values():
+            driver.remove_files(name)
 
     def rename(self, old: str, new: str) -> None:
-        """Move a container's logs to its new name, and remove the AppArmor profile of the old name."""
+        """Move a container's logs to its new name, and remove the driver files of the old name."""
         self.paths(old).rename(self.paths(new))
-        self.apparmor.remove(old)
-
-    def rootfs(self, instance: Expanded) -> Path:
-        """Return the path of a container's rootfs.
-
-        Raises:
-            DriverError: The rootfs is not a real directory.
-        """
-        return self._storage.root(instance.container.pool, instance.qualified_name)
+        for driver in self.drivers.values():
+            driver.remove_files(old)
 
     async def disk_usage(self, instance: Expanded) -> int | None:
         """Return the disk usage of a container's volume in bytes, or None if the storage driver cannot report it."""
@@ -279,7 +264,7 @@ class Runner:
             DriverError: The start failed. No processes are left, and the checkpoint is kept.
         """
         unsupported_keys.check_start(instance := expand(self._node.store.view(), id))
-        start_settings.check_image_requirements(instance.config, self.layout)
+        self.driver(instance.type).check_host(instance)
         async with self.lease.permit(instance, is_arriving=held) as permit:
             await self._fill_volatile(id)
             if not stateful:  # A reboot is not recorded as a stop.
@@ -289,52 +274,20 @@ class Runner:
                 await self._start(instance, event, stateful, held, permit)
 
     async def _start(self, instance: Expanded, event: str, stateful: bool, held: bool, permit: Path | None) -> None:
+        async def before_boot() -> Expanded:
+            if self.before_start and event:
+                await self.before_start(instance)
+            return self.reports.expand_with_pending(instance.id)
+
         id = instance.id
+        driver = self.driver(instance.type)
         await self._prepare_host(instance)
-        paths, rootfs = self.paths(instance.qualified_name), self.rootfs(instance)
-        idmapped, disk_map = await self.rootfs_shifter.prepare(instance, rootfs)
-        if self.before_start and event and not stateful:  # Not on a reboot, which a guest can repeat indefinitely.
-            await self.before_start(instance)
-        if not stateful:
-            await compute(
-                start_settings.apply_templates,
-                self.reports.expand_with_pending(id),
-                rootfs,
-                disk_map,
-                queue=f"templates of {instance.project} in {instance.container.pool}",  # A pool may hang.
-            )
-        chosen = self._limits.balance({id: instance.config.get("limits.cpu", "")})
-        async with self.volume_shifter.shifted_for(id, instance.devices.values(), instance.idmap), Rollback() as undo:
-            attached, limits = await self._prepare(instance, undo, chosen.get(id, ""))
-            listening = await run_blocking(id, listen, paths.devlxd)
-            undo.add("close the devlxd socket", partial(scm_rights.close, listening))
-            save_attached_devices(paths.attached_devices, attached)
-            paths.starting.touch()
-            spec = StartSpec(
-                rootfs=rootfs,
-                idmapped=idmapped,
-                limits=limits,
-                devices=attached,
-                apparmor=self.apparmor,
-                stateful=stateful,
-                held=held,
-                permit=permit,
-            )
-            running = await self.driver.start(instance, spec, undo)
-            live = InstanceHandle(running, instance, attached, listening)
-            live.pausing = held
-            undo.add(f"kill {instance.qualified_name}", live.abort)
-            self._watch(id, live)
-            async with live.lock:  # A concurrent update would not yet find the proxy processes that it must stop.
-                await self.driver.devices.post_start(instance, live)
-                if stateful:
-                    await run_blocking(id, self._limits.reapply, live, rootfs)
-                    self._limits.write_cpus(self._limits.balance({}))
-                save_applied(paths.applied, live)
+        volume = self._storage.container_path(instance.container.pool, instance.qualified_name)
+        spec = StartSpec(volume=volume, stateful=stateful, held=held, permit=permit, before_boot=before_boot)
+        live = await driver.start(instance, spec, self._supervise)
         self._apply_missed_changes(instance)
-        self._limits.write_cpus({other: cpus for other, cpus in chosen.items() if other != id})
-        if _has_checkpoint(rootfs):
-            await self.checkpoints.delete(id)
+        if driver.checkpoints and _has_checkpoint(volume):
+            await driver.checkpoints.delete(id)
         report = partial(
             self.reports.report, id, RUNNING, event, started=True, idmap=instance.idmap, host_names=live.host_names
         )
@@ -342,7 +295,7 @@ class Runner:
             live.held = report
         else:
             await report()
-        paths.starting.unlink(missing_ok=True)  # The container may have exited already.
+        live.paths.starting.unlink(missing_ok=True)  # The container may have exited already.
 
     def _apply_missed_changes(self, started: Expanded) -> None:
         """Apply configuration changes that were made during a start, when there was no running container to update.
@@ -357,49 +310,9 @@ class Runner:
         """Prepare the host for a container start. None of this needs a rollback if the start fails."""
         self.maas.schedule_sync(instance)  # Do not wait for MAAS: it may be running in one of the containers.
         await self._storage.make_ready(instance.container.pool, instance.qualified_name)
-        self._warn_about_host(instance)
         await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
-        if wanted := instance.config.get("linux.kernel_modules"):
-            await kernel_modules.load(wanted)
         await self._networks.write_static_leases(instance)
         await trio.to_thread.run_sync(self.paths(instance.qualified_name).create_directories)
-
-    def _warn_about_host(self, instance: Expanded) -> None:
-        """Log the supported keys that this host cannot apply. LXD ignores them on such a host too."""
-        ignored = ignored_limits(instance.config, instance.devices, self.layout)
-        ignored |= ignored_rates(instance.devices, self._storage.driver)
-        if instance.config.get("raw.apparmor") and not self.apparmor.label(instance.qualified_name):
-            ignored["raw.apparmor"] = "the kernel has no AppArmor support"
-        if (
-            root_disk(instance.devices)[1].get("size")
-            and not self._storage.driver(instance.container.pool).capabilities.quotas
-        ):
-            ignored["size"] = f'storage pool "{instance.container.pool}" does not support quotas'
-        for key, cause in ignored.items():
-            logger.warning(
-                "configuration key has no effect on this host", container=instance.qualified_name, key=key, cause=cause
-            )
-
-    async def _prepare(
-        self, instance: Expanded, undo: Rollback, cpus: str
-    ) -> tuple[dict[str, AttachedDevice], Iterable[Setting]]:
-        """Set up devices and the AppArmor profile for a start, and return the devices and the cgroup limits.
-
-        Args:
-            cpus: The container's cpuset, or "" for all CPUs.
-        """
-        rootfs = self.rootfs(instance)
-        undo.add(f"remove the devices of {instance.qualified_name}", self.driver.devices.clean, instance.qualified_name)
-        attached = await trio.to_thread.run_sync(self.driver.devices.prepare, instance)
-        attached |= await self.driver.builtin_devices()
-        limits = await run_blocking(
-            instance.id, self._limits.start_settings, instance.project, instance.config, instance.devices, rootfs, cpus
-        )
-        undo.add(
-            f"unload the AppArmor profile of {instance.qualified_name}", self.apparmor.unload, instance.qualified_name
-        )
-        await self.apparmor.load(start_settings.confinement(instance.qualified_name, instance.config))
-        return attached, limits
 
     async def _fill_volatile(self, id: str) -> None:
         """Allocate any volatile keys that a container lacks for a start. Quorum is needed only if some are missing."""
@@ -411,13 +324,13 @@ class Runner:
             )
 
     async def apply(self, id: str) -> None:
-        """Apply the configured AppArmor profile, limits and devices to a running container.
+        """Apply the configured confinement, limits and devices to a running container.
 
         Devices that are no longer configured are detached even after a failure, because container root can make a limit
         fail.
 
         Raises:
-            DriverError: The update failed. The profile, limits or device that failed keep their previous state.
+            DriverError: The update failed. The confinement, limits or device that failed keep their previous state.
         """
         async with self.update_lock(id):
             live = self._live.get(id)
@@ -425,16 +338,15 @@ class Runner:
                 await self.apply_locked(id)
             except DriverError:
                 if live and live.running.alive:
-                    await self.driver.devices.detach_unconfigured(expand(self._node.store.view(), id), live)
+                    await self.driver(live.type).detach_unconfigured(expand(self._node.store.view(), id), live)
                 raise
 
     def update(self, id: str) -> LiveUpdate:
         """Schedule a live update of a running container in a background task.
 
-        The cgroup rules of removed devices are revoked independently, because container root can block the update
-        itself.
+        Access to removed devices is revoked independently, because the guest can block the update itself.
         """
-        self._live[id].device_cgroup.set_devices(expand(self._node.store.view(), id).devices)
+        self._live[id].restrict_devices(expand(self._node.store.view(), id).devices)
         return self._updates.schedule(id)
 
     @asynccontextmanager
@@ -451,7 +363,7 @@ class Runner:
                     return
 
     async def apply_locked(self, id: str) -> None:
-        """Apply the configured AppArmor profile, limits and devices to a running container, without locking.
+        """Apply the configured confinement, limits and devices to a running container, without locking.
 
         The caller must be inside `update_lock`.
         """
@@ -460,35 +372,14 @@ class Runner:
         await self._node.watermark.advance()  # Do this after reading the database, which can advance during the write.
         if live is None or instance is None or not live.running.alive:
             return
-        live.device_cgroup.set_devices(expand(self._node.store.view(), id).devices)
-        await live.device_cgroup.sync(self.driver)
-        if instance.config.get("linux.kernel_modules") != live.applied.get("linux.kernel_modules"):
-            await kernel_modules.load(instance.config.get("linux.kernel_modules", ""))
-        await self._apply_apparmor_and_limits(instance, live)
-        before, live.applied = live.applied, instance.config
-        if instance.devices != live.desired_devices:
-            live.desired_devices = instance.devices
-            self._device_watcher.refresh()
-        save_applied(self.paths(instance.qualified_name).applied, live)
-        live.devlxd_events.publish_config_events(before, instance.config)
-        if before.get("limits.cpu") != instance.config.get("limits.cpu"):
-            self._limits.write_cpus(self._limits.balance({}))
+        live.restrict_devices(expand(self._node.store.view(), id).devices)
+        await self.driver(live.type).update(instance, live)
         await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
         with self.addresses.changing(instance, live):
             await self._networks.write_static_leases(instance)  # Before a new NIC asks for its address.
-            await self.driver.devices.reconcile(instance, live)
+            await self.driver(live.type).update_devices(instance, live)
         if not live.held:
             await self.reports.report_host_names(instance, live.host_names)
-
-    async def _apply_apparmor_and_limits(self, instance: Expanded, live: InstanceHandle) -> None:
-        async with Rollback() as undo:
-            if any(instance.config.get(key) != live.applied.get(key) for key in start_settings.APPARMOR_KEYS):
-                before = start_settings.confinement(instance.qualified_name, live.applied)
-                undo.add("restore the previous AppArmor profile", self.apparmor.load, before)
-                await self.apparmor.load(start_settings.confinement(instance.qualified_name, instance.config))
-            await run_blocking(
-                instance.id, self._limits.apply, live, instance.config, instance.devices, self.rootfs(instance)
-            )
 
     async def _complete_nics(self, id: str) -> Expanded:
         """Allocate missing NIC names and addresses, such as for a NIC added by a profile, and return the container."""
@@ -507,19 +398,12 @@ class Runner:
         else:
             self._deferred_tasks.append(partial(work, *arguments))
 
-    def _watch(self, id: str, live: InstanceHandle) -> None:
-        self._live[id] = live
-        self.reattacher.mark_running(id)
-        self._device_watcher.add(live)
+    def _supervise(self, live: InstanceHandle) -> None:
+        self._live[live.id] = live
+        self.reattacher.mark_running(live.id)
         if live.bridged:
             self._networks.repairs.request_port_check()
-        self._nursery.start_soon(live.device_cgroup.run, self.driver)
-        self._nursery.start_soon(self._serve, id, live)
-        self._nursery.start_soon(self._wait_for_exit, id, live)
-
-    async def _serve(self, id: str, live: InstanceHandle) -> None:
-        """Serve the devlxd API for a container."""
-        await live.serve_devlxd(self.paths(live.running.name).devlxd, partial(self._devlxd_handler, id, live))
+        self._nursery.start_soon(self._wait_for_exit, live.id, live)
 
     async def _wait_for_exit(self, id: str, live: InstanceHandle) -> None:
         """Wait for a container to exit and clean up. Call the exit handler unless an operation handles the exit."""
@@ -528,31 +412,25 @@ class Runner:
             live.target = await live.running.wait_stopped()
         except DriverError as error:
             logger.error("container did not stop cleanly", container=live.running.name, error=str(error))
-        live.devlxd_scope.cancel()
-        live.device_cgroup.wake()
-        await self._clean(live)
+        await self.driver(live.type).post_stop(live)
         if self._live.get(id) is live:
             del self._live[id]
         live.ended.set()
-        self._nursery.start_soon(self._limits.rebalance_soon)
         if not live.busy:
             await self._on_end(id, live)
 
-    async def _clean(self, live: InstanceHandle) -> None:
-        try:
-            await self.driver.devices.post_stop(live)
-        except Exception as error:  # The container has exited regardless. Never crash the daemon.
-            logger.error("failed to clean up container devices", container=live.running.name, exc_info=error)
-        await self.unload_apparmor_profile(live.running.name)
-
     async def _reattach_all(self) -> None:
         """Reattach to running containers, and record the state changes that happened while the daemon was down."""
-        running_now = await self.driver.find_all()
+        found = {type: await driver.find_all() for type, driver in self.drivers.items()}
         view = self._node.store.view()
         async with trio.open_nursery() as nursery:  # Each container can block for 30 seconds.
-            for instance, running in self.reattacher.own_containers(view, running_now):
-                nursery.start_soon(self._reattach, instance, running)
-        pending = await trio.to_thread.run_sync(self.driver.devices.clean_all, running_now)
+            for type, by_name in found.items():
+                for instance, running in self.reattacher.own_instances(view, type, by_name):
+                    nursery.start_soon(self._reattach, instance, running)
+        names = {name for by_name in found.values() for name in by_name}
+        pending: set[str] = set()
+        for driver in self.drivers.values():
+            pending |= await trio.to_thread.run_sync(driver.clean_all_devices, names)
         await self.reattacher.clear_stopped(view, pending)
 
     async def reattach(self, id: str) -> None:
@@ -561,7 +439,7 @@ class Runner:
             await self.reports.report(id, self.state(id))
             return
         instance = expand(self._node.store.view(), id)
-        running = await self.driver.find(instance.qualified_name)
+        running = await self.driver(instance.type).find(instance.qualified_name)
         if running is not None:
             await trio.to_thread.run_sync(self.paths(instance.qualified_name).create_directories)
             await self._reattach(instance, running)
@@ -574,10 +452,12 @@ class Runner:
         """
         if live := next((live for live in self._live.values() if live.running.name == name), None):
             await live.abort()
-        elif running := await self.driver.find(name):  # Left by a previous daemon process.
-            await running.kill()
-            await running.wait_stopped()
-            await trio.to_thread.run_sync(self.driver.devices.clean, name)
+            return
+        for driver in self.drivers.values():
+            if running := await driver.find(name):  # Left by a previous daemon process.
+                await running.kill()
+                await running.wait_stopped()
+                await trio.to_thread.run_sync(driver.clean_devices, name)
 
     async def resume_after_move(self, id: str) -> None:
         """Resume a container that was frozen for a move and belongs to this member, even after a daemon restart."""
@@ -596,12 +476,7 @@ class Runner:
 
         If its start was interrupted, the container is incomplete and no client is waiting for it, so it is killed.
         """
-        id, paths = instance.id, self.paths(instance.qualified_name)
-        live = InstanceHandle(running, instance, load_attached_devices(paths.attached_devices), None)
-        if (saved := load_applied(paths.applied)) is not None:
-            live.applied, live.desired_devices = saved.config, saved.devices
-        self._watch(id, live)
-        await self.driver.devices.reattach(live)
+        live = await self.driver(instance.type).reattach(instance, running, self._supervise)
         if running.is_start_incomplete:
             try:
                 await live.abort()
@@ -612,12 +487,21 @@ class Runner:
                     error=str(error),
                 )
                 live.busy = False
-        elif running.groups.is_pinning:
-            self.start_task(self.reattacher.sync_state_later, id, live)
+        elif not running.has_cgroups:
+            self.start_task(self.reattacher.sync_state_later, live.id, live)
         else:
             await self.reattacher.sync_state(instance, running)
 
 
-def _has_checkpoint(rootfs: Path) -> bool:
-    """Return whether anything exists at the checkpoint path next to a rootfs, including a symlink from an image."""
-    return os.path.lexists(rootfs.with_name(STATE))
+def _has_checkpoint(volume: Path) -> bool:
+    """Return whether anything exists at a volume's checkpoint path, including a symlink from an image."""
+    return os.path.lexists(volume / STATE)
+
+
+def raise_file_limit() -> None:
+    """Raise the soft open file limit to the hard limit, for this process and its containers.
+
+    Each container needs two pidfds, which would soon exhaust the usual limit of 1024.
+    """
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

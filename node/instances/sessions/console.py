@@ -25,8 +25,6 @@ class ConsoleSession:
     """One client's console session with a container on this member."""
 
     def __init__(self, runner: Runner, instance: Expanded, width: int, height: int) -> None:
-        self._runner = runner
-        self._instance = instance
         self._size = width, height
         live = runner.live(instance.id)
         if live is None or not live.running.alive:
@@ -39,7 +37,7 @@ class ConsoleSession:
     async def run(self, _operation: Operation) -> None:
         """Relay between the client and the console until the control websocket closes or the container exits."""
         terminal, control = await self.sockets.join("0", CONTROL)
-        async with self._runner.driver.attach_console(self._instance.id, self._live.running) as opened:
+        async with self._live.attach_console() as opened:
             await self._resize(*self._size)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(receive_into, terminal, opened.input.send_all)
@@ -77,22 +75,22 @@ class ConsoleSession:
                         await self._resize(int(message["args"]["width"]), int(message["args"]["height"]))
 
     async def _resize(self, width: int, height: int) -> None:
-        await self._runner.driver.resize_console(self._instance.id, self._live.running, width, height)
+        await self._live.resize_console(width, height)
 
 
-async def read_log(runner: Runner, name: str) -> bytes:
+async def read_log(runner: Runner, instance: Expanded) -> bytes:
     """Return the last 128 KiB of a container's console log. The container does not need to be running.
 
     Raises:
         NodeError: The container has never run.
     """
     try:
-        return await runner.driver.read_console_log(name)
+        return await runner.driver(instance.type).read_console_log(instance.qualified_name)
     except FileNotFoundError:
-        raise NodeError(f"{name} has no console log: it never ran") from None
+        raise NodeError(f"{instance.qualified_name} has no console log: it never ran") from None
 
 
-async def clear_log(runner: Runner, name: str) -> None:
+async def clear_log(runner: Runner, instance: Expanded) -> None:
     """Truncate a container's console log.
 
     Raises:
@@ -100,6 +98,6 @@ async def clear_log(runner: Runner, name: str) -> None:
         NodeError: The log does not exist.
     """
     try:
-        await runner.driver.clear_console_log(name)
+        await runner.driver(instance.type).clear_console_log(instance.qualified_name)
     except FileNotFoundError:
-        raise NodeError(f"{name} has no console log: it never ran") from None
+        raise NodeError(f"{instance.qualified_name} has no console log: it never ran") from None

@@ -17,10 +17,8 @@ import trio
 
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.linux.blocking_io import close, open_files, run_blocking
-from lxdnode.drivers.linux.idmap import to_host
 from lxdnode.drivers.linux.pipes import HostEnd
-from lxdnode.drivers.linux.procfs import idmap_of
-from lxdnode.drivers.linux.terminal import open_terminal, resize
+from lxdnode.drivers.linux.terminal import resize
 from lxdnode.node.budgets import LOGS
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.operation_websockets import (
@@ -32,14 +30,12 @@ from lxdnode.node.http.operation_websockets import (
     receive_into,
     send_from,
 )
-from lxdnode.node.instances.driver.interface import Command, ExecSpec
+from lxdnode.node.instances.driver.instance import Command, ExecSpec
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.running.start_settings import environment
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import with_project
 
-_DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _INVALID_ID = 2**32 - 1
 """The UID/GID value that the kernel reserves to mean "no ID"."""
 _MAX_RECORDED_BYTES = 64 * 2**20
@@ -96,7 +92,7 @@ class ExecSession:
             raise Invalid("Instance is not running")
         if live.is_frozen:
             raise Invalid(with_remedy("Instance is frozen", 'Resume it with "lxc start" first'))
-        self._running = live.running
+        self._live = live
         self._threads = f"commands of {instance.id}"  # Separate from the threads that may block on its files.
 
     def sockets(self) -> OperationWebsockets:
@@ -162,15 +158,12 @@ class ExecSession:
         return status
 
     async def _stream_owner(self) -> tuple[int, int]:
-        return await run_blocking(self._threads, self._host_ids)
-
-    def _host_ids(self) -> tuple[int, int]:
         """Return the host UID and GID of the command, which must own its streams to reopen them as /dev/stdout."""
-        return to_host(idmap_of(self._running.init), self._request.user, self._request.group)
+        return await run_blocking(self._threads, self._live.host_ids, self._request.user, self._request.group)
 
     def _open_terminal(self) -> tuple[int, int]:
         """Open a PTY of the requested size in the container, and return (master, slave)."""
-        master, slave = open_terminal(self._running.init, *self._host_ids())
+        master, slave = self._live.open_terminal(self._request.user, self._request.group)
         resize(master, self._request.width, self._request.height)
         return master, slave
 
@@ -219,21 +212,16 @@ class ExecSession:
             user=self._request.user,
             group=self._request.group,
         )
-        return await self._runner.driver.exec(self._running, spec)
+        return await self._live.exec(spec)
 
     async def _environment(self) -> dict[str, str]:
         """Return the command's environment: defaults, overridden by the container's variables and then the request's.
 
         Nothing is inherited from the daemon.
         """
-        given = environment(self._instance.config) | dict(self._request.environment)
-        has_snaps = "PATH" not in given and await run_blocking(self._instance.id, self._has_snaps)
-        snaps = ":/snap/bin" if has_snaps else ""
+        given = await self._live.environment(self._instance.config, self._request.environment)
         of_root = {} if self._request.user else {"HOME": "/root", "USER": "root"}
-        return {"PATH": _DEFAULT_PATH + snaps, "LANG": "C.UTF-8"} | of_root | given
-
-    def _has_snaps(self) -> bool:
-        return os.path.lexists(f"/proc/{self._running.init.pid}/root/snap")
+        return {"LANG": "C.UTF-8"} | of_root | given
 
 
 def _pipes(owner: tuple[int, int]) -> tuple[tuple[int, int, int], tuple[int, int, int]]:

@@ -19,7 +19,7 @@ from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.intents import SNAPSHOTS, SnapshotIntent, readable
+from lxdnode.node.instances.intents import SHIFTS, SNAPSHOTS, SnapshotIntent, readable
 from lxdnode.node.instances.lifecycle import SCHEDULED, Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Instance, expand
 from lxdnode.node.instances.records import SNAPSHOTS as SNAPSHOT_RECORDS
@@ -126,7 +126,7 @@ class Snapshots:
         live = self._containers.runner.live(container)
         if live is None:
             raise NodeError("Unable to create a stateful snapshot. The instance isn't running")
-        self._containers.runner.checkpoints.require("Unable to create a stateful snapshot.")
+        self._containers.runner.checkpoints(live.type).require("Unable to create a stateful snapshot.")
         return live
 
     @asynccontextmanager
@@ -136,7 +136,7 @@ class Snapshots:
             yield
             return
         runner, live = self._containers.runner, self._check_can_checkpoint(container)
-        async with runner.checkpoints.checkpointed(container, live, stop=False):
+        async with runner.checkpoints(live.type).checkpointed(container, live, stop=False):
             yield
 
     async def rename(self, container: str, name: str, new: str, requestor: str) -> None:
@@ -204,7 +204,7 @@ class Snapshots:
             if stateful and not snapshot_db.get(self._node.store.view(), container, id).stateful:
                 raise NodeError(_NO_STATE)
             if stateful:
-                self._containers.runner.checkpoints.require("Failed to restore container state.")
+                self._containers.runner.checkpoints(owner.type).require("Failed to restore container state.")
             await self._node.store.dry_run_pure(
                 lambda tx: instance_db.restore_snapshot(tx, container, id, self._containers.host)
             )
@@ -253,9 +253,9 @@ class Snapshots:
         owner, snapshot = self._get_container(container), snapshot_db.get(view, container, id)
         lost = self._snapshots_destroyed_by_restore(container, owner, id)
         await self._volumes.restore(owner.pool, owner.qualified_name, snapshot.name, owner.volume)
-        await self._containers.runner.rootfs_shifter.clear_intent(container)
-        if not stateful:
-            await self._containers.runner.checkpoints.delete(container)
+        await self._node.local_state.delete(SHIFTS, container)
+        if not stateful and (checkpoints := self._containers.runner.driver(owner.type).checkpoints):
+            await checkpoints.delete(container)
 
         def write(tx: Tx) -> None:
             # That report describes the previous files and their ID map.

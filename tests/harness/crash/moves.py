@@ -28,7 +28,7 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, wit
 C1 = "/1.0/containers/c1"
 FILES = (
     *COMMON,
-    *(f"node/instances/moves/{name}.py" for name in ("live_sync", "inflight")),
+    *(f"node/instances/{name}.py" for name in ("moves/live_sync", "inflight")),
     "node/storage/optimized_transfer.py",
     *(f"drivers/storage/btrfs/{name}.py" for name in ("replicas", "staging", "streams")),
     "drivers/storage/tar_transfer.py",

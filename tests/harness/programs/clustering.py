@@ -26,7 +26,7 @@ from lxdnode.node.cluster.raft_supervisor import RaftSession
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.cluster_resources import reconciler
 from lxdnode.node.errors import Unavailable
-from lxdnode.node.instances.running import runner
+from lxdnode.node.instances.lxc import start_settings
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.networks.records import Network
@@ -160,7 +160,9 @@ def remove_liblxc() -> None:
 def imitate_other_host() -> None:
     """Behave like an s390x host without cgroup controllers."""
     platform.machine = lambda: "s390x"
-    patch.object(runner, cgroup.detect.__name__, lambda: cgroup.Layout({}, Path("/sys/fs/cgroup"), frozenset())).start()
+    patch.object(
+        start_settings, cgroup.detect.__name__, lambda: cgroup.Layout({}, Path("/sys/fs/cgroup"), frozenset())
+    ).start()
 
 
 def mount_pools_late(seconds: float) -> None:

@@ -23,9 +23,10 @@ from lxdnode.node.images import auto_update
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.lxc import idmap_shift
 from lxdnode.node.instances.records import STOPPED, expand
 from lxdnode.node.instances.root_volume import RootVolumes
-from lxdnode.node.instances.running import idmap_shift, preflight, status_writer
+from lxdnode.node.instances.running import preflight, status_writer
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
 from lxdnode.node.instances.snapshots import scheduler
 from lxdnode.node.reconcile import schedules

@@ -11,7 +11,7 @@ import trio
 from lxdnode.drivers.linux.idmap import Entry, encode
 from lxdnode.node.instances import records
 from lxdnode.node.instances.intents import SHIFTS, SNAPSHOTS, SnapshotIntent
-from lxdnode.node.instances.running.idmap_shift import ShiftIntent
+from lxdnode.node.instances.lxc.idmap_shift import ShiftIntent
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery

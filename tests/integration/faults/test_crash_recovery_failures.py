@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from lxdnode.node.instances.intents import MOVES, SHIFTS, VOLUMES, MoveIntent, VolumeIntent
+from lxdnode.node.instances.lxc.idmap_shift import ShiftIntent
 from lxdnode.node.instances.records import CONTAINERS
-from lxdnode.node.instances.running.idmap_shift import ShiftIntent
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.storage import records
 from lxdnode.node.storage.volumes import _RENAMES, _RenameIntent

@@ -13,8 +13,8 @@ import trio
 
 from lxdnode.drivers.linux.cgroup import Setting
 from lxdnode.node.images.images import ImageIntent
+from lxdnode.node.instances.lxc.idmap_shift import ShiftIntent
 from lxdnode.node.instances.records import CONTAINERS
-from lxdnode.node.instances.running.idmap_shift import ShiftIntent
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery

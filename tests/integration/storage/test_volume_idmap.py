@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from lxdnode.node.instances.running.idmap_shift import ShiftIntent
+from lxdnode.node.instances.lxc.idmap_shift import ShiftIntent
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.storage.records import KIND, VOLUMES
 from lxdnode.node.store.tables import View

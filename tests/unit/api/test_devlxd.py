@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import structlog
@@ -13,8 +14,9 @@ import trio
 import trio.testing
 
 from lxdnode.api import devlxd
-from lxdnode.node.instances.driver.handle import DevlxdEvents, listen
-from lxdnode.node.instances.records import CONTAINERS, RUNNING, Instance
+from lxdnode.node.instances.driver.handle import DevlxdEvents
+from lxdnode.node.instances.lxc.handle import ContainerHandle, listen
+from lxdnode.node.instances.records import CONTAINERS, RUNNING, Instance, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from tests.harness.inprocess_api import ApiMember, single_member
 from tests.harness.task_steps import EMPTY_FRAME_TAIL, UPGRADE_REQUEST, measure_steps
@@ -29,12 +31,18 @@ async def devlxd_connection(
         lambda draft: draft.put(CONTAINERS, "id", Instance(name="c", member=1)), requestor="test", request="TEST"
     )
     directory = site.node.directory / "devlxd"
-    running = SimpleNamespace(name="c", init=SimpleNamespace(pid=pid, check=lambda: None))
+    running: Any = SimpleNamespace(name="c", init=SimpleNamespace(pid=pid, check=lambda: None))
     with listen(directory) as listening:
-        live: Any = SimpleNamespace(devlxd_socket=listening, running=running, devlxd_events=listeners or DevlxdEvents())
+        live = ContainerHandle(Mock(), running, expand(site.node.store.view(), "id"), Mock(), {})
+        live.devlxd_events = listeners or DevlxdEvents()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
-                devlxd.serve, site.node, site.parts.images, StatusWriter(site.node, lambda _id: RUNNING), "id", live
+                devlxd.serve,
+                site.node,
+                site.parts.images,
+                StatusWriter(site.node, lambda _id: RUNNING),
+                live,
+                listening,
             )
             async with await trio.open_unix_socket(str(directory / "sock")) as stream:
                 yield stream

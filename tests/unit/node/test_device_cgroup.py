@@ -10,7 +10,7 @@ import trio.testing
 from lxdnode.drivers.device_parts import Access
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
-from lxdnode.node.instances.running.device_cgroup import DeviceCgroup
+from lxdnode.node.instances.lxc.device_cgroup import DeviceCgroup
 
 RULE = "c 10:237 rwm"
 
@@ -34,7 +34,7 @@ async def test_change_with_lost_response_is_rolled_back(nursery: trio.Nursery, h
     stick = AttachedDevice({"type": "unix-char"}, [Access(RULE)])
     before, after = ({"stick": stick.entry}, {}) if had else ({}, {"stick": stick.entry})
     running: Any = SimpleNamespace(name="c1", alive=True)
-    runtime = Liblxc({RULE} if had else set())
+    runtime: Any = Liblxc({RULE} if had else set())
     permits = DeviceCgroup(running, plugged := {"stick": stick} if had else {})
     plugged["stick"] = stick
     permits.set_devices(after)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.storage.registry import find
-from lxdnode.node.instances.running.limits import ignored_rates
+from lxdnode.node.instances.lxc.limits import ignored_rates
 
 
 @pytest.mark.parametrize(

@@ -19,10 +19,10 @@ async def test_failed_remount_is_retried_with_exponential_backoff(tmp_path: Path
     present = AttachedDevice({"type": "lxcfs", "number": "1"}, [Mount(Path("/var/lib/lxcfs/proc/stat"), "/proc/stat")])
     running = SimpleNamespace(name="c1", alive=True, init=SimpleNamespace(pid=0))
     live: Any = SimpleNamespace(running=running, attached_devices={LXCFS: present}, lock=trio.Lock())
-    live.save_attached_devices = lambda file: save_attached_devices(file, live.attached_devices)
+    live.save_attached_devices = lambda: save_attached_devices(tmp_path / "c1/plugged", live.attached_devices)
     spawner: Any = None
     with capture_logs() as output, trio.move_on_after(4 * 3600):
-        await LxcfsWatcher(tmp_path).run(spawner, {"c1": live})
+        await LxcfsWatcher().run(spawner, {"c1": live})
     pauses = [entry["retry_in"] for entry in output if "retry_in" in entry]
     assert pauses[:4] == [4, 8, 16, 32]
     assert pauses[-1] == 3600 and len(pauses) < 20

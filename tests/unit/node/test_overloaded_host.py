@@ -16,9 +16,9 @@ from lxdnode.drivers.linux import timeouts
 from lxdnode.drivers.lxc import containers
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.instances import states
+from lxdnode.node.instances.lxc.limits import CgroupLimits
 from lxdnode.node.instances.records import Instance
 from lxdnode.node.instances.running import address_conflicts
-from lxdnode.node.instances.running.limits import CgroupLimits
 from lxdnode.node.members import peers
 
 

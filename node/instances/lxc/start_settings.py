@@ -1,6 +1,5 @@
 """Derive a container's templates, environment, AppArmor inputs and cgroup name from its configuration."""
 
-import resource
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -8,7 +7,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.linux import idmap, nvidia
 from lxdnode.drivers.linux.apparmor import Confinement
-from lxdnode.drivers.linux.cgroup import Layout
+from lxdnode.drivers.linux.cgroup import detect
 from lxdnode.drivers.linux.files import Root
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.records import Expanded
@@ -36,15 +35,6 @@ def apply_templates(instance: Expanded, rootfs: Path, disk_map: str) -> None:
         metadata.render_templates(
             rootfs.parent, root, triggers, metadata.Context(container, instance.config, instance.devices)
         )
-
-
-def raise_file_limit() -> None:
-    """Raise the soft open file limit to the hard limit, for this process and its containers.
-
-    Each container needs two pidfds, which would soon exhaust the usual limit of 1024.
-    """
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def environment(config: Mapping[str, str]) -> dict[str, str]:
@@ -84,9 +74,9 @@ def keys_with_prefix(config: Mapping[str, str], prefix: str) -> dict[str, str]:
     return {key.removeprefix(prefix): value for key, value in config.items() if key.startswith(prefix)}
 
 
-def check_image_requirements(config: Mapping[str, str], layout: Layout) -> None:
+def check_image_requirements(config: Mapping[str, str]) -> None:
     """Raise NodeError if a container's image needs cgroup v1, as systemd before 231 does, and this host has only v2."""
-    if config.get("image.requirements.cgroup") == "v1" and not layout.hierarchies:
+    if config.get("image.requirements.cgroup") == "v1" and not detect().hierarchies:
         raise NodeError(
             "The image used by this instance requires a CGroupV1 host system. Use a newer image, or boot the host with "
             "systemd.unified_cgroup_hierarchy=0"

@@ -12,7 +12,7 @@ import trio
 from lxdnode.drivers.device_parts import Access
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.linux.inotify import DirectoryWatch
-from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.lxc.handle import ContainerHandle
 from lxdnode.node.trio_util import run_until
 
 
@@ -21,27 +21,25 @@ class DeviceNodeWatcher:
 
     Args:
         live: Running containers by ID.
-        update: Schedules a live update of a container without waiting for it.
         pools: Directory in which the storage pools are mounted.
     """
 
-    def __init__(self, live: Mapping[str, InstanceHandle], update: Callable[[str], object], pools: Path) -> None:
+    def __init__(self, live: Mapping[str, ContainerHandle], pools: Path) -> None:
         self._pools = pools
         self._live = live
-        self._update = update
         self._changed = trio.Event()
 
     def refresh(self) -> None:
         """Rebuild the watch list because the configured devices have changed."""
         self._changed.set()
 
-    def add(self, live: InstanceHandle) -> None:
+    def add(self, live: ContainerHandle) -> None:
         """Watch the device nodes of a container that has started or was reattached, if it uses any."""
         if _watched_paths(live, self._pools):
             self.refresh()
 
-    async def run(self) -> None:
-        """Watch device nodes until cancelled.
+    async def run(self, update: Callable[[str], object]) -> None:
+        """Watch device nodes until cancelled, and call `update` with the ID of each affected container.
 
         The watches are rebuilt in each round, because a new entry may be a parent directory of a watched path. They are
         installed before the containers are updated, so no event is missed.
@@ -53,11 +51,11 @@ class DeviceNodeWatcher:
                 watch.add(path for paths in wanted.values() for path in paths)
                 for id in (id for id, paths in wanted.items() if paths):
                     self._live[id].device_cgroup.wake()
-                    self._update(id)
+                    update(id)
                 await run_until(watch.wait, self._changed.wait)
 
 
-def _watched_paths(live: InstanceHandle, pools: Path) -> set[Path]:
+def _watched_paths(live: ContainerHandle, pools: Path) -> set[Path]:
     """Return the device node paths that a container requests or still has, plus their symlink targets."""
     paths = {
         path for entry in live.desired_devices.values() for path in DEVICE_TYPES[entry["type"]].watched(entry, pools)

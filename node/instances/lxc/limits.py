@@ -18,7 +18,7 @@ from lxdnode.drivers.linux.cgroup import Layout, Setting
 from lxdnode.drivers.linux.disks import disks_of
 from lxdnode.drivers.linux.limits import Rates, parse_rates
 from lxdnode.drivers.storage.base import Driver
-from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.lxc.handle import ContainerHandle
 from lxdnode.node.profiles.instance_keys import parse_allowance
 from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.storage.manager import Storage
@@ -35,13 +35,13 @@ class CgroupLimits:
         pools: Directory in which the storage pools are mounted.
     """
 
-    def __init__(self, storage: Storage, layout: Layout, live: Mapping[str, InstanceHandle], pools: Path) -> None:
+    def __init__(self, storage: Storage, layout: Layout, live: Mapping[str, ContainerHandle], pools: Path) -> None:
         self._pools = pools
         self._storage = storage
         self._layout = layout
         self._live = live
         self._is_rebalance_due = False
-        self._unconfined = WeakKeyDictionary[InstanceHandle, Collection[int]]()
+        self._unconfined = WeakKeyDictionary[ContainerHandle, Collection[int]]()
         """The containers that were found to have all available CPUs, with those CPUs."""
 
     def start_settings(
@@ -58,7 +58,7 @@ class CgroupLimits:
             *(controller for controller in wanted if controller not in defaults or controller.controller == "pids"),
         ]
 
-    def apply(self, live: InstanceHandle, config: Mapping[str, str], devices: Devices, rootfs: Path) -> None:
+    def apply(self, live: ContainerHandle, config: Mapping[str, str], devices: Devices, rootfs: Path) -> None:
         """Apply a new configuration's limits to a running container. On DriverError, the old limits are restored."""
         old, new = settings(live.applied, self._layout), settings(config, self._layout)
         project = split_qualified(live.running.name)[0]
@@ -75,7 +75,7 @@ class CgroupLimits:
             live.running.groups.write(setting for setting in old if setting.controller in changed)
             raise
 
-    def reapply(self, live: InstanceHandle, rootfs: Path) -> None:
+    def reapply(self, live: ContainerHandle, rootfs: Path) -> None:
         """Rewrite a container's limits after a CRIU restore, which reinstates those from the time of the checkpoint.
 
         Raises:
@@ -130,7 +130,7 @@ class CgroupLimits:
         self._is_rebalance_due = False
         self.write_cpus(self.balance({}))
 
-    def _is_confined(self, live: InstanceHandle, available: Collection[int]) -> bool:
+    def _is_confined(self, live: ContainerHandle, available: Collection[int]) -> bool:
         """Return whether a container lacks some CPUs. Its cgroup is read once, not on each start or stop of another."""
         if self._unconfined.get(live) == available:
             return False

@@ -6,7 +6,6 @@ the same numbers. This code never mounts or waits for `InstanceHandle.lock`, sin
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Protocol
 
 import structlog
 import trio
@@ -14,20 +13,14 @@ import trio
 from lxdnode.drivers.device_parts import Access
 from lxdnode.drivers.devices import unix
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.lxc.containers import Runtime
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.records import Devices
 
 logger = structlog.get_logger(__name__)
 _RETRY_INTERVAL = 5.0
-"""Seconds between attempts to set a rule through the instance driver."""
-
-
-class DeviceRuleWriter(Protocol):
-    """The part of an instance driver that writes device cgroup rules."""
-
-    async def set_device_rule(self, name: str, rule: str, allowed: bool) -> None:
-        """Grant or revoke a rule such as `c 1:5 rwm`. After a DriverError, the change may still have been applied."""
+"""Seconds between attempts to set a rule through liblxc."""
 
 
 class DeviceCgroup:
@@ -44,7 +37,7 @@ class DeviceCgroup:
         self._attaching: dict[str, AttachedDevice] = {}
         self._granted = {part.rule for _, part in self._rules()}
         self._unconfirmed: set[str] = set()
-        """Rules in an unknown state: the driver did not respond, but may have applied the change."""
+        """Rules in an unknown state: liblxc did not respond, but may have applied the change."""
         self._lock = trio.Lock()
         self._due = trio.Event()
 
@@ -73,19 +66,19 @@ class DeviceCgroup:
         finally:
             self._attaching = {}
 
-    async def sync(self, writer: DeviceRuleWriter) -> None:
+    async def sync(self, runtime: Runtime) -> None:
         """Revoke the device rules that the container must not have, and grant the missing ones.
 
         Raises:
             DriverError: A rule could not be set. The background task keeps retrying.
         """
         try:
-            await self._set(writer, set())
+            await self._set(runtime, set())
         except BaseException:
             self.wake()
             raise
 
-    async def run(self, writer: DeviceRuleWriter) -> None:
+    async def run(self, runtime: Runtime) -> None:
         """Update the device rules whenever woken, until the container exits.
 
         Failures are retried indefinitely, because the removal of a device is signalled only once.
@@ -94,7 +87,7 @@ class DeviceCgroup:
             await self._due.wait()
             self._due = trio.Event()
             try:
-                await self._set(writer, self._unconfirmed)
+                await self._set(runtime, self._unconfirmed)
             except DriverError as error:
                 logger.warning(
                     "failed to set device cgroup rules, will retry", container=self._running.name, error=str(error)
@@ -102,7 +95,7 @@ class DeviceCgroup:
                 await trio.sleep(_RETRY_INTERVAL)
                 self.wake()
 
-    async def _set(self, writer: DeviceRuleWriter, forced: set[str]) -> None:
+    async def _set(self, runtime: Runtime, forced: set[str]) -> None:
         """Grant and revoke device cgroup rules until the container has exactly the desired rules.
 
         Args:
@@ -114,7 +107,7 @@ class DeviceCgroup:
             while self._running.alive and (due := (self._granted ^ (wanted := self._desired_rules())) | forced):
                 rule = min(due - wanted or due)
                 self._unconfirmed.add(rule)
-                await writer.set_device_rule(self._running.name, rule, rule in wanted)
+                await runtime.set_device_rule(self._running.name, rule, rule in wanted)
                 self._unconfirmed.remove(rule)
                 (self._granted.add if rule in wanted else self._granted.discard)(rule)
 

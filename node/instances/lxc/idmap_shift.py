@@ -22,6 +22,7 @@ from lxdnode.drivers.storage.btrfs import nesting
 from lxdnode.drivers.storage.keys import LAST_MAP, SHIFTED, UNMAPPED
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.intents import SHIFTS
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.local_state import log_recovery_errors
@@ -32,9 +33,6 @@ from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import Volume, to_driver_volume
 from lxdnode.node.store.tables import Tx
-
-RunningContainerDevices = Callable[[], Iterable[tuple[str, str, Iterable[Mapping[str, str]]]]]
-"""Callable that yields (ID, name, device configurations) for each running container."""
 
 
 class ShiftIntent(msgspec.Struct):
@@ -126,7 +124,6 @@ class RootfsShifter:
         self._node = node
         self._storage = storage
         self._shifts = Shifter(node, SHIFTS, instance_db.set_disk_idmap)
-        self.clear_intent = self._shifts.clear_intent
 
     async def prepare(self, instance: Expanded, rootfs: Path) -> tuple[bool, str]:
         """Prepare the file ownership of a rootfs for a start.
@@ -137,7 +134,7 @@ class RootfsShifter:
         Returns:
             Whether to use an ID-mapped mount, and the encoded on-disk ID map.
         """
-        old = await self._shifts.current_idmap(instance.id, rootfs, _rootfs_idmap(instance))
+        old = await self._shifts.current_idmap(instance.id, rootfs, rootfs_idmap(instance))
         new = instance.idmap
         if not old and (not new or await trio.to_thread.run_sync(_can_map_rootfs, rootfs)):
             return bool(new), encode(())
@@ -148,7 +145,7 @@ class RootfsShifter:
             )
         if old != new:
             await self._shifts.shift(
-                instance.id, rootfs, lambda: _rootfs_idmap(expand(self._node.store.view(), instance.id)), new
+                instance.id, rootfs, lambda: rootfs_idmap(expand(self._node.store.view(), instance.id)), new
             )
         return False, encode(new)
 
@@ -159,9 +156,9 @@ class RootfsShifter:
                 try:
                     instance = expand(self._node.store.view(), id)
                     rootfs = self._storage.root(instance.container.pool, instance.qualified_name)
-                    await self._shifts.current_idmap(id, rootfs, _rootfs_idmap(instance))
+                    await self._shifts.current_idmap(id, rootfs, rootfs_idmap(instance))
                 except NotFound:
-                    await self.clear_intent(id)
+                    await self._shifts.clear_intent(id)
 
 
 def _can_map_rootfs(rootfs: Path) -> bool:
@@ -169,7 +166,8 @@ def _can_map_rootfs(rootfs: Path) -> bool:
     return not is_true(os.environ.get("LXD_IDMAPPED_MOUNTS_DISABLE")) and supports_idmapped_mount(rootfs)
 
 
-def _rootfs_idmap(instance: Expanded) -> IdMap:
+def rootfs_idmap(instance: Expanded) -> IdMap:
+    """Return the ID map by which a container's files are shifted on disk."""
     return decode(instance.status.volatile.get("volatile.last_state.idmap", ""))
 
 
@@ -181,11 +179,11 @@ class VolumeShifter:
     Methods raise DriverError or NodeError.
     """
 
-    def __init__(self, node: Node, pools: Pools, users: RunningContainerDevices) -> None:
+    def __init__(self, node: Node, pools: Pools, live: Mapping[str, InstanceHandle]) -> None:
         self._node = node
         self._pools = pools
         self._shifts = Shifter(node, volume_snapshots.SHIFTS, volumes_db.set_disk_idmap)
-        self._users = users
+        self._live = live
         self._starting: list[tuple[str, str]] = []
         """(container ID, volume ID) for each volume that a container is about to use."""
 
@@ -227,12 +225,12 @@ class VolumeShifter:
         starting = {
             instance_id: view.get(CONTAINERS, instance_id) for instance_id, volume in self._starting if volume == id
         }
-        running = {
-            instance_id: name
-            for instance_id, name, disks in self._users()
-            if id in self._volumes(split_qualified(name)[0], disks)
-        }
-        return {instance_id: record.qualified_name for instance_id, record in starting.items() if record} | running
+        names = {instance_id: record.qualified_name for instance_id, record in starting.items() if record}
+        for live in self._live.values():
+            disks = (device.entry for device in live.attached_devices.values())
+            if id in self._volumes(split_qualified(live.running.name)[0], disks):
+                names[live.id] = live.running.name
+        return names
 
     def _volumes(self, project: str, disks: Iterable[Mapping[str, str]]) -> set[str]:
         """Return the IDs of this member's custom volumes that disk devices in a project refer to."""
