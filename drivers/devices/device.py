@@ -1,6 +1,5 @@
 """Interface that every device type implements: its configuration keys, validation and start callbacks."""
 
-from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -10,6 +9,7 @@ from urllib.parse import quote
 from lxdnode.drivers import device_parts
 from lxdnode.drivers.config import Key, Table
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux.idmap import IdMap
 
 UNKNOWN_OPTION = 'Invalid device option "{key}"'

@@ -1,6 +1,5 @@
 """The `disk` device type: the root file system, bind mounts and custom volumes."""
 
-from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES
 import stat
 import subprocess
 from collections.abc import Iterator
@@ -12,6 +11,7 @@ from lxdnode.drivers.devices import source_path
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
 from lxdnode.drivers.devices.unix import cgroup_rules
 from lxdnode.drivers.errors import DriverError, InvalidSetting
+from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.lxc import mounts
 from lxdnode.drivers.storage.btrfs.subvolumes import is_in_btrfs
@@ -233,5 +233,6 @@ DISK = DeviceType(
         only_off("Attaching the volume of a virtual machine", "source.type", off="custom"),
         *only_for("`ceph:` and `cephfs:` sources", "ceph.cluster_name", "ceph.user_name"),
         *only_for("virtual machines", "io.threads"),
-    ), instance_types=INSTANCE_TYPES
+    ),
+    instance_types=INSTANCE_TYPES,
 )

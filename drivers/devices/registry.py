@@ -1,6 +1,5 @@
 """Registry of device types, and validation of a container's or profile's devices."""
 
-from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES
 import re
 from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address
@@ -18,6 +17,7 @@ from lxdnode.drivers.devices.unix import UNIX_BLOCK, UNIX_CHAR
 from lxdnode.drivers.devices.unix_hotplug import UNIX_HOTPLUG
 from lxdnode.drivers.devices.usb import USB
 from lxdnode.drivers.errors import with_remedy
+from lxdnode.drivers.instance_type import INSTANCE_TYPES
 
 NONE = DeviceType("none", (), no_validation, lambda context: [], instance_types=INSTANCE_TYPES)
 """The `none` device type, which masks a profile's device of the same name."""

@@ -3,7 +3,6 @@
 Unsupported keys that a container brought from a newer server are preserved.
 """
 
-from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,7 +13,7 @@ from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.keys import expand_network, network_type_error, static_address_error
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, missing_address_error
-from lxdnode.drivers.devices.registry import root_disk, validate_devices, without_kept_keys
+from lxdnode.drivers.devices.registry import DEVICE_TYPES, root_disk, validate_devices, without_kept_keys
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network.dnsmasq import dns_label
 from lxdnode.drivers.network.fan import is_fan

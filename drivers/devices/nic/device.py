@@ -1,6 +1,5 @@
 """The `nic` device type: network interfaces of containers."""
 
-from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES
 import secrets
 from collections.abc import Collection
 from typing import Literal
@@ -14,6 +13,7 @@ from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Pa
 from lxdnode.drivers.devices.nic import hotplug, keys, routing, spoof_filter, sriov, vlans
 from lxdnode.drivers.devices.nic.keys import ADDRESSED_TYPES, NIC_KEYS, expand_network
 from lxdnode.drivers.errors import InvalidSetting
+from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.drivers.linux import netlink
 from lxdnode.drivers.network import interfaces, openvswitch
 from lxdnode.drivers.network.allocation import NONE
@@ -201,5 +201,6 @@ NIC = DeviceType(
     unused=keys.unused,
     fixed_keys=_fixed_keys,
     unsupported=keys.UNSUPPORTED,
-    ignored=keys.IGNORED, instance_types=INSTANCE_TYPES
+    ignored=keys.IGNORED,
+    instance_types=INSTANCE_TYPES,
 )

@@ -4,6 +4,7 @@ Callers must validate the request and hold the container's lock. At daemon start
 only from /proc.
 """
 
+from lxdnode.drivers.instance_type import CONTAINER
 import os
 import resource
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -288,8 +289,9 @@ class Runner:
         self._apply_missed_changes(instance)
         if driver.checkpoints and _has_checkpoint(volume):
             await driver.checkpoints.delete(id)
+        current_map = instance.idmap if instance.type == CONTAINER else None
         report = partial(
-            self.reports.report, id, RUNNING, event, started=True, idmap=instance.idmap, host_names=live.host_names
+            self.reports.report, id, RUNNING, event, started=True, idmap=current_map, host_names=live.host_names
         )
         if held:
             live.held = report

@@ -99,7 +99,7 @@ ALLOWED_CALLS = {
     "node/instances/driver/handle.py: os.open": _OWN,
     "node/instances/driver/attached_devices.py: temporary.write_bytes": _OWN,
     "node/instances/driver/attached_devices.py: file.read_bytes": _OWN,
-    "node/instances/files.py: Process.open": "a pidfd of the daemon's own child",
+    "node/instances/lxc/handle.py: Process.open": "a pidfd of the daemon's own child",
     "node/instances/files.py: command.running": "cat gets no path, only a descriptor that Root has opened",
     "node/instances/logs.py: shutil.rmtree": _OWN,
     "node/instances/instance_types.py: "
