@@ -4,7 +4,6 @@ Callers must validate the request and hold the container's lock. At daemon start
 only from /proc.
 """
 
-from lxdnode.drivers.instance_type import CONTAINER
 import os
 import resource
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -18,6 +17,7 @@ import trio
 
 from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.storage.base import POOLS, STATE
 from lxdnode.node.auth.identity import current_requestor
