@@ -277,7 +277,7 @@ class _Daemon:
         last_error = ""
         while True:
             try:
-                async with node.locks.hold("certificate", "start"):  # Starting discards any announced new key.
+                async with node.locks.hold_named("certificate", "start"):  # Starting discards any announced new key.
                     started = await node.store.transact(
                         lambda tx: member_db.record_start(tx, node.member, node.client_keypair, VERSION),
                         requestor="daemon",

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 import structlog
@@ -67,6 +67,14 @@ N = TypeVar("N", bound=msgspec.Struct)
 
 
 @dataclass(frozen=True)
+class StateKind(Generic[N]):
+    """One kind of local state: the name of its directory, and the type of its entries."""
+
+    directory: str
+    type: type[N]
+
+
+@dataclass(frozen=True)
 class _Change:
     content: bytes | None
     done: trio.Event
@@ -93,38 +101,38 @@ class LocalState:
         for unfinished in directory.glob("*/.*"):
             unfinished.unlink()
 
-    async def put(self, kind: str, name: str, value: msgspec.Struct) -> None:
+    async def put(self, kind: StateKind[N], name: str, value: N) -> None:
         """Atomically and durably write a local state entry, replacing any previous one."""
         content = msgspec.msgpack.encode(value)
-        await self._change(kind, name, content, partial(_write, content=content))
+        await self._change(kind.directory, name, content, partial(_write, content=content))
 
-    def get(self, kind: str, name: str, type: type[N]) -> N | None:
+    def get(self, kind: StateKind[N], name: str) -> N | None:
         """Return the local state entry with the given kind and name, or None."""
-        content = self._read(kind, name)
-        return None if content is None else msgspec.msgpack.decode(content, type=type)
+        content = self._read(kind.directory, name)
+        return None if content is None else msgspec.msgpack.decode(content, type=kind.type)
 
-    def names(self, kind: str) -> list[str]:
+    def names(self, kind: StateKind[Any]) -> list[str]:
         """Return the sorted names of all local state entries of one kind."""
         changes = self._changes.copy()  # A transaction function may call this in a thread.
-        directory = self._directory / kind
+        directory = self._directory / kind.directory
         exists = {path.name: path.name[0] != "." for path in directory.iterdir()} if directory.exists() else {}
-        exists |= {key[1]: change.content is not None for key, change in changes.items() if key[0] == kind}
+        exists |= {key[1]: change.content is not None for key, change in changes.items() if key[0] == kind.directory}
         return sorted(name for name in exists if exists[name])
 
-    def all(self, kind: str, type: type[N]) -> Iterator[tuple[str, N]]:
+    def all(self, kind: StateKind[N]) -> Iterator[tuple[str, N]]:
         """Yield (name, value) for every local state entry of one kind, sorted by name."""
         for name in self.names(kind):
-            if (value := self.get(kind, name, type)) is not None:
+            if (value := self.get(kind, name)) is not None:
                 yield name, value
 
-    async def delete(self, kind: str, name: str, *, durably: bool = False) -> None:
+    async def delete(self, kind: StateKind[Any], name: str, *, durably: bool = False) -> None:
         """Delete a local state entry if it exists.
 
         Without `durably`, the entry may reappear after a power failure and be processed again. Set it if repeating the
         work would destroy newer data.
         """
-        if (kind, name) in self._changes or self._directory.joinpath(kind, name).exists():
-            await self._change(kind, name, None, partial(_remove, durably=durably))
+        if (kind.directory, name) in self._changes or self._directory.joinpath(kind.directory, name).exists():
+            await self._change(kind.directory, name, None, partial(_remove, durably=durably))
 
     def _read(self, kind: str, name: str) -> bytes | None:
         if change := self._changes.get((kind, name)):

@@ -1,8 +1,6 @@
 """State shared by all daemon services: the database, keys, cluster peers and per-object locks."""
 
-import re
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -10,8 +8,8 @@ from pathlib import Path
 import trio
 
 from lxdnode.node.auth.trust import Authenticator, CandidLogins
-from lxdnode.node.errors import instance_busy
 from lxdnode.node.local_state import LocalState
+from lxdnode.node.locks import Locks
 from lxdnode.node.members.db import find_member
 from lxdnode.node.members.members import Members
 from lxdnode.node.members.peers import Peers
@@ -25,110 +23,6 @@ from lxdnode.node.tasks import TaskRunner
 from lxdnode.node.tls.crl import read_revoked_serials
 from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.raft.node import RaftNode
-
-_UUID = re.compile("[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-
-
-@dataclass(eq=False)
-class _Session:
-    id: str
-    compatible: Collection[str]
-    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    ended: trio.Event = field(default_factory=trio.Event)
-
-
-class Locks:
-    """In-process locks that serialize changes to an object on this host.
-
-    There is one lock per object ID. It is created on first use and dropped when no task holds or awaits it.
-    """
-
-    def __init__(self) -> None:
-        self._locks: dict[str, trio.Lock] = {}
-        self._holders: dict[str, str] = {}
-        self._pins: list[tuple[str, str]] = []
-        self._sessions: list[_Session] = []
-
-    @asynccontextmanager
-    async def hold(self, id: str, action: str) -> AsyncIterator[None]:
-        """Hold an object's lock for the duration of the block.
-
-        `action`, such as `start`, is what `Locks.holder` returns while the lock is held.
-        """
-        async with self.hold_briefly(id):
-            self._holders[id] = action
-            try:
-                for session in [one for one in self._sessions if one.id == id and action not in one.compatible]:
-                    session.scope.cancel()
-                    await session.ended.wait()
-                yield
-            finally:
-                del self._holders[id]
-
-    @asynccontextmanager
-    async def hold_briefly(self, id: str) -> AsyncIterator[None]:
-        """Hold an object's lock without appearing as its holder, so that operations wait instead of failing as busy."""
-        lock = self._locks.setdefault(id, trio.Lock())
-        try:
-            async with lock:
-                yield
-        finally:
-            if not lock.locked() and not lock.statistics().tasks_waiting:
-                self._locks.pop(id, None)
-
-    @contextmanager
-    def session(self, id: str, compatible: Collection[str]) -> Iterator[None]:
-        """Use an object during the block without its lock, until an action needs the object for itself.
-
-        An action that is not in `compatible` cancels the block and waits for its end.
-
-        Raises:
-            NodeError: Such an action is running.
-        """
-        if (holder := self.holder(id)) is not None and holder not in compatible:
-            raise instance_busy(holder)
-        session = _Session(id, compatible)
-        self._sessions.append(session)
-        try:
-            with session.scope:
-                yield
-        finally:
-            self._sessions.remove(session)
-            session.ended.set()
-
-    def session_count(self, id: str) -> int:
-        """Return the number of sessions that are using an object."""
-        return sum(session.id == id for session in self._sessions)
-
-    @contextmanager
-    def pin(self, id: str, action: str) -> Iterator[None]:
-        """Mark an object as being read by `action` while the block runs, without taking its lock.
-
-        Several such marks (pins) can exist at once. `pinned_by` reports them.
-        """
-        self._pins.append((id, action))
-        try:
-            yield
-        finally:
-            self._pins.remove((id, action))
-
-    def pinned_by(self, id: str) -> str | None:
-        """Return the name of an action that is reading an object without holding its lock, or None."""
-        return next((action for pinned, action in self._pins if pinned == id), None)
-
-    @property
-    def is_any_object_held(self) -> bool:
-        """Whether any container or volume is locked. Their IDs are UUIDs, whereas other locks use names."""
-        return any(_UUID.fullmatch(id) for id in self._holders)
-
-    @property
-    def held(self) -> dict[str, str]:
-        """Map from each locked object ID to the action that holds its lock."""
-        return dict(self._holders)
-
-    def holder(self, id: str) -> str | None:
-        """Return the name of the action that holds an object's lock, or None."""
-        return self._holders.get(id)
 
 
 @dataclass

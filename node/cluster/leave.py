@@ -15,6 +15,7 @@ from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances.failover import db as failover_db
 from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.local_state import StateKind
 from lxdnode.node.members import db as member_db
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.state import Node
@@ -24,7 +25,6 @@ from lxdnode.raft import recovery
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
-_DEPARTURES = "departures"
 _REMOVAL_TIMEOUT = 3.0
 """Seconds that a member asked to leave waits to see its removal in the Raft log. Otherwise it leaves when it does."""
 
@@ -34,6 +34,9 @@ class _ResetIntent(msgspec.Struct):
 
     It is written only if the member had no data of its own.
     """
+
+
+_DEPARTURES = StateKind("departures", _ResetIntent)
 
 
 class ClusterLeave:
@@ -72,7 +75,7 @@ class ClusterLeave:
         Raises:
             NodeError: The server has data that no other member has.
         """
-        async with self._node.locks.hold("cluster", "leave"):
+        async with self._node.locks.hold_named("cluster", "leave"):
             # This can be triggered twice: by the removing member's request and by the Raft log.
             if not member_db.is_clustered(self._node.store.view()) or not await self._is_removal_confirmed():
                 return
@@ -96,7 +99,7 @@ class ClusterLeave:
         Raises:
             Invalid: The server is not clustered, or is still a member of its cluster.
         """
-        async with self._node.locks.hold("cluster", "leave"):
+        async with self._node.locks.hold_named("cluster", "leave"):
             if not member_db.is_clustered(self._node.store.view()):
                 raise Invalid("This server is not in a cluster")
             if not self._node.store.exclusion_reason:
@@ -114,9 +117,7 @@ class ClusterLeave:
             record.qualified_name for _id, record in view.all(CONTAINERS) if record.member == node.member
         ]
         storage = self._resources.storage
-        if (
-            node.local_state.get(_DEPARTURES, self._membership, _ResetIntent) is None
-        ):  # Otherwise it has unmounted them itself.
+        if node.local_state.get(_DEPARTURES, self._membership) is None:  # Otherwise it has unmounted them itself.
             container_names += storage.unmounted(view)
         return sorted({*container_names, *storage.custom_volumes(view, node.member), *await storage.orphan_paths(view)})
 

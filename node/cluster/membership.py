@@ -84,7 +84,7 @@ class Membership:
 
         async def run(_operation: Operation) -> None:
             node = self._node
-            async with node.locks.hold("cluster", "found"):
+            async with node.locks.hold_named("cluster", "found"):
                 if member_db.is_clustered(node.store.view()):
                     raise NodeError(
                         "inconsistent state: found leftover cluster certificate: this server is already clustered"
@@ -211,7 +211,7 @@ class Membership:
                 raise NodeError(_CLUSTERED)
             self._join = join
             try:
-                async with node.locks.hold("cluster", "join"):
+                async with node.locks.hold_named("cluster", "join"):
                     # It may have bootstrapped one while this waited for the lock.
                     if member_db.is_clustered(node.store.view()):
                         raise NodeError(_CLUSTERED)

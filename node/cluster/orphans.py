@@ -132,7 +132,7 @@ class Orphans:
         Raises:
             NodeError: It cannot currently be confirmed that they are orphaned.
         """
-        async with self._node.locks.hold("unknown", "adopt or forget"):
+        async with self._node.locks.hold_named("unknown", "adopt or forget"):
             if await self._node.store.barrier() is not None:
                 raise NodeError(
                     "Cannot confirm which volumes are orphaned without quorum: try again when a majority of "

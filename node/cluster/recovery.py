@@ -23,6 +23,7 @@ from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.backups import signing
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.locks import Action
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.networks.records import FORWARDS, NETWORKS
@@ -152,7 +153,7 @@ class Recovery:
             raise Invalid("This server is already being recovered")
         self._recovering = True
         try:
-            async with self._node.locks.hold("cluster", "recover"):
+            async with self._node.locks.hold_named("cluster", "recover"):
                 return await self._recover()
         finally:
             self._recovering = False
@@ -249,7 +250,7 @@ class Recovery:
         Raises:
             Invalid: The backup is damaged, or cannot be restored on this server.
         """
-        async with self._node.locks.hold("cluster", "restore"):
+        async with self._node.locks.hold_named("cluster", "restore"):
             _contents, restored = await self._adapt(data)
         own = member_db.members(restored.tx)[0]
         pools = sorted(pool.name for pool in restored.pools.missing.values())
@@ -264,7 +265,7 @@ class Recovery:
             Invalid: The backup is damaged, or cannot be restored on this server.
             NodeError: A pool cannot be created. Nothing was changed.
         """
-        async with self._node.locks.hold("cluster", "restore"):
+        async with self._node.locks.hold_named("cluster", "restore"):
             before = self._node.store.view()
             contents, restored = await self._adapt(data)
             epoch = max(self._node.log.identity.epoch, contents.identity.epoch) + 1
@@ -308,7 +309,7 @@ class Recovery:
         runner = self._resources.containers.runner
         await runner.discovered.wait()
         for id, _container in self._node.store.view().all(CONTAINERS):
-            async with self._node.locks.hold(id, "take up"):
+            async with self._node.locks.hold(id, Action.REATTACH):
                 with log_recovery_errors(container=id):
                     await runner.reattach(id)
         await runner.reattacher.report_stopped()

@@ -15,6 +15,7 @@ from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import db as container_db
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.local_state import StateKind
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.networks.records import NETWORKS
@@ -31,7 +32,6 @@ logger = structlog.get_logger(__name__)
 LEAVE_TIMEOUT = 30.0
 """Seconds within which a leaving member must lose its vote, and again within which it must confirm its reset."""
 
-_REMOVALS = "removals"
 _ROLLBACK_RETRY_INTERVAL = 5.0
 """Seconds between attempts to roll back a failed removal."""
 TxFunction = Callable[[Tx], None]
@@ -41,6 +41,9 @@ _POLL_INTERVAL = 10.0
 
 class _RemovalIntent(msgspec.Struct):
     """Intent record for a member removal that this member is performing, keyed by the ID of the member to remove."""
+
+
+_REMOVALS = StateKind("removals", _RemovalIntent)
 
 
 class MemberRemovals:
@@ -112,7 +115,7 @@ class MemberRemovals:
             for manager in self._resources:
                 manager.check_removable(view, departing.number)
             member_db.check_removable(view)
-        async with node.locks.hold("removal", name):
+        async with node.locks.hold_named("removal", name):
             await node.local_state.put(_REMOVALS, str(departing.number), _RemovalIntent())
             await self._remove(departing, force, requestor)
             await node.local_state.delete(_REMOVALS, str(departing.number))
@@ -194,7 +197,7 @@ class MemberRemovals:
 
     async def _roll_back_all(self, raft: RaftNode) -> None:
         await raft.wait_until_caught_up()
-        async with self._node.locks.hold("removal", "keep"):
+        async with self._node.locks.hold_named("removal", "keep"):
             for number in self._node.local_state.names(_REMOVALS):
                 await self._roll_back(int(number), f"member:{self._node.member}")
 

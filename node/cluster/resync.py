@@ -17,7 +17,7 @@ from lxdnode.node.cluster.accept_join import PeerInfo, peer_infos, resolve_membe
 from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.connection import request
-from lxdnode.node.local_state import LocalState
+from lxdnode.node.local_state import LocalState, StateKind
 from lxdnode.node.members.db import is_clustered, members
 from lxdnode.node.members.peers import dial_member, dial_raft
 from lxdnode.node.store.tables import View
@@ -28,7 +28,6 @@ from lxdnode.raft.storage.log import Identity
 
 logger = structlog.get_logger(__name__)
 
-KIND, NAME = "cluster", "members"
 RETRY_INTERVAL = 1.0
 """Seconds between rounds of requests to all members. There is no event when an offline member returns."""
 REQUEST_TIMEOUT = 15.0
@@ -46,6 +45,10 @@ class SavedMembership(msgspec.Struct, frozen=True):
 
     identity: Identity
     members: list[PeerInfo]
+
+
+KIND = StateKind("cluster", SavedMembership)
+NAME = "members"
 
 
 class ResyncResponse(msgspec.Struct, frozen=True):
@@ -70,13 +73,13 @@ async def save_membership(local_state: LocalState, raft: RaftNode) -> None:
         await local_state.delete(KIND, NAME)
         return
     membership = SavedMembership(identity, peer_infos(members(view)))
-    if local_state.get(KIND, NAME, SavedMembership) != membership:
+    if local_state.get(KIND, NAME) != membership:
         await local_state.put(KIND, NAME, membership)
 
 
 def load_membership(local_state: LocalState) -> SavedMembership | None:
     """Return the saved identity and the list of other members, or None if this server has no other members."""
-    membership = local_state.get(KIND, NAME, SavedMembership)
+    membership = local_state.get(KIND, NAME)
     others = (
         [member for member in membership.members if member.number != membership.identity.member] if membership else []
     )

@@ -88,7 +88,7 @@ class ResourceReconciler(ABC, Generic[D]):
 
         Raises if the host still does not match the record.
         """
-        async with self._node.locks.hold(f"{self._resource_type.kind}:{id}", "reconcile"):
+        async with self._node.locks.hold_named(f"{self._resource_type.kind}:{id}", "reconcile"):
             await self._reconcile(id)
 
     async def _reconcile(self, id: str) -> None:
@@ -437,7 +437,7 @@ class ResourceReconciler(ABC, Generic[D]):
         self._leaving_raft = None if only_created_by_join else self._node.log
         for id, record in self._node.store.view().all(self._resource_type.table):
             if (not only_created_by_join or id in self._created_by_join) and record.name not in kept:
-                async with self._node.locks.hold(f"{self._resource_type.kind}:{id}", "remove"):
+                async with self._node.locks.hold_named(f"{self._resource_type.kind}:{id}", "remove"):
                     await self.remove_from_host(
                         self._resource_type.for_rollback(record) if only_created_by_join else record
                     )

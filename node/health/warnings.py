@@ -17,14 +17,13 @@ from msgspec.structs import replace
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.health.checks import run_checks
 from lxdnode.node.health.findings import Context, Finding, Report, RunningDaemon
-from lxdnode.node.local_state import LocalState
+from lxdnode.node.local_state import LocalState, StateKind
 from lxdnode.node.members.db import name_of
 
 logger = structlog.get_logger(__name__)
 
 Status = Literal["new", "acknowledged", "resolved"]
 _KEEP_RESOLVED = timedelta(days=1)
-_KIND, _NAME = "warnings", "all"
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -40,6 +39,10 @@ class Record(msgspec.Struct, frozen=True):
 
 class _Saved(msgspec.Struct):
     warnings: dict[str, Record]
+
+
+_KIND = StateKind("warnings", _Saved)
+_NAME = "all"
 
 
 def _identity(finding: Finding) -> tuple[str, str]:
@@ -169,7 +172,7 @@ class Warnings:
 
     def _load(self) -> dict[str, Record]:
         try:
-            saved = self._file.get(_KIND, _NAME, _Saved)
+            saved = self._file.get(_KIND, _NAME)
         except (OSError, msgspec.DecodeError) as error:  # The next check finds the current problems again.
             logger.warning("failed to read the saved warnings", error=str(error))
             return {}

@@ -87,7 +87,7 @@ class Downloads:
         remote_image = await server.find(source.alias)
         if is_fingerprint(source.alias):  # The server could use the fingerprint as an alias of another image.
             _require_same(remote_image.fingerprint, source.alias)
-        async with self._node.locks.hold(f"download:{source.server}:{remote_image.fingerprint}", "download"):
+        async with self._node.locks.hold_named(f"download:{source.server}:{remote_image.fingerprint}", "download"):
             is_new = self._existing(options.project, remote_image) is None and await self._download_and_add(
                 server, source, remote_image, requestor, report, options
             )

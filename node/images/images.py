@@ -16,7 +16,7 @@ from lxdnode.node.images import db
 from lxdnode.node.images.files import PARTS, ImageFiles, IncomingImage, files_of, remove, remove_partial
 from lxdnode.node.images.metadata import check_file_boundary, check_not_truncated, describe
 from lxdnode.node.images.records import IMAGES, Image
-from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.local_state import StateKind, log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.projects.uploads import Upload
 from lxdnode.node.reconcile.loop import Reconciler
@@ -25,11 +25,13 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
-_INTENTS = "images"
 
 
 class ImageIntent(msgspec.Struct):
     """Intent record, keyed by fingerprint, for image files that have their final names but no database record yet."""
+
+
+_INTENTS = StateKind("images", ImageIntent)
 
 
 @dataclass(frozen=True)
@@ -68,7 +70,7 @@ class Images:
 
         The database must be up to date. A member without quorum does not know how much of its log is committed.
         """
-        for fingerprint, _intent in list(self._node.local_state.all(_INTENTS, ImageIntent)):
+        for fingerprint, _intent in list(self._node.local_state.all(_INTENTS)):
             async with self.lock(fingerprint, "clean"):
                 with log_recovery_errors(image=fingerprint):
                     if self.local_files(fingerprint) is None:
@@ -185,7 +187,7 @@ class Images:
 
     def lock(self, fingerprint: str, action: str) -> AbstractAsyncContextManager[None]:
         """Return the lock for adding or removing an image's files on this member."""
-        return self._node.locks.hold(f"image:{fingerprint}", action)
+        return self._node.locks.hold_named(f"image:{fingerprint}", action)
 
     async def publish(self, project: str, incoming: IncomingImage, image: Image, requestor: str) -> bool:
         """Add a completely received image to the cluster. Return False if another member added it first.

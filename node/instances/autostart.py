@@ -13,6 +13,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.locks import Action
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.state import Node
 
@@ -21,7 +22,7 @@ _START_TIMEOUT = 30.0
 """Seconds to wait for one container's start before moving on to the next. Container root, or the author of its image or
 checkpoint, can make a start hang forever.
 """
-_START_ACTIONS = ("start", "restart")
+_START_ACTIONS = (Action.START, Action.RESTART)
 """Lock actions after which a container is running. A reboot from inside the container counts as a start."""
 _DEFAULT_SHUTDOWN_TIMEOUT = 30
 """Default number of seconds that a container gets to shut down when the host shuts down."""
@@ -129,7 +130,7 @@ class Autostart:
         lifecycle, locks = self._containers, self._node.locks
         if lifecycle.runner.live(instance.id) is None and locks.holder(instance.id) in _START_ACTIONS:
             with trio.move_on_after(_START_TIMEOUT):
-                async with locks.hold(instance.id, "stop"):
+                async with locks.hold(instance.id, Action.STOP):
                     pass  # The start has now succeeded or failed.
         live = lifecycle.runner.live(instance.id)
         if live is None:

@@ -18,18 +18,14 @@ from lxdnode.node.errors import NodeError, Unavailable, instance_busy
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
-from lxdnode.node.instances.lifecycle import COPY_ACTIONS
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.locks import Effect
 from lxdnode.node.state import Node
 from lxdnode.node.trio_util import run_until
 
 MAX_SFTP_SESSIONS = 64
 """Maximum concurrent SFTP sessions per container. Each is a process on the host."""
-_KEEP_FILES = COPY_ACTIONS | {"update", "freeze", "unfreeze", "delete a snapshot", "rename a snapshot", "take up"}
-"""Lock actions that leave a container's files where they are, so that an SFTP session can continue."""
-_KEEP_RUNNING_FILES = _KEEP_FILES | {"start", "stop", "restart"}
-"""The same for a running container, whose sessions end when it has stopped."""
 
 
 def open_root(node: Node, runner: Runner, id: str) -> Root:
@@ -97,7 +93,7 @@ async def serve_sftp(node: Node, runner: Runner, id: str, relay: Callable[[trio.
         NodeError: The container is busy, or the server did not start.
     """
     live = runner.live(id)
-    with node.locks.session(id, _KEEP_RUNNING_FILES if live else _KEEP_FILES):
+    with node.locks.session(id, {Effect.REPLACES_FILES} if live else {Effect.REPLACES_FILES, Effect.POWER}):
         if node.locks.session_count(id) > MAX_SFTP_SESSIONS:
             raise Unavailable(f"The container already has {MAX_SFTP_SESSIONS} SFTP sessions. Close some of them")
         if intents.readable(node, id).phase == "moving" or runner.lease.is_handing_over(id):

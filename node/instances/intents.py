@@ -5,19 +5,18 @@ rolls back the work that it describes. This module defines the formats. Recovery
 work. Container names in these records are qualified names.
 """
 
-from typing import Literal
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Literal
 
 import msgspec
 
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances.records import CONTAINERS, Instance, expand
-from lxdnode.node.local_state import LocalState
+from lxdnode.node.local_state import LocalState, N, StateKind
 from lxdnode.node.state import Node
+from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import View
-
-VOLUMES, SHIFTS, CHECKPOINTS, SNAPSHOTS, MOVES = "containers", "owners", "checkpoints", "snapshots", "moves"
-REFRESHES = "refreshes"
-"""Kinds of intent records. Snapshot intents are keyed by snapshot ID, all others by container ID."""
 
 
 class VolumeIntent(msgspec.Struct):
@@ -106,23 +105,59 @@ class MoveIntent(msgspec.Struct):
     operation: str = ""
 
 
+@dataclass(frozen=True, kw_only=True)
+class IntentKind(StateKind[N]):
+    """One kind of intent record for an instance.
+
+    Attributes:
+        survives_takeover: The work concerns data on this host, so it is recovered even if another member has taken the
+            instance over. Otherwise the record is dropped, because the instance's volumes have changed since.
+        deletes_volume: Recovery deletes the volume if the database lacks the instance.
+        owner: Returns the instance's ID from a record. None if the records are keyed by that ID.
+    """
+
+    survives_takeover: bool
+    deletes_volume: bool
+    owner: Callable[[N], str] | None = None
+
+
+VOLUMES = IntentKind("containers", VolumeIntent, survives_takeover=False, deletes_volume=True)
+SHIFTS = IntentKind("owners", ShiftIntent, survives_takeover=False, deletes_volume=False)
+REFRESHES = IntentKind("refreshes", RefreshIntent, survives_takeover=False, deletes_volume=False)
+SNAPSHOTS = IntentKind(
+    "snapshots", SnapshotIntent, survives_takeover=False, deletes_volume=False, owner=lambda intent: intent.container
+)
+CHECKPOINTS = IntentKind("checkpoints", CheckpointIntent, survives_takeover=True, deletes_volume=False)
+MOVES = IntentKind("moves", MoveIntent, survives_takeover=True, deletes_volume=True)
+_KINDS: tuple[IntentKind[Any], ...] = (VOLUMES, SHIFTS, REFRESHES, SNAPSHOTS, CHECKPOINTS, MOVES)
+
+
+def _owners(local_state: LocalState, kind: IntentKind[N]) -> dict[str, str]:
+    """Return the instance ID for each intent record of a kind, by the record's name."""
+    if kind.owner:
+        return {name: kind.owner(intent) for name, intent in local_state.all(kind)}
+    return {id: id for id in local_state.names(kind)}
+
+
 def containers_with_intents(local_state: LocalState) -> set[str]:
     """Return the IDs of the containers that have intent records left by a previous daemon process."""
-    pending = {id for kind in (CHECKPOINTS, VOLUMES, MOVES, SHIFTS, REFRESHES) for id in local_state.names(kind)}
-    return pending | {intent.container for _, intent in local_state.all(SNAPSHOTS, SnapshotIntent)}
+    return {id for kind in _KINDS for id in _owners(local_state, kind).values()}
 
 
 async def drop_taken_over_intents(local_state: LocalState, view: View, member: int) -> None:
-    """Delete the crash recovery records of containers taken over while this member was offline.
+    """Delete the obsolete intent records of containers that were taken over while this member was offline."""
+    for kind in (kind for kind in _KINDS if not kind.survives_takeover):
+        for name, id in _owners(local_state, kind).items():
+            if (container := view.get(CONTAINERS, id)) is not None and container.member != member:
+                await local_state.delete(kind, name, durably=True)
 
-    The containers' volumes have changed since. Move and checkpoint records are kept, because their data is on this
-    host.
-    """
-    pending = [(kind, id, id) for kind in (VOLUMES, SHIFTS, REFRESHES) for id in local_state.names(kind)]
-    pending += [(SNAPSHOTS, id, intent.container) for id, intent in local_state.all(SNAPSHOTS, SnapshotIntent)]
-    for kind, name, id in pending:
-        if (container := view.get(CONTAINERS, id)) is not None and container.member != member:
-            await local_state.delete(kind, name, durably=True)
+
+async def drop_orphaned_intents(local_state: LocalState, view: View) -> None:
+    """Delete the intent records whose recovery would remove the volumes of containers that `view` lacks."""
+    for kind in (kind for kind in _KINDS if kind.deletes_volume):
+        for name, id in _owners(local_state, kind).items():
+            if view.get(CONTAINERS, id) is None:
+                await local_state.delete(kind, name, durably=True)
 
 
 def check_name_unused(local_state: LocalState, id: str, pool: str, name: str) -> None:
@@ -134,7 +169,7 @@ def check_name_unused(local_state: LocalState, id: str, pool: str, name: str) ->
         NodeError: Another container's intent record uses the name.
     """
     for other in {*local_state.names(VOLUMES), *local_state.names(MOVES)}:
-        work, move = local_state.get(VOLUMES, other, VolumeIntent), local_state.get(MOVES, other, MoveIntent)
+        work, move = local_state.get(VOLUMES, other), local_state.get(MOVES, other)
         used = [(work.pool, work.name), (work.pool, work.new)] if work else []
         used += [(move.pool, move.name), (move.target, move.name)] if move else []
         if other != id and (pool, name) in used:

@@ -32,6 +32,7 @@ from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.snapshot_db import add_all, batched_deletions, batches_to_add
 from lxdnode.node.instances.source import ImageSource, InstanceSource, MigrationSource
+from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import point_of_no_return
@@ -41,18 +42,9 @@ from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
-SCHEDULED = "scheduled snapshot"
-"""Lock action of the snapshot scheduler. Clients cannot predict it, so other operations wait instead of failing."""
 _SCHEDULED_WAIT_TIMEOUT = 30.0
-COPY_ACTIONS = {"snapshot", "copy", "backup", "migrate", "publish", SCHEDULED}
-"""Lock actions that read a container's files while it may be running."""
-_QUORUM_WAIT_ACTIONS = {"update", "delete a snapshot", "rename a snapshot"}
-"""Other lock actions that can block on lost quorum while the container is running."""
-_LONG_ACTIONS = COPY_ACTIONS | {"move", "refresh", "restore", "stop", "restart"}
-"""Lock actions whose duration depends on the amount of data, on another server or on the guest."""
 _LOCK_TIMEOUT = 10.0
 """Seconds that a short operation waits for a long one. Snapshots and copies of small containers end within it."""
-STATE_CHANGES = {"start", "stop", "restart", "freeze", "unfreeze"}
 
 
 class Lifecycle:
@@ -96,7 +88,7 @@ class Lifecycle:
         container = await self._node.store.transact(
             reserve, requestor=requestor, request=request, waits=True, pure=True
         )
-        async with self._node.locks.hold(id, "create"), Rollback() as undo:
+        async with self._node.locks.hold(id, Action.CREATE), Rollback() as undo:
             undo.add(f"delete the record of container {wanted.name}", self.delete_records, id)
             async with self.runner.maas.changing(None, self._get(id)):
                 snapshots = await self.root_volumes.create(self._get(id), origin)
@@ -150,7 +142,7 @@ class Lifecycle:
             db.update(tx, id, self.host, **change(old))
             return old, expand(tx, id)
 
-        async with self.queued(id, "update"), self.runner.update_lock(id):
+        async with self.queued(id, Action.UPDATE), self.runner.update_lock(id):
             await self._check_raw(instance := self._get(id), change)
             name, store = instance.qualified_name, self._node.store
             async with self.root_volumes.resizing(instance, change(instance)):
@@ -183,7 +175,7 @@ class Lifecycle:
     async def rename(self, id: str, new: str, requestor: str, project: str = "") -> None:
         """Rename a stopped container, along with its volume and logs, and move it to `project` if one is given."""
         await self._node.wait_until_ready()
-        async with self.exclusive(id, "rename"):
+        async with self.exclusive(id, Action.RENAME):
             await self.renames.rename(self._get(id), new, requestor, project)
 
     async def delete(self, id: str, requestor: str) -> None:
@@ -192,10 +184,10 @@ class Lifecycle:
             self._node.store.check_quorum()
             await self.runner.discovered.wait()
         if self.transfers.cancel_incoming(id):
-            async with self._node.locks.hold(id, "delete"):
+            async with self._node.locks.hold(id, Action.DELETE):
                 if self._node.store.view().get(CONTAINERS, id) is None:
                     return  # The aborted creation has already rolled everything back.
-        async with self.exclusive(id, "delete"):
+        async with self.exclusive(id, Action.DELETE):
             if self.runner.live(id) is not None:
                 raise NodeError("Instance is running")
             await self._delete(id, requestor)
@@ -231,7 +223,7 @@ class Lifecycle:
         if (live := self.runner.live(id)) is not None and not live.running.alive:
             with trio.move_on_after(_LOCK_TIMEOUT):  # Clients already see it as stopped while its stop hooks run.
                 await live.ended.wait()
-        async with self.exclusive(id, "start"):
+        async with self.exclusive(id, Action.START):
             if not self._node.ready.is_set():
                 check_no_pending_intent(self._node.local_state, id)
             if self.runner.live(id) is not None:
@@ -257,7 +249,7 @@ class Lifecycle:
         """
         force = force or timeout == 0
         if force and await self._abort_start(id):
-            async with self._node.locks.hold(id, "stop"):
+            async with self._node.locks.hold(id, Action.STOP):
                 return
         if force and id in self._exited:
             await self._stop_reboot_loop(id)
@@ -265,15 +257,14 @@ class Lifecycle:
         live = self._require_running(id, "The instance is already stopped")
         if stateful:
             self.runner.checkpoints(live.type).require("Unable to checkpoint the container.")
-        if force and self._node.locks.holder(id) == "stop":
+        if force and self._node.locks.holder(id) is Action.STOP:
             await live.running.kill()
-            async with self._node.locks.hold(id, "stop"):
+            async with self._node.locks.hold(id, Action.STOP):
                 return  # The other stop operation has recorded the new state.
-        long_running = COPY_ACTIONS | _QUORUM_WAIT_ACTIONS if self._node.log.status().missing else COPY_ACTIONS
-        if force and (self._node.locks.holder(id) in long_running or self.transfers.is_outgoing(id)):
+        if force and (self._may_stall(self._node.locks.holder(id)) or self.transfers.is_outgoing(id)):
             await self._kill_during_operation(id, live)
             return
-        async with self.exclusive(id, "stop"):
+        async with self.exclusive(id, Action.STOP):
             live = self._require_running(id, "The instance is already stopped")
             if stateful:
                 await self._stop_stateful(id, live)
@@ -281,9 +272,19 @@ class Lifecycle:
                 await self._stop_running(id, live, timeout, force)
             await self._delete_ephemeral(id)
 
+    def _may_stall(self, action: Action | None) -> bool:
+        """Return whether the guest or a lost quorum can stall an action on a running container."""
+        if action and action.effect in (Effect.SETTINGS, Effect.SNAPSHOTS):
+            return bool(self._node.log.status().missing)
+        return action is not None and action.effect is Effect.READS_FILES
+
     async def _abort_start(self, id: str) -> bool:
         for driver in self.runner.drivers.values():  # The instance may have been deleted meanwhile.
-            if self._node.locks.holder(id) == "start" and driver.checkpoints and driver.checkpoints.abort_restore(id):
+            if (
+                self._node.locks.holder(id) is Action.START
+                and driver.checkpoints
+                and driver.checkpoints.abort_restore(id)
+            ):
                 return True
             if self.runner.discovered.is_set() and await driver.abort_start(self.runner.reports.name(id)):
                 return True
@@ -299,7 +300,7 @@ class Lifecycle:
         live = self._require_running(id, "The instance is already stopped")
         if live.is_frozen and not force:
             raise NodeError("Instance is not running")
-        async with self.exclusive(id, "restart"):
+        async with self.exclusive(id, Action.RESTART):
             self.runner.addresses.check_start(self._get(id))  # Leave it running if it could not start again.
             unsupported_keys.check_restrictions(self._get(id))
             await self._stop_running(id, live, timeout, force, restarting=True)
@@ -360,7 +361,7 @@ class Lifecycle:
 
     async def freeze(self, id: str) -> None:
         """Freeze all processes of a running container."""
-        async with self.exclusive(id, "freeze"):
+        async with self.exclusive(id, Action.FREEZE):
             live = self._require_running(id, "The container isn't running")
             if live.is_frozen:
                 raise NodeError("The container is already frozen")
@@ -369,7 +370,7 @@ class Lifecycle:
 
     async def unfreeze(self, id: str) -> None:
         """Resume a frozen container."""
-        async with self.exclusive(id, "unfreeze"):
+        async with self.exclusive(id, Action.UNFREEZE):
             live = self._require_running(id, "The container isn't running")
             if not live.is_frozen:
                 raise NodeError("The container is already running")
@@ -421,7 +422,7 @@ class Lifecycle:
     async def _finish_stop(self, id: str, done: trio.Event) -> None:
         """Finish a forced stop: wait for the container's lock, then delete the container if it is ephemeral."""
         try:
-            async with self._node.locks.hold(id, "stop"):
+            async with self._node.locks.hold(id, Action.STOP):
                 if self.runner.live(id) is None and self._node.store.view().get(CONTAINERS, id) is not None:
                     await self._delete_ephemeral(id)
         except Exception as error:  # No client waits for this, and the next daemon process retries.
@@ -462,7 +463,7 @@ class Lifecycle:
     async def _on_exit(self, id: str, live: InstanceHandle) -> None:
         """Handle a container exit that the daemon did not request: a reboot or shutdown from inside."""
         self._exited[id] = live
-        async with self._node.locks.hold(id, "start" if live.target == "reboot" else "stop"):
+        async with self._node.locks.hold(id, Action.START if live.target == "reboot" else Action.STOP):
             if self.runner.live(id) is None:
                 await self._handle_exit(id, live)
             if self._exited[id] is live:  # Otherwise it has already exited again.
@@ -510,7 +511,7 @@ class Lifecycle:
         """
         while (ended := self._exited.get(id)) is not None:
             ended.target = "stop"
-            async with self._node.locks.hold(id, "stop"):
+            async with self._node.locks.hold(id, Action.STOP):
                 if (live := self.runner.live(id)) is not None:
                     await self._stop_running(id, live, timeout=0, force=True)
                     await self._delete_ephemeral(id)
@@ -548,27 +549,29 @@ class Lifecycle:
         return live
 
     @asynccontextmanager
-    async def exclusive(self, id: str, action: str) -> AsyncIterator[None]:
+    async def exclusive(self, id: str, action: Action) -> AsyncIterator[None]:
         """Lock a container for the block. Fails instead of queueing if another operation holds the lock."""
         with trio.move_on_after(_SCHEDULED_WAIT_TIMEOUT):
             # No client has asked for a scheduled snapshot or for the cleanup after an exit, so none expects "busy".
-            while (holder := self._node.locks.holder(id)) == SCHEDULED or (holder == "stop" and id in self._exited):
+            while (holder := self._node.locks.holder(id)) is Action.SCHEDULED or (
+                holder is Action.STOP and id in self._exited
+            ):
                 async with self._node.locks.hold(id, action):
                     pass
         if (holder := self._node.locks.holder(id)) is not None:
-            raise instance_busy(holder)
-        if action not in STATE_CHANGES:
+            raise instance_busy(holder.text)
+        if action.effect not in (Effect.POWER, Effect.FREEZER):
             self.check_not_pinned(id)
         if self._get(id).container.phase == "moving":
             raise instance_busy("move")
-        if action not in ("start", "stop"):
+        if action not in (Action.START, Action.STOP):
             self.check_not_failing_over(id)
         async with self._node.locks.hold(id, action):
             await self.renames.retry_rollback(id)
             yield
 
     @asynccontextmanager
-    async def queued(self, id: str, action: str) -> AsyncIterator[None]:
+    async def queued(self, id: str, action: Action) -> AsyncIterator[None]:
         """Lock a container for a short operation, waiting for the current holder to finish.
 
         Raises:
@@ -579,8 +582,8 @@ class Lifecycle:
                 with trio.move_on_after(_LOCK_TIMEOUT):
                     await stack.enter_async_context(self._node.locks.hold(id, action))
                     break
-                if (holder := self._node.locks.holder(id)) in _LONG_ACTIONS:
-                    raise instance_busy(holder)
+                if (holder := self._node.locks.holder(id)) and holder.is_long:
+                    raise instance_busy(holder.text)
             yield
 
     def check_not_failing_over(self, id: str) -> None:
@@ -591,4 +594,4 @@ class Lifecycle:
     def check_not_pinned(self, id: str) -> None:
         """Raise NodeError if an operation, such as an export, is reading a container's snapshots."""
         if (reader := self._node.locks.pinned_by(id)) is not None:
-            raise instance_busy(reader)
+            raise instance_busy(reader.text)

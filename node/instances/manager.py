@@ -17,7 +17,11 @@ from lxdnode.node.instances.evacuation.manager import Evacuations
 from lxdnode.node.instances.evacuation.steps import EvacuationSteps
 from lxdnode.node.instances.failover import db as failover_db
 from lxdnode.node.instances.failover.manager import Failover
-from lxdnode.node.instances.intents import MOVES, VOLUMES, containers_with_intents, drop_taken_over_intents
+from lxdnode.node.instances.intents import (
+    containers_with_intents,
+    drop_orphaned_intents,
+    drop_taken_over_intents,
+)
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.migrations.manager import Migrations
 from lxdnode.node.instances.moves.manager import Moves
@@ -145,14 +149,8 @@ class InstanceManager:
         failover_db.remove_member(tx, number)
 
     async def keep_unknown(self, view: View) -> None:
-        """Delete the volume and move recovery records of containers that the incoming database `view` lacks.
-
-        Otherwise crash recovery would treat those containers as deleted and remove their volumes.
-        """
-        for kind in (MOVES, VOLUMES):
-            for id in self._node.local_state.names(kind):
-                if view.get(CONTAINERS, id) is None:
-                    await self._node.local_state.delete(kind, id, durably=True)
+        """Keep crash recovery from deleting the volumes of containers that the incoming database `view` lacks."""
+        await drop_orphaned_intents(self._node.local_state, view)
 
     def schedule_maas_cleanup(self, before: View) -> None:
         """Schedule the removal of the MAAS devices of removed members' containers, which their members cannot do.

@@ -19,6 +19,7 @@ from lxdnode.node.instances.records import CONTAINERS, Expanded, expand, local_c
 from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.runner import LiveUpdate, Runner
+from lxdnode.node.local_state import StateKind
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
@@ -30,14 +31,16 @@ _APPLY_PATH, _APPLY_TIMEOUT = "/internal/containers/settle", 5.0  # The path is 
 _NOT_APPLIED = "The following containers failed to update (profile change still saved):"
 
 
-_SIZES = "profile-sizes"
-"""Kind of the local state files that record the applied root disk size, by profile ID."""
 _MIXED = "mixed"
 """Recorded instead of a size while that is applied to only some containers."""
 
 
 class _Size(msgspec.Struct):
     size: str = ""
+
+
+_SIZES = StateKind("profile-sizes", _Size)
+"""Kind of the local state files that record the applied root disk size, by profile ID."""
 
 
 class ProfileChanges:
@@ -111,14 +114,14 @@ class ProfileChanges:
         await self._runner.discovered.wait()
         view = self._node.store.view()
         lock, record = f"profile:{profile}", view.get(PROFILES, profile)
-        is_busy = profile in self._in_progress or self._node.locks.holder(lock)
+        is_busy = profile in self._in_progress or lock in self._node.locks.held
         has_size = profile in self._sized or _root_size(record)
         if not (is_busy or has_size or view.users(PROFILES.reference(profile))):
             self._mark_applied(profile, record)  # Nothing to do, as after creating or deleting a profile.
             return
-        if self._node.locks.holder(lock) and record and record != self._in_progress.get(profile):
+        if lock in self._node.locks.held and record and record != self._in_progress.get(profile):
             self._start_updates(profile, record)  # The previous change may be blocked for a long time.
-        async with self._node.locks.hold(lock, "apply"):
+        async with self._node.locks.hold_named(lock, "apply"):
             await self._apply(profile, check)
 
     def _start_updates(self, profile: str, record: Profile | None) -> dict[str, LiveUpdate]:
@@ -136,7 +139,7 @@ class ProfileChanges:
         is_new = record is None or profile in self._in_progress or self._applied.get(profile) != record
         updates = self._start_updates(profile, record) if is_new else {}
         size = _root_size(record)
-        is_resized = size != (self._node.local_state.get(_SIZES, profile, _Size) or _Size()).size
+        is_resized = size != (self._node.local_state.get(_SIZES, profile) or _Size()).size
         if is_resized:  # After a failure, some containers have the new size, even if the profile is changed back.
             await self._save_applied_size(profile, _MIXED)
         local = [(id, one) for id, one in local_containers(self._node.log).items() if profile in one.profiles]

@@ -24,6 +24,7 @@ from lxdnode.node.images.images import Images, UploadOptions
 from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.intents import readable
 from lxdnode.node.instances.records import STOPPED, Expanded, expand
+from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -68,8 +69,8 @@ async def publish(
     id = db.find(node.store.view(), source.project, container)
     async with AsyncExitStack() as locks:
         with interruptible():
-            await locks.enter_async_context(node.locks.hold("publish", source.name))
-            await locks.enter_async_context(node.locks.hold(id, "publish"))
+            await locks.enter_async_context(node.locks.hold_named("publish", source.name))
+            await locks.enter_async_context(node.locks.hold(id, Action.PUBLISH))
         if not snapshot:
             readable(node, id)
         instance = _find(node.store.view(), id, snapshot)

@@ -10,6 +10,7 @@ from lxdnode.node.instances import name_reservations
 from lxdnode.node.instances.intents import MOVES
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, Instance
+from lxdnode.node.locks import Action
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -66,7 +67,7 @@ class InstanceReconciler:
                 self._node.store.view(), name
             )  # A volume is renamed before its record is.
             if self._may_be_taken_over(id):
-                async with self._node.locks.hold(id or name, "move"):
+                async with self._node.locks.hold(id or name, Action.MOVE):
                     if self._may_be_taken_over(id) and await self._is_taken_over(id, pool, name):
                         await self._stop_and_release(pool, name)
 

@@ -35,6 +35,7 @@ from lxdnode.node.instances.root_volume import root_quota, root_size, root_volum
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.source import CopySource, ImageSource, InstanceSource, SnapshotSource
 from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
@@ -82,7 +83,7 @@ class Refreshes:
         if origin.id == id:
             raise Invalid("A container cannot be refreshed from itself: restore a snapshot of it instead")
         await self._node.wait_until_ready()
-        async with self._node.locks.hold(origin.id, "copy"):
+        async with self._node.locks.hold(origin.id, Action.COPY):
             view, container = self._node.store.view(), intents.readable(self._node, origin.id)
             instance, snapshots, freezer = expand(view, origin.id), None, None
             if isinstance(origin, SnapshotSource):
@@ -110,7 +111,7 @@ class Refreshes:
             snapshots: The source's snapshots, oldest first, or None to leave the container's snapshots as they are.
                 They are matched by name and creation time, because names such as `snap0` are reused.
         """
-        async with self._containers.exclusive(id, "refresh"):
+        async with self._containers.exclusive(id, Action.REFRESH):
             self.check_stopped(id)
             await self._finish(id, requestor)
             container = intents.readable(self._node, id)
@@ -129,7 +130,7 @@ class Refreshes:
     async def rebuild(self, id: str, origin: InstanceSource, requestor: str) -> None:
         """Replace a container's files with those of a local image, or with none. Its snapshots are kept."""
         await self._node.wait_until_ready()
-        async with self._containers.exclusive(id, "rebuild"):
+        async with self._containers.exclusive(id, Action.REBUILD):
             self.check_stopped(id, "rebuild")
             await self._finish(id, requestor)
             container, instance = intents.readable(self._node, id), expand(self._node.store.view(), id)
@@ -230,7 +231,7 @@ class Refreshes:
 
     async def _finish(self, id: str, requestor: str) -> None:
         """Finish or roll back a container's unfinished refresh, if it has one. The caller must hold its lock."""
-        if (intent := self._node.local_state.get(REFRESHES, id, RefreshIntent)) is None:
+        if (intent := self._node.local_state.get(REFRESHES, id)) is None:
             return
         if self._node.store.view().get(CONTAINERS, id) is None:
             await self._node.local_state.delete(REFRESHES, id)

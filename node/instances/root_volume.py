@@ -21,12 +21,13 @@ from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db, intents, name_reservations, snapshot_db, source
 from lxdnode.node.instances.backup_paths import remove as remove_backups
-from lxdnode.node.instances.intents import VOLUMES, SnapshotIntent, VolumeIntent
+from lxdnode.node.instances.intents import VOLUMES, VolumeIntent
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Expanded, Instance, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.source import InstanceSource
 from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
@@ -117,7 +118,7 @@ class RootVolumes:
             case source.CopySource():
                 await self._copy(pool, name, size, origin)
             case source.SnapshotSource(id=id, snapshot=snapshot):
-                async with self._node.locks.hold(id, "copy"):
+                async with self._node.locks.hold(id, Action.COPY):
                     copied = intents.current(self._node, id)
                     snapshot_db.find(self._node.store.view(), id, snapshot)  # It may have been deleted meanwhile.
                     await storage.snapshots.copy_to_container(
@@ -137,7 +138,7 @@ class RootVolumes:
     async def _copy(self, pool: str, name: str, size: str, origin: source.CopySource) -> None:
         """Copy a container's volume and snapshots, possibly into another pool."""
         snapshots = [snapshot.name for snapshot in origin.snapshots]
-        async with self._node.locks.hold(origin.id, "copy"):
+        async with self._node.locks.hold(origin.id, Action.COPY):
             copied = intents.readable(self._node, origin.id)
             freeze = None if origin.allow_inconsistent else freezer_for(self._runner.live(origin.id))
             await self._storage.copy_container(pool, name, copied, snapshots, size, freeze)
@@ -294,7 +295,7 @@ class RootVolumes:
 
     def has_pending_rename(self, id: str) -> bool:
         """Return whether a container has an intent record for an unfinished rename."""
-        intent = self._node.local_state.get(VOLUMES, id, VolumeIntent)
+        intent = self._node.local_state.get(VOLUMES, id)
         return intent is not None and intent.work == "rename"
 
     async def recover_rename(self, id: str) -> None:
@@ -302,13 +303,13 @@ class RootVolumes:
 
         The intent record is kept until this succeeds.
         """
-        if (intent := self._node.local_state.get(VOLUMES, id, VolumeIntent)) and intent.work == "rename":
+        if (intent := self._node.local_state.get(VOLUMES, id)) and intent.work == "rename":
             await self._recover_intent(id, intent, self._node.store.view().get(CONTAINERS, id))
             await self.clear_intent(id)
 
     async def recover_snapshot_rename(self, id: str) -> None:
         """Recover an interrupted snapshot rename by giving the snapshot volume the name in the database."""
-        intent = self._node.local_state.get(intents.SNAPSHOTS, id, SnapshotIntent)
+        intent = self._node.local_state.get(intents.SNAPSHOTS, id)
         if intent is None or intent.work != "rename":
             return
         view = self._node.store.view()
@@ -331,7 +332,7 @@ class RootVolumes:
             The IDs of the containers whose records must now be deleted.
         """
         view = self._node.store.view()
-        for id, intent in list(self._node.local_state.all(VOLUMES, VolumeIntent)):
+        for id, intent in list(self._node.local_state.all(VOLUMES)):
             with log_recovery_errors(container=id):
                 await self._recover_intent(id, intent, view.get(CONTAINERS, id))
                 await self.clear_intent(id)
@@ -340,7 +341,7 @@ class RootVolumes:
         for id, container in local:
             if container.phase == "deleting":
                 with log_recovery_errors(container=id):
-                    async with self._node.locks.hold(id, "delete"):
+                    async with self._node.locks.hold(id, Action.DELETE):
                         # Otherwise a client has deleted it, and the name may have been reused.
                         if self._node.store.view().get(CONTAINERS, id):
                             await self.remove_all(id, container)

@@ -287,7 +287,7 @@ class Networks(ResourceReconciler[Network]):
             raise AlreadyExists(f'Network "{new}" already exists')
         old = self._bridge(record)
         renamed = self._bridge(msgspec.structs.replace(record, name=new))
-        async with self._node.locks.hold(f"network:{id}", "rename"), Rollback() as undo:
+        async with self._node.locks.hold_named(f"network:{id}", "rename"), Rollback() as undo:
             self._node.store.dry_run(lambda tx: db.rename(tx, name, new))
             if record.type == "bridge":
                 undo.add(f"start network {name}", old.start)

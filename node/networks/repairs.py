@@ -166,7 +166,7 @@ class NetworkRepairer:
         The check is repeated under the lock, because the change may have been this daemon's own.
         """
         id = db.find_id(self._node.store.view(), name)
-        async with self._node.locks.hold(f"network:{id}", "repair"), self._dnsmasq_lock:
+        async with self._node.locks.hold_named(f"network:{id}", "repair"), self._dnsmasq_lock:
             interfaces, listing = await trio.to_thread.run_sync(netlink.host_interfaces), await firewall.read()
             bridge = self._running.get(name)
             damage = bridge.describe_drift(interfaces, listing) if bridge else ""

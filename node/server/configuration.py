@@ -79,7 +79,7 @@ class Configuration:
             check(tx)
             self._write(tx, values, hashed, replace)
 
-        async with self._node.locks.hold("configuration", request):
+        async with self._node.locks.hold_named("configuration", request):
             volumes = self._volumes()
             async with self._listening(stored, replace):
                 await self._node.store.transact(rule, requestor=requestor, request=request, transaction=transaction)

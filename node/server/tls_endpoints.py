@@ -82,7 +82,7 @@ class Endpoints:
         member = member_db.find_member(self._node.store.view(), self._node.member)
         if key not in ADDRESS_KEYS or member is None or member.phase == "joining":
             return
-        async with self._node.locks.hold("configuration", "listen"):
+        async with self._node.locks.hold_named("configuration", "listen"):
             await self._listen()
 
     async def _listen(self) -> None:
@@ -136,7 +136,7 @@ class Endpoints:
             Unavailable: A member is offline.
         """
         node = self._node
-        async with node.locks.hold("certificate", request):
+        async with node.locks.hold_named("certificate", request):
             self._check_all_online(node.store.view())
             self._finish_rotation()
             await self._announce(pair, requestor, request)
@@ -184,7 +184,7 @@ class Endpoints:
         """
         if self._is_alone_with_one_key():
             # The cluster bootstrap or another join may be rotating it.
-            async with self._node.locks.hold("cluster", "accept"):
+            async with self._node.locks.hold_named("cluster", "accept"):
                 if self._is_alone_with_one_key():
                     await self.replace_member_keypair(
                         keypair.generate(), f"member:{self._node.member}", "rotate member key"

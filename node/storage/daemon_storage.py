@@ -68,7 +68,7 @@ class DaemonStorage:
 
     async def apply(self) -> None:
         """Move the images and backups to where the settings say, or raise NodeError."""
-        async with self._node.locks.hold("daemon storage", "move"):
+        async with self._node.locks.hold_named("daemon storage", "move"):
             for key, directory in DAEMON_STORAGE.items():
                 try:
                     await trio.to_thread.run_sync(relocate, self._node.directory / directory, self._target(key))

@@ -154,7 +154,7 @@ class OptimizedTransfer:
         """Create a volume of any kind, with its snapshots, from a decompressed optimized backup. See `unpack`."""
         # One import at a time: the kernel finds the parent of an incremental stream by UUID, and could pick another
         # import's.
-        async with self._node.locks.hold(f"streams:{pool}", "import"):
+        async with self._node.locks.hold_named(f"streams:{pool}", "import"):
             validate = partial(self._validate, pool, volumes, {})
             await self.format_of(pool, backend).unpack(volumes, inner, tarball, validate)
 
@@ -196,7 +196,7 @@ class OptimizedTransfer:
         Unrelated copies do not wait, because a remote server can take arbitrarily long.
         """
         same = [(snapshot.name, snapshot.created_at) for snapshot in snapshots]
-        return self._node.locks.hold(f"streams:{pool}:{same}", "copy") if same else nullcontext()
+        return self._node.locks.hold_named(f"streams:{pool}:{same}", "copy") if same else nullcontext()
 
     async def recover(self) -> None:
         """Delete the temporary data of the transfers that a daemon crash has interrupted."""

@@ -101,7 +101,7 @@ class Pools(ResourceReconciler[Pool]):
 
         Use this for background work that daemon startup or a pool deletion would not otherwise wait for.
         """
-        return self._node.locks.hold(f"mounted:{name}", "clean up")
+        return self._node.locks.hold_named(f"mounted:{name}", "clean up")
 
     def driver(self, name: str) -> Driver:
         """Return the driver of a pool that is ready on this member.

@@ -21,6 +21,7 @@ from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.errors import NodeError
+from lxdnode.node.locks import Action
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.state import Node
 from lxdnode.node.storage import pools_db, recovery_files, volumes_db
@@ -151,7 +152,7 @@ class SharedPools:
         driver = self._pools.driver(pool)
         if driver.path(to_driver_volume(volume)).exists():
             return
-        async with self._node.locks.hold(id, "move"):
+        async with self._node.locks.hold(id, Action.MOVE):
             view = self._node.store.view()
             _pool, volume = volumes_db.locate_on_member(view, id, self._node.member)
             # The volume goes last: its path marks completion.
@@ -159,7 +160,7 @@ class SharedPools:
                 await driver.activate(vol)
 
     async def _acquire(self, pool_id: str, owner: int, id: str) -> None:
-        async with self._node.locks.hold(id, "move"):
+        async with self._node.locks.hold(id, Action.MOVE):
             if owner in self._node.members.reachable():
                 response = await self._node.peers.request(owner, "POST", f"/internal/volumes/{id}/release")
                 response.metadata()
@@ -182,7 +183,7 @@ class SharedPools:
         Raises:
             NodeError: The volume is in use.
         """
-        async with self._node.locks.hold(id, "move"):
+        async with self._node.locks.hold(id, Action.MOVE):
             pool, volume = volumes_db.locate(self._node.store.view(), id)
             if is_being_restored(self._node.local_state, id):
                 raise NodeError(

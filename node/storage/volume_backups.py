@@ -23,6 +23,7 @@ from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.registry import STREAM_FORMATS
 from lxdnode.node.errors import Invalid
 from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.locks import Action
 from lxdnode.node.migration.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.state import Node
@@ -75,7 +76,7 @@ class VolumeBackups:
             key: Signs an optimized backup. As in LXD, a pool without send streams gets a plain one instead.
         """
         id = str(uuid.uuid4())
-        async with self._snapshots.locked(volume_id, "backup") as (driver, volume), Rollback() as undo:
+        async with self._snapshots.locked(volume_id, Action.BACKUP) as (driver, volume), Rollback() as undo:
             compressor = compressor or self._node.settings.in_project(volume.project, "backups.compression_algorithm")
             transact = partial(self._node.store.transact, requestor=requestor, request=f"back up volume {volume.name}")
             await transact(lambda tx: volume_backups_db.reserve(tx, volume_id, id, backup))
@@ -126,7 +127,7 @@ class VolumeBackups:
     async def delete(self, volume_id: str, id: str, requestor: str) -> None:
         """Delete a backup's file and record."""
         mark_deleting = partial(volume_backups_db.update, volume=volume_id, id=id, phase="deleting")
-        async with self._node.locks.hold(id, "delete"):
+        async with self._node.locks.hold(id, Action.DELETE):
             await self._node.store.transact(mark_deleting, requestor=requestor, request="delete volume backup")
             await self._remove(volume_id, id)
 

@@ -18,6 +18,7 @@ from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import Invalid, NotImplementedHere, not_found
+from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, transfer, volumes_db
@@ -33,10 +34,6 @@ from lxdnode.node.storage.records import (
 from lxdnode.node.storage.volume_snapshots import CheckIdle, RestoreIntent
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.tables import Tx, View
-
-MOVE = "move to another pool"
-"""Lock action during which a volume cannot be attached to a container, because its writes would be missed by the copy.
-"""
 
 
 @dataclass(frozen=True)
@@ -145,7 +142,7 @@ class VolumeCopies:
         async with AsyncExitStack() as stack:
             for id in sorted(filter(None, (source.id, old))):  # Lock in a fixed order, or two refreshes could deadlock.
                 with interruptible():
-                    await stack.enter_async_context(self._snapshots.locked(id, "copy"))
+                    await stack.enter_async_context(self._snapshots.locked(id, Action.COPY))
             content = self._content(source, target, old)
             target = self._configured(target, source)
             await (self.refresh(old, target, content) if old else self.create(target, content))
@@ -156,7 +153,7 @@ class VolumeCopies:
         One transaction switches its users to the copy and marks the original for deletion, so a crash at any point
         leaves exactly one volume.
         """
-        async with self._snapshots.locked(id, MOVE) as (origin, old):
+        async with self._snapshots.locked(id, Action.MOVE_TO_POOL) as (origin, old):
             volumes_db.check_movable(self._node.store.view(), origin.pool, old, project)
             prefix = old.prefix if project == old.project else volume_prefix(project)
             new = msgspec.structs.replace(old, name=name, project=project, prefix=prefix)

@@ -20,6 +20,7 @@ from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.node.errors import NodeError
+from lxdnode.node.locks import Action
 from lxdnode.node.migration.messages import BLOCK, RSYNC, Header, Snapshot
 from lxdnode.node.migration.session import (
     MigrationSockets,
@@ -55,7 +56,7 @@ class VolumeMigrations:
     async def send(self, source: CopySource, sockets: MigrationSockets, report: ProgressCallback) -> None:
         """Send a custom volume to the migration sink connected to `sockets`, even if the volume is in use."""
         await wait_connected(sockets)
-        async with self._snapshots.locked(source.id, "migrate") as (driver, volume), AsyncExitStack() as stack:
+        async with self._snapshots.locked(source.id, Action.MIGRATE) as (driver, volume), AsyncExitStack() as stack:
             view = self._node.store.view()
             snapshots = source.snapshots(view)
             sent = {f"{volume.name}/{snapshot.name}": to_driver_snapshot(id) for id, snapshot in snapshots.items()}
@@ -101,7 +102,7 @@ class VolumeMigrations:
             fill = partial(receive, None, sizes)
             await self._copies.create(target, VolumeContent(snapshots, fill))
             return
-        async with self._snapshots.locked(old, "refresh") as (_driver, volume):
+        async with self._snapshots.locked(old, Action.REFRESH) as (_driver, volume):
             # Otherwise the files of a larger source would arrive with its snapshots and remain in a volume that is too
             # small.
             fits = 0 < parse_size(target.volume.config.get("size", "")) <= parse_size(volume.config.get("size", ""))

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 import msgspec
 
 from lxdnode.drivers.storage import snapshot_keys
+from lxdnode.node.local_state import StateKind
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import PROJECTS
 from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler, first_expiry
@@ -18,15 +19,16 @@ from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, Volum
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 from lxdnode.node.trio_util import Sliced
 
-CURSORS = "volume-schedules"
-"""Kind of local state, keyed by volume ID."""
-
 
 class Cursor(msgspec.Struct):
     """A volume's `snapshots.schedule`, and the Unix time up to which its snapshots have been taken."""
 
     schedule: str
     done_until: float
+
+
+CURSORS = StateKind("volume-schedules", Cursor)
+"""Kind of local state, keyed by volume ID."""
 
 
 class VolumeScheduler:
@@ -62,7 +64,7 @@ class VolumeScheduler:
 
     async def _next_due(self, id: str, schedule: str) -> float:
         """Return the Unix time at which a volume's next snapshot is due, or 0 if it needs a new cursor."""
-        cursor = self._node.local_state.get(CURSORS, id, Cursor)
+        cursor = self._node.local_state.get(CURSORS, id)
         if cursor and cursor.schedule == schedule and cursor.done_until < time.time() + CLOCK_ERROR:
             return await snapshot_keys.find_next_due(schedule, id, cursor.done_until)
         return 0

@@ -22,7 +22,8 @@ from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
 from lxdnode.node.errors import NodeError, NotFound, TooLarge
 from lxdnode.node.instances.availability.records import is_volume_handed_over
-from lxdnode.node.local_state import LocalState, log_recovery_errors
+from lxdnode.node.local_state import LocalState, StateKind, log_recovery_errors
+from lxdnode.node.locks import Action
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volumes_db
 from lxdnode.node.storage.pools import Pools, apply_size
@@ -36,10 +37,22 @@ from lxdnode.node.storage.records import (
 )
 from lxdnode.node.store.tables import Tx, View
 
-SHIFTS, _RESTORES = "volumes", "volume-restores"
-"""Kinds of intent records, keyed by volume ID: for a UID/GID shift, and for a restore."""
 CheckIdle = Callable[[str], None]
 """Callable that raises NodeError if a running or starting container uses the volume with the given ID."""
+
+
+class ShiftIntent(msgspec.Struct):
+    """Intent record for a UID/GID shift in progress, keyed by container or volume ID.
+
+    Attributes:
+        old: Previous ID map, encoded as in the database.
+        new: Target ID map, in the same encoding.
+        read_only: IDs of the read-only subvolumes that were made writable for the shift.
+    """
+
+    old: str
+    new: str
+    read_only: list[int] = []
 
 
 class RestoreIntent(msgspec.Struct):
@@ -56,9 +69,14 @@ class RestoreIntent(msgspec.Struct):
     lost: list[str] = []
 
 
+SHIFTS = StateKind("volumes", ShiftIntent)
+_RESTORES = StateKind("volume-restores", RestoreIntent)
+"""Kinds of intent records, keyed by volume ID: for a UID/GID shift, and for a restore."""
+
+
 def is_being_restored(local_state: LocalState, id: str) -> bool:
     """Return whether a volume has an unfinished restore, so that its files may be inconsistent."""
-    return local_state.get(_RESTORES, id, RestoreIntent) is not None
+    return local_state.get(_RESTORES, id) is not None
 
 
 def has_intents(local_state: LocalState, id: str) -> bool:
@@ -96,7 +114,7 @@ class VolumeSnapshots:
         self._pools = pools
 
     @asynccontextmanager
-    async def locked(self, id: str, action: str, *, consistent: bool = True) -> AsyncIterator[tuple[Driver, Volume]]:
+    async def locked(self, id: str, action: Action, *, consistent: bool = True) -> AsyncIterator[tuple[Driver, Volume]]:
         """Lock a volume on this member for the block, and yield its driver and record.
 
         Args:
@@ -106,7 +124,7 @@ class VolumeSnapshots:
         await self._node.wait_until_ready()
         async with self._node.locks.hold(id, action):
             volumes_db.check_not_reserved(self._find(id)[1])
-            if action != "replicate" and is_volume_handed_over(self._node.store.view(), id):
+            if action is not Action.REPLICATE and is_volume_handed_over(self._node.store.view(), id):
                 raise NodeError(f'Storage volume "{self._find(id)[1].name}" is failing over. Try again afterwards')
             if consistent:
                 await self._finish_restore(id, self._requestor)
@@ -124,7 +142,7 @@ class VolumeSnapshots:
             name: Snapshot name, or "" to follow the volume's `snapshots.pattern`.
             expires_at: A Unix time, 0 for never, or None to follow the volume's `snapshots.expiry`.
         """
-        async with self.locked(id, "snapshot") as (driver, volume), Rollback() as undo:
+        async with self.locked(id, Action.SNAPSHOT) as (driver, volume), Rollback() as undo:
             view, fresh = self._node.store.view(), str(uuid.uuid4())
             name = name or await _next_name(view, id, volume)
             snapshots_db.check_name_available(view, id, name)
@@ -146,7 +164,7 @@ class VolumeSnapshots:
 
     async def rename(self, id: str, name: str, new: str, requestor: str) -> None:
         """Rename a snapshot of a custom volume."""
-        async with self.locked(id, "rename a snapshot") as (_driver, volume):
+        async with self.locked(id, Action.RENAME_SNAPSHOT) as (_driver, volume):
             request = f"rename snapshot of volume {volume.name}/{name}"
             await self._transact(requestor, request, lambda tx: snapshots_db.rename(tx, id, name, new))
 
@@ -161,13 +179,13 @@ class VolumeSnapshots:
                 )
             snapshots_db.update(tx, id, [snapshot], phase="deleting")
 
-        async with self.locked(id, "delete a snapshot", consistent=False) as (_driver, volume):
+        async with self.locked(id, Action.DELETE_SNAPSHOT, consistent=False) as (_driver, volume):
             await self._transact(requestor, f"delete snapshot of volume {volume.name}/{name}", mark_deleting)
             await self.delete_incomplete(id)
 
     async def restore(self, id: str, name: str, check_idle: CheckIdle, requestor: str) -> None:
         """Restore a custom volume from a snapshot. No running container may be using the volume."""
-        async with self.locked(id, "restore", consistent=False):
+        async with self.locked(id, Action.RESTORE, consistent=False):
             snapshot, _record = snapshots_db.find(self._node.store.view(), id, name)
             await self.restore_locked(id, RestoreIntent(snapshot), check_idle, requestor)
 
@@ -206,7 +224,7 @@ class VolumeSnapshots:
         Args:
             is_intact: No earlier attempt has changed the files, so the restore is dropped if the driver refuses it.
         """
-        if (restore := self._node.local_state.get(_RESTORES, id, RestoreIntent)) is None:
+        if (restore := self._node.local_state.get(_RESTORES, id)) is None:
             return
         try:
             await self._restore(id, restore, requestor, is_intact)
@@ -244,7 +262,7 @@ class VolumeSnapshots:
 
     def _needed_for_restore(self, id: str) -> set[str]:
         """Return the IDs of the snapshots that a volume's unfinished restore depends on."""
-        restore = self._node.local_state.get(_RESTORES, id, RestoreIntent)
+        restore = self._node.local_state.get(_RESTORES, id)
         return {restore.snapshot, *restore.gained} if restore else set()
 
     async def _remove(self, id: str, should_delete: Callable[[VolumeSnapshot], bool]) -> None:
@@ -271,7 +289,7 @@ class VolumeSnapshots:
 
     async def clean_up(self, id: str) -> None:
         """Complete a volume's interrupted restore, and delete its expired and incomplete snapshots."""
-        async with self._node.locks.hold(id, "clean up"):
+        async with self._node.locks.hold(id, Action.CLEAN_UP):
             await self._finish_restore(id, self._requestor)
             # One transaction each: together they may be too large.
             for snapshot in _due(self._node.store.view(), id):

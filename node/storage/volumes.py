@@ -14,7 +14,8 @@ from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver, ImageContent, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
-from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.local_state import StateKind, log_recovery_errors
+from lxdnode.node.locks import Action
 from lxdnode.node.members.db import find_member
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
@@ -33,8 +34,6 @@ from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 from lxdnode.node.store.tables import Tx
 
 T = TypeVar("T")
-_RENAMES, _CHANGES = "renames", "volume-changes"
-"""Kinds of intent records, keyed by volume ID."""
 
 
 class _RenameIntent(msgspec.Struct):
@@ -45,6 +44,11 @@ class _RenameIntent(msgspec.Struct):
 
 class _UpdateIntent(msgspec.Struct):
     """Intent record for a volume update. On the host, the volume has either the recorded or the new configuration."""
+
+
+_RENAMES = StateKind("renames", _RenameIntent)
+_CHANGES = StateKind("volume-changes", _UpdateIntent)
+"""Kinds of intent records, keyed by volume ID."""
 
 
 class Volumes:
@@ -120,7 +124,7 @@ class Volumes:
         pool_id, id = await self._node.store.transact(
             reserve, requestor=requestor, request=request, waits=True, pure=True
         )
-        async with self._node.locks.hold(id, "create"), Rollback() as undo:
+        async with self._node.locks.hold(id, Action.CREATE), Rollback() as undo:
             undo.add(
                 f"delete the record of volume {volume.name}",
                 self._node.deletion_retries.run_or_enqueue,
@@ -168,7 +172,7 @@ class Volumes:
         def replace(tx: Tx) -> None:
             volumes_db.replace(tx, tx.get_by_name(POOLS, pool), id, *content(volumes_db.get(tx, pool_id, id)))
 
-        async with self._node.locks.hold(id, "change"), Rollback() as undo:
+        async with self._node.locks.hold(id, Action.CHANGE), Rollback() as undo:
             volume = volumes_db.get(self._node.store.view(), pool_id, id)
             await self._node.store.dry_run_pure(replace)
             changed = msgspec.structs.replace(volume, config=dict(content(volume)[1]))
@@ -191,7 +195,7 @@ class Volumes:
         # Recovering an intent record from a previous daemon process requires an up-to-date database.
         await self._node.wait_until_ready()
         try:
-            async with self._node.locks.hold(id, "rename"):
+            async with self._node.locks.hold(id, Action.RENAME):
                 await self._rename(pool, id, name, requestor)
         # Not on cancellation: the data may keep the new name until the next daemon process recovers it.
         except Exception:
@@ -255,7 +259,7 @@ class Volumes:
         """Delete an unused volume on this member."""
         driver = self._pools.driver(pool)
         request = f"delete volume {self._name(self._node.store.view().get_by_name(POOLS, pool)[0], id)}"
-        async with self._node.locks.hold(id, "delete"):
+        async with self._node.locks.hold(id, Action.DELETE):
 
             def mark_deleting(tx: Tx) -> tuple[str, Volume]:
                 pool_record = tx.get_by_name(POOLS, pool)
@@ -311,14 +315,14 @@ class Volumes:
         The database must be up to date.
         """
         for id in self._node.local_state.names(_RENAMES):
-            async with self._node.locks.hold(id, "rename"):
+            async with self._node.locks.hold(id, Action.RENAME):
                 with log_recovery_errors(volume=id):
                     await self._recover_rename(id)
         for id in name_reservations.volumes_with_reservations(self._node.store.view()):
             with log_recovery_errors(volume=id):
                 await self._node.deletion_retries.run_or_enqueue(self._release, id)
         for id in self._node.local_state.names(_CHANGES):
-            async with self._node.locks.hold(id, "change"):
+            async with self._node.locks.hold(id, Action.CHANGE):
                 with log_recovery_errors(volume=id):
                     with suppress(NotFound):
                         await self._apply_recorded_config(id)
@@ -332,7 +336,7 @@ class Volumes:
         await driver.configure_volume(to_driver_volume(volume))
 
     async def _recover_rename(self, id: str) -> None:
-        if intent := self._node.local_state.get(_RENAMES, id, _RenameIntent):
+        if intent := self._node.local_state.get(_RENAMES, id):
             with suppress(NotFound):
                 await self._apply_recorded_name(id, intent.names)
             await self._node.local_state.delete(_RENAMES, id)
@@ -353,7 +357,7 @@ class Volumes:
     async def reconcile(self, id: str) -> None:
         """Delete a volume if a previous daemon process left it pending, or if its deletion was interrupted."""
         if left := self._leftover(id):
-            async with self._pools.mount_lock(left[1]), self._node.locks.hold(id, "clean up"):
+            async with self._pools.mount_lock(left[1]), self._node.locks.hold(id, Action.CLEAN_UP):
                 await self._confirm_leftover(id)
                 if record := self._leftover(id):  # No other task was about to delete it.
                     pool_id, pool, volume = record

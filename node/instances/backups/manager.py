@@ -23,6 +23,7 @@ from lxdnode.node.instances.records import Backup, Expanded, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.state import Node
@@ -75,7 +76,7 @@ class Backups:
         await self._transact(requestor, "create", lambda tx: backup_db.reserve(tx, container, id, backup))
         async with AsyncExitStack() as stack, Rollback() as undo:
             # A running container is unlocked while tar packs. A snapshot deleted then would be exported empty.
-            stack.enter_context(self._node.locks.pin(container, "backup"))
+            stack.enter_context(self._node.locks.pin(container, Action.BACKUP))
             undo.add("delete the backup record", self._delete_record, container, id)
             undo.add("remove the backup file", large_files.unlink, self.path(id))
             undo.add("remove the staging copy", fsutil.remove, stage)
@@ -92,7 +93,7 @@ class Backups:
         return backup.optimized_storage and self._storage.streams.supports_backup(pool)
 
     async def _pack_files(self, container: str, id: str, stage: Path, container_only: bool, compressor: str) -> None:
-        async with self._node.locks.hold(container, "backup"):
+        async with self._node.locks.hold(container, Action.BACKUP):
             readable(self._node, container)
             instance, live = expand(self._node.store.view(), container), self._runner.live(container)
             volume = self._storage.container_path(instance.container.pool, instance.qualified_name)
@@ -117,7 +118,7 @@ class Backups:
         self, container: str, id: str, stage: Path, container_only: bool, compressor: str
     ) -> None:
         async with AsyncExitStack() as stack:
-            async with self._node.locks.hold(container, "backup"):
+            async with self._node.locks.hold(container, Action.BACKUP):
                 readable(self._node, container)
                 instance, live = expand(self._node.store.view(), container), self._runner.live(container)
                 snapshots = self._snapshots(instance, container_only)

@@ -132,9 +132,9 @@ class Evacuations:
     ) -> None:
         await self._node.wait_until_ready()
         member, name = self._node.member, self._name(self._node.member)
-        if holder := self._node.locks.holder(_LOCK):
+        if holder := self._node.locks.held.get(_LOCK):
             raise NodeError(f'Cannot {action} member {name}: its "{holder}" operation is still running')
-        async with self._node.locks.hold(_LOCK, action):
+        async with self._node.locks.hold_named(_LOCK, action):
             request = f"{action} member {name}"
             await self._transact(job, request, lambda tx: db.set_evacuated(tx, member, action == "evacuate"))
             seen, failures = set[str](), []

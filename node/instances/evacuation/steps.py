@@ -17,6 +17,7 @@ from lxdnode.node.instances.evacuation import db, policy
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves.manager import Moves
 from lxdnode.node.instances.records import Expanded, expand
+from lxdnode.node.locks import Action
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 
@@ -61,7 +62,7 @@ class EvacuationSteps:
 
     async def stop(self, id: str, requestor: str) -> None:
         """Stop a container until this member is restored."""
-        async with self._node.locks.hold(id, "stop"):
+        async with self._node.locks.hold(id, Action.STOP):
             intents.current(self._node, id)
             if live := self._runner.live(id):
                 await self._stop(id, self._node.member, requestor, live)
@@ -72,7 +73,7 @@ class EvacuationSteps:
         Raises:
             Unavailable: The database does not show the container's last start or stop yet.
         """
-        async with self._node.locks.hold(id, "stop"):
+        async with self._node.locks.hold(id, Action.STOP):
             if self._runner.reports.pending_report(id):
                 raise Unavailable("an earlier start or stop of the container has not been recorded in the database yet")
             if (live := self._runner.live(id)) and (member := self._get(id).status.stopped_for):
@@ -106,7 +107,7 @@ class EvacuationSteps:
 
     async def _relocate(self, id: str, request: Relocation, requestor: str) -> None:
         stop = partial(self._stop, id, request.member, requestor)
-        async with self._node.locks.hold(id, "move"):
+        async with self._node.locks.hold(id, Action.MOVE):
             intents.current(self._node, id)
             if backups := ", ".join(one.name for _id, one in list_backups(self._node.store.view(), id)):
                 raise NodeError(f"It has backups, which a move would delete. Download and delete them first: {backups}")
@@ -142,7 +143,7 @@ class EvacuationSteps:
     async def start(self, id: str, requestor: str) -> None:
         """Start a container if it was running before the evacuation or restore."""
         await self._node.wait_until_ready()
-        async with self._node.locks.hold(id, "start"):
+        async with self._node.locks.hold(id, Action.START):
             container = intents.current(self._node, id)
             if self._runner.live(id) is not None:
                 await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=0))

@@ -19,6 +19,7 @@ from lxdnode.node.instances.failover.replication import Replication, host_volume
 from lxdnode.node.instances.moves import live_sync
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.locks import Action
 from lxdnode.node.migration.dial import open_member_websocket
 from lxdnode.node.migration.fs_channel import FilesystemChannel
 from lxdnode.node.state import Node
@@ -119,7 +120,7 @@ class DivergedData:
             return
         id = divergence.container
         is_taken_over = await self._wait_for_takeover(id)
-        async with node.locks.hold(id, "move"):
+        async with node.locks.hold(id, Action.MOVE):
             await intents.drop_taken_over_intents(node.local_state, node.store.view(), node.member)
             volumes = [volume for volume in divergence.volumes if self._is_left(volume)]
             for volume in volumes:

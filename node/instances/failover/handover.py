@@ -21,6 +21,7 @@ from lxdnode.node.instances.failover.replication import Replication, host_volume
 from lxdnode.node.instances.failover.targets import choose_target
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, Expanded, check_created, expand
+from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -173,7 +174,7 @@ class Releases:
             raise NodeError(failure)
         if runner.live(id):  # This shortens the outage, and causes none if the replication does not work.
             await self._flush(id, handover)
-        async with self._containers.queued(id, "stop"):
+        async with self._containers.queued(id, Action.STOP):
             instance = self._pending(id, handover)
             check_created(instance.container)
             if live := runner.live(id):

@@ -22,10 +22,10 @@ from lxdnode.node.instances import intents, placement
 from lxdnode.node.instances.availability import policy
 from lxdnode.node.instances.availability.records import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
 from lxdnode.node.instances.failover import db
-from lxdnode.node.instances.lifecycle import COPY_ACTIONS, SCHEDULED, STATE_CHANGES
 from lxdnode.node.instances.records import Expanded, check_created, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.profiles.instance_keys import FAILOVER_STANDBY
@@ -39,8 +39,8 @@ _SENT = "sent-"
 _REPLACE_AFTER = 600.0
 """Seconds for which a standby may be offline, as for a reboot, before a complete transfer to another one begins."""
 _MAX_TRANSFERS = 4
-_COMPATIBLE = {*COPY_ACTIONS, *STATE_CHANGES, "update"}
-"""Lock actions that leave a container's volumes in place. Any other aborts the transfer, which ZFS would wait for."""
+_CONFLICTS = (Effect.REPLACES_FILES, Effect.SNAPSHOTS)
+"""Actions with these effects abort the transfer, which ZFS would wait for."""
 
 
 class Interrupted(NodeError):
@@ -85,14 +85,14 @@ class Replication:
     async def replicate(self, id: str) -> float:
         """Bring a container's replica up to date, choosing a standby if necessary. Return its new `taken_at`."""
         node = self._node
-        async with node.locks.hold(_SENT + id, "replicate"), self._limiter:
+        async with node.locks.hold_named(_SENT + id, "replicate"), self._limiter:
             await node.store.confirm()
             standby = await self._assign_standby(id)
             previous = db.current_replica(node.store.view(), id, node.member, standby)
             await self._prune(id, previous)
             self._offered[id] = request = await self._capture(id, previous)
             try:
-                with node.locks.session(id, _COMPATIBLE):
+                with node.locks.session(id, _CONFLICTS):
                     await self._request(id, standby, request)
                     await self._prune(id, request.replica)
                     return request.replica.taken_at
@@ -133,7 +133,7 @@ class Replication:
         """Delete the parent copies of a container that this member no longer replicates."""
         if has_diverged(self._node.store.view(), self._node.member, id):
             return  # `is_unchanged` needs them.
-        async with self._node.locks.hold(_SENT + id, "replicate"):
+        async with self._node.locks.hold_named(_SENT + id, "replicate"):
             for replicas in all_replicas(self._storage):
                 await replicas.prune(_SENT + id)
 
@@ -142,7 +142,7 @@ class Replication:
         driver = self._storage.driver(volume.pool)
         ignored = (BACKUP_YAML,) if volume.kind is Kind.CONTAINER else ()
         async with (
-            self._node.locks.hold(_SENT + id, "replicate"),
+            self._node.locks.hold_named(_SENT + id, "replicate"),
             replicas_in(self._storage, volume.pool).opened(_SENT + id, name) as copy,
             driver.mounted(host_volume(volume)) as path,
         ):
@@ -159,11 +159,11 @@ class Replication:
     async def _capture(self, id: str, previous: Replica) -> ReplicaRequest:
         """Capture a container's volumes at one instant, and the snapshots that the replica `previous` lacks."""
         node = self._node
-        async with node.locks.hold(id, SCHEDULED), AsyncExitStack() as stack:
+        async with node.locks.hold(id, Action.SCHEDULED), AsyncExitStack() as stack:
             check_created(intents.readable(node, id))
             for *_snapshots, volume in db.replicated_volumes(node.store.view(), expand(node.store.view(), id)):
                 if volume.kind is Kind.CUSTOM:
-                    await stack.enter_async_context(self._storage.volumes.snapshots.locked(volume.id, "replicate"))
+                    await stack.enter_async_context(self._storage.volumes.snapshots.locked(volume.id, Action.REPLICATE))
             view, instance = node.store.view(), self._runner.reports.expand_with_pending(id)
             groups = db.replicated_volumes(view, instance)
             copies, parents = list[Copy](), dict[str, str]()

@@ -39,7 +39,7 @@ class Standby:
         """
         node = self._node
         await node.wait_until_ready()
-        async with node.locks.hold(_RECEIVED + id, "replicate"):
+        async with node.locks.hold_named(_RECEIVED + id, "replicate"):
             await node.store.confirm()
             previous = db.current_replica(node.store.view(), id, request.member, node.member)
             _check_interfaces(node, expand(node.store.view(), id))
@@ -109,7 +109,7 @@ class Standby:
 
     async def promote(self, instance: Expanded) -> None:
         """Create a container's volumes from its replica, replacing those of an interrupted attempt."""
-        async with self._node.locks.hold(_RECEIVED + instance.id, "failover"):
+        async with self._node.locks.hold_named(_RECEIVED + instance.id, "failover"):
             for volume, copy in self._copies(instance):
                 await self._storage.driver(volume.pool).delete_volume(host_volume(volume))
                 replicas = replicas_in(self._storage, volume.pool)
@@ -141,7 +141,7 @@ class Standby:
             if (replica := tx.get(REPLICAS, key, id)) and replica.state == "discarded":
                 tx.delete(REPLICAS, key, id)
 
-        async with node.locks.hold(_RECEIVED + id, "clean up"):
+        async with node.locks.hold_named(_RECEIVED + id, "clean up"):
             await node.store.confirm()
             replica = node.store.view().get(REPLICAS, key, id)
             if replica and replica.state != "discarded" and self._owner(id) is None:

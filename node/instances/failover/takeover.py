@@ -18,6 +18,7 @@ from lxdnode.node.instances.failover.replication import host_volume
 from lxdnode.node.instances.failover.standby import Standby
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.state import Node
@@ -47,7 +48,7 @@ class Takeovers:
     async def take_over(self, id: str) -> bool:
         """Take over a container that has been assigned to this member. Return False if it no longer is."""
         node, runner = self._node, self._containers.runner
-        async with node.locks.hold(id, "move"):
+        async with node.locks.hold(id, Action.MOVE):
             await node.store.confirm()
             if db.is_assigned(node.store.view(), id, node.member):
                 await self._standby.check_promotable(expand(node.store.view(), id))
@@ -144,7 +145,7 @@ class Takeovers:
             await live.running.kill()  # A frozen container has yet to be thawed.
             await live.ended.wait()
         await node.log.wait_until(lambda: not runner.lease.is_handing_over(id))
-        async with node.locks.hold(id, "start"):
+        async with node.locks.hold(id, Action.START):
             container = node.store.view().get(CONTAINERS, id)
             if container and (container.member, container.phase) == (node.member, "created") and not runner.live(id):
                 runner.lease.fence.disarm(id)

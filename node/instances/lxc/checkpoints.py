@@ -198,7 +198,7 @@ class Checkpoints:
         Args:
             running: IDs of the running containers.
         """
-        for id, intent in list(self._node.local_state.all(CHECKPOINTS, CheckpointIntent)):
+        for id, intent in list(self._node.local_state.all(CHECKPOINTS)):
             with log_recovery_errors(container=id):
                 await self._recover_intent(id, intent, id in running)
                 await self.clear_intent(id)

@@ -10,7 +10,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 
-import msgspec
 import trio
 
 from lxdnode.drivers.config import is_true
@@ -25,28 +24,16 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.intents import SHIFTS
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
-from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.local_state import StateKind, log_recovery_errors
+from lxdnode.node.locks import Action
 from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volume_copies, volume_snapshots, volumes_db
+from lxdnode.node.storage import volume_snapshots, volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import Volume, to_driver_volume
+from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import Tx
-
-
-class ShiftIntent(msgspec.Struct):
-    """Intent record for a UID/GID shift in progress, keyed by container or volume ID.
-
-    Attributes:
-        old: Previous ID map, encoded as in the database.
-        new: Target ID map, in the same encoding.
-        read_only: IDs of the read-only subvolumes that were made writable for the shift.
-    """
-
-    old: str
-    new: str
-    read_only: list[int] = []
 
 
 class Shifter:
@@ -56,7 +43,7 @@ class Shifter:
         record: Transaction function that stores the on-disk ID map. It receives the transaction, the ID and the map.
     """
 
-    def __init__(self, node: Node, kind: str, record: Callable[[Tx, str, str], None]) -> None:
+    def __init__(self, node: Node, kind: StateKind[ShiftIntent], record: Callable[[Tx, str, str], None]) -> None:
         self._node = node
         self._kind = kind
         self._record = record
@@ -74,7 +61,7 @@ class Shifter:
 
     async def current_idmap(self, id: str, path: Path, recorded: IdMap) -> IdMap:
         """Return a volume's on-disk ID map, first completing any interrupted shift."""
-        intent = self._node.local_state.get(self._kind, id, ShiftIntent)
+        intent = self._node.local_state.get(self._kind, id)
         if intent is None:
             return recorded
         await self._shift(id, path, decode(intent.old), decode(intent.new), intent)
@@ -200,7 +187,7 @@ class VolumeShifter:
         """
         async with AsyncExitStack() as stack:
             for id in sorted(self._volumes(expand(self._node.store.view(), container).project, disks)):
-                async with self._node.locks.hold(f"owners:{id}", "use"):
+                async with self._node.locks.hold_named(f"owners:{id}", "use"):
                     volume, path = self._find(id)
                     volumes_db.check_mountable(volume)
                     is_mapped = (
@@ -253,7 +240,7 @@ class VolumeShifter:
             raise DriverError(
                 f'Storage volume "{volume.name}" is being restored: try again when the restore has finished'
             )
-        if self._node.locks.holder(id) == volume_copies.MOVE:
+        if self._node.locks.holder(id) is Action.MOVE_TO_POOL:
             raise DriverError(f'Storage volume "{volume.name}" is being moved: try again when the move has finished')
         if is_true(volume.config.get(UNMAPPED)):
             return
@@ -265,7 +252,7 @@ class VolumeShifter:
             raise DriverError(
                 f'Storage volume "{volume.name}" is busy ({work}): try again when that operation has finished'
             )
-        async with self._node.locks.hold(id, "shift owners"):
+        async with self._node.locks.hold(id, Action.SHIFT_OWNERS):
             await self._shifts.shift(id, path, lambda: _volume_idmap(self._find(id)[0]), wanted)
 
     def _check_unused(self, container: str, id: str, volume: Volume) -> None:

@@ -172,7 +172,7 @@ class Registration:
             await sync_device(maas, self._machine, device, identifiers)
 
     def _lock(self, id: str) -> AbstractAsyncContextManager[None]:
-        return self._node.locks.hold(f"maas:{id}", "register")
+        return self._node.locks.hold_named(f"maas:{id}", "register")
 
     @property
     def _machine(self) -> str:

@@ -29,6 +29,7 @@ from lxdnode.node.instances.refresh import Refreshes
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.source import MigrationSource
 from lxdnode.node.instances.validation import find_profiles_for_create
+from lxdnode.node.locks import Action
 from lxdnode.node.migration import messages
 from lxdnode.node.migration.messages import LIVE, STATELESS, Header
 from lxdnode.node.migration.session import (
@@ -167,7 +168,7 @@ class Migrations:
         On failure, the local container is deleted and the source keeps running.
         """
         try:
-            async with self._containers.exclusive(id, "start"):
+            async with self._containers.exclusive(id, Action.START):
                 await self._containers.runner.start(id, stateful=True, held=True)
                 await sink.accept()
                 await self._containers.runner.resume_after_move(id)
@@ -193,7 +194,7 @@ class Migrations:
         """
         await self._node.wait_until_ready()
         await wait_connected(sockets, LIVE_SOCKET_NAMES if live_migration else SOCKET_NAMES)
-        async with self._node.locks.hold(id, "migrate"):
+        async with self._node.locks.hold(id, Action.MIGRATE):
             if not snapshot:
                 check_no_pending_shift(self._node.local_state, id)
             view = self._node.store.view()

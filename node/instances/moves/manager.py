@@ -40,6 +40,7 @@ from lxdnode.node.instances.moves.live_cutover import CheckpointFailed, check_no
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Expanded, Instance, expand
 from lxdnode.node.instances.root_volume import root_size
 from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
@@ -121,7 +122,7 @@ class Moves:
                 failure.
         """
         await self._node.wait_until_ready()
-        async with self._containers.exclusive(id, "move"):
+        async with self._containers.exclusive(id, Action.MOVE):
             check_no_pending_shift(self._node.local_state, id)
             live = self._containers.runner.live(id)
             if live is not None and not (live_migration or stop):
@@ -315,7 +316,7 @@ class Moves:
     ) -> None:
         """Move a stopped container to another pool on this member. With `container_only`, its snapshots are deleted."""
         await self._node.wait_until_ready()
-        async with self._containers.exclusive(id, "move"):
+        async with self._containers.exclusive(id, Action.MOVE):
             check_no_pending_shift(self._node.local_state, id)
             if self._containers.runner.live(id) is not None:  # Its start may not be recorded in the database yet.
                 raise NodeError(move_db.RUNNING_ERROR)
@@ -368,7 +369,7 @@ class Moves:
     @asynccontextmanager
     async def _shared_move_intent(self, id: str, side: Literal["receive", "take"]) -> AsyncIterator[None]:
         """Lock a container and keep a crash recovery record while the block takes it over on a shared pool."""
-        async with self._node.locks.hold(id, "move"), Rollback() as undo:
+        async with self._node.locks.hold(id, Action.MOVE), Rollback() as undo:
             container = self._get(id)
             await self._node.local_state.put(
                 MOVES,
@@ -392,7 +393,7 @@ class Moves:
             await self._containers.rename(id, name, requestor)
 
     async def _receive(self, id: str, request: HandoverRequest) -> None:
-        async with self._node.locks.hold(id, "move"), Rollback() as undo:
+        async with self._node.locks.hold(id, Action.MOVE), Rollback() as undo:
             instance = expand(self._node.store.view(), id)
             if instance.container.phase != "moving" or instance.container.operation != request.operation:
                 raise NodeError(f"The move of container '{instance.name}' was aborted")
@@ -414,7 +415,7 @@ class Moves:
         id, container, intent = (
             instance.id,
             instance.container,
-            self._node.local_state.get(MOVES, instance.id, MoveIntent),
+            self._node.local_state.get(MOVES, instance.id),
         )
         if intent is not None and intent.operation == request.operation:
             self._check_not_restarted(id, request)
@@ -449,7 +450,7 @@ class Moves:
 
     async def _check_can_receive(self, id: str, request: HandoverRequest, pool: str, snapshots: list[str]) -> None:
         with trio.move_on_after(_CLEANUP_TIMEOUT):  # A move of a container with this name may just have been aborted.
-            for other, left in list(self._node.local_state.all(MOVES, MoveIntent)):
+            for other, left in list(self._node.local_state.all(MOVES)):
                 if (left.pool, left.name) == (pool, self._new_volume_name(id, request)) and other != id:
                     await self._try_finalize(other)
         await self._check_no_orphans(pool, self._new_volume_name(id, request), snapshots)
@@ -542,7 +543,7 @@ class Moves:
     async def recover(self, nursery: trio.Nursery) -> None:
         """Finalize moves that a daemon crash interrupted. Undecided moves are retried in `nursery`."""
         self._nursery = nursery
-        for id, _ in list(self._node.local_state.all(MOVES, MoveIntent)):
+        for id, _ in list(self._node.local_state.all(MOVES)):
             if not await self._try_finalize(id):
                 nursery.start_soon(self._finalize_with_retries, id)
 
@@ -560,7 +561,7 @@ class Moves:
         with log_recovery_errors(move=id):
             try:
                 await self._node.store.barrier()
-                async with self._node.locks.hold(id, "move"):
+                async with self._node.locks.hold(id, Action.MOVE):
                     await self._finalize(id)
             except Unavailable:
                 return False
@@ -574,7 +575,7 @@ class Moves:
         Returns:
             True if the container stays on this member, and in its original pool.
         """
-        intent = self._node.local_state.get(MOVES, id, MoveIntent)
+        intent = self._node.local_state.get(MOVES, id)
         if intent is None:
             return True
         member = self._node.member

@@ -18,6 +18,7 @@ from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import Drivers
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, Expanded, expand, find_qualified
 from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.locks import Action
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 
@@ -66,7 +67,7 @@ class Reattacher:
     async def sync_state_later(self, id: str, live: InstanceHandle) -> None:
         """Wait for a reattached container's cgroups, then undo any leftover freeze and record its state."""
         await live.running.wait_for_cgroups()
-        async with self._node.locks.hold(id, "take up"):
+        async with self._node.locks.hold(id, Action.REATTACH):
             try:
                 if live.running.alive:
                     await self.sync_state(expand(self._node.store.view(), id), live.running)
@@ -110,7 +111,7 @@ class Reattacher:
         """
         for id, name in self._recorded_but_not_running(self._node.store.view()).items():
             if self._reports.pending_report(id) is None and self._node.locks.holder(id) is None:
-                async with self._node.locks.hold(id, "take up"):
+                async with self._node.locks.hold(id, Action.REATTACH):
                     if self._containers.live(id) is None:
                         await self._clear(id, name)
                         await self._reports.report_exited(id)

@@ -20,6 +20,7 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import volatile
 from lxdnode.node.instances.driver.handle import InstancePaths
 from lxdnode.node.instances.records import CONTAINERS, READY_KEY, STOPPED, Expanded, expand
+from lxdnode.node.local_state import StateKind
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 
@@ -29,8 +30,6 @@ _RETRY_INTERVAL = 2.0
 """Seconds between attempts to commit a status report while there is no quorum."""
 _MAX_EVENTS = 100
 """Maximum number of events in a pending report, which must fit in one transaction. The newest are kept."""
-UNREPORTED = "unreported"
-"""Kind of the local state files that hold pending status reports, keyed by container ID."""
 _POWER, _READY = "last_state__power", "last_state__ready"
 _ACTION_BY_EVENT = {
     "instance-started": "start",
@@ -96,6 +95,10 @@ class StatusReport(msgspec.Struct, frozen=True):
             )
 
 
+UNREPORTED = StateKind("unreported", StatusReport)
+"""Kind of the local state files that hold pending status reports, keyed by container ID."""
+
+
 class StatusWriter:
     """Commits container status reports, and queues them while there is no quorum.
 
@@ -106,7 +109,7 @@ class StatusWriter:
     def __init__(self, node: Node, state: Callable[[str], str]) -> None:
         self._node = node
         self._state = state
-        self._pending = dict(node.local_state.all(UNREPORTED, StatusReport))
+        self._pending = dict(node.local_state.all(UNREPORTED))
         self._is_resumed = False
         self._nursery: trio.Nursery
 
@@ -141,7 +144,7 @@ class StatusWriter:
 
         `volatile.last_state.power` is left unchanged, so the container is still autostarted.
         """
-        async with self._node.locks.hold(f"report:{id}", "report"):
+        async with self._node.locks.hold_named(f"report:{id}", "report"):
             if self._state(id) != STOPPED:
                 return
             try:
@@ -190,7 +193,7 @@ class StatusWriter:
         if idmap is not None:
             extra["idmap__current"] = encode(idmap)
         # Otherwise an older report could be committed last.
-        async with self._node.locks.hold(f"report:{id}", "report"):
+        async with self._node.locks.hold_named(f"report:{id}", "report"):
             known = self._pending.get(id) or StatusReport(state)
             if host_names is not None:
                 known = msgspec.structs.replace(known, host_names=host_names)
@@ -200,7 +203,7 @@ class StatusWriter:
         """Record whether a container's guest is ready, if that is a change. Without quorum, the report is queued."""
         if self.is_ready(id) == is_ready:
             return
-        async with self._node.locks.hold(f"report:{id}", "report"):
+        async with self._node.locks.hold_named(f"report:{id}", "report"):
             state = self._state(id)
             known, changed = self._pending.get(id) or StatusReport(state), {_READY: "true" if is_ready else None}
             event = "instance-ready" if is_ready else ""
@@ -280,7 +283,7 @@ class StatusWriter:
         """
         while True:
             await trio.sleep(_RETRY_INTERVAL)
-            async with self._node.locks.hold(f"report:{id}", "report"):
+            async with self._node.locks.hold_named(f"report:{id}", "report"):
                 report = self._pending.get(id)
                 if report is None:
                     return

@@ -20,12 +20,13 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.intents import SHIFTS, SNAPSHOTS, SnapshotIntent, readable
-from lxdnode.node.instances.lifecycle import SCHEDULED, Lifecycle
+from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Instance, expand
 from lxdnode.node.instances.records import SNAPSHOTS as SNAPSHOT_RECORDS
 from lxdnode.node.instances.root_volume import root_volume
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -60,7 +61,7 @@ class Snapshots:
         await self._node.wait_until_ready()
         if stateful:
             self._check_can_checkpoint(container)
-        async with self._node.locks.hold(container, "snapshot"):
+        async with self._node.locks.hold(container, Action.SNAPSHOT):
             self._containers.check_not_failing_over(container)
             return await self.create_locked(container, name, stateful, requestor, expires_at)
 
@@ -142,7 +143,7 @@ class Snapshots:
     async def rename(self, container: str, name: str, new: str, requestor: str) -> None:
         """Rename a snapshot and its volume."""
         await self._node.wait_until_ready()
-        async with self._containers.queued(container, "rename a snapshot"), Rollback() as undo:
+        async with self._containers.queued(container, Action.RENAME_SNAPSHOT), Rollback() as undo:
             self._containers.check_not_pinned(container)
             await self._containers.renames.retry_rollback(container)
             owner, id = self._get_container(container), self._find(container, name)
@@ -172,7 +173,9 @@ class Snapshots:
                     raise NodeError(f'Snapshot "{name}" was not deleted: its expiry date or its member has changed')
             snapshot_db.mark_deleting(tx, container, id)
 
-        async with self._containers.queued(container, "delete a snapshot" if expired_by is None else SCHEDULED):
+        async with self._containers.queued(
+            container, Action.DELETE_SNAPSHOT if expired_by is None else Action.SCHEDULED
+        ):
             self._containers.check_not_pinned(container)
             owner, id = self._get_container(container), self._find(container, name)
             await self._node.store.transact(
@@ -194,7 +197,7 @@ class Snapshots:
             stateful: Start the container from the snapshot's checkpoint.
         """
         await self._node.wait_until_ready()
-        async with self._containers.exclusive(container, "restore"):
+        async with self._containers.exclusive(container, Action.RESTORE):
             owner = self._get_container(container)
             name = name.removeprefix(f"{owner.name}/")
             try:
@@ -285,7 +288,7 @@ class Snapshots:
         A restore that fails here is not retried: the container may be used afterwards, and a retry would overwrite
         those changes.
         """
-        for id, intent in list(self._node.local_state.all(SNAPSHOTS, SnapshotIntent)):
+        for id, intent in list(self._node.local_state.all(SNAPSHOTS)):
             with log_recovery_errors(snapshot=id):
                 try:
                     await self._recover_intent(id, intent)

@@ -18,7 +18,6 @@ from lxdnode.drivers.storage import snapshot_keys
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import backup_db, snapshot_db
 from lxdnode.node.instances.backups.manager import Backups
-from lxdnode.node.instances.lifecycle import SCHEDULED
 from lxdnode.node.instances.records import (
     BACKUPS,
     CONTAINERS,
@@ -32,6 +31,7 @@ from lxdnode.node.instances.records import (
     local_containers,
 )
 from lxdnode.node.instances.snapshots.manager import Snapshots
+from lxdnode.node.locks import Action
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import PROJECTS
@@ -109,7 +109,7 @@ class Scheduler:
 
     async def _take(self, id: str) -> None:
         await self._until_idle(id)
-        async with self.jobs.limiter, self._node.locks.hold(id, SCHEDULED):
+        async with self.jobs.limiter, self._node.locks.hold(id, Action.SCHEDULED):
             instance = self._local_container(id)
             if instance is None or _next_due(instance) > time.time():
                 return
@@ -131,7 +131,7 @@ class Scheduler:
     async def _until_idle(self, id: str) -> None:
         """Wait for a container's current operation to finish, without occupying a concurrency slot."""
         if self._node.locks.holder(id):
-            async with self._node.locks.hold(id, SCHEDULED):
+            async with self._node.locks.hold(id, Action.SCHEDULED):
                 pass
 
     async def before_start(self, instance: Expanded) -> None:

@@ -11,8 +11,8 @@ import trio
 from lxdnode.drivers.linux.idmap import Entry, encode
 from lxdnode.node.instances import records
 from lxdnode.node.instances.intents import SHIFTS, SNAPSHOTS, SnapshotIntent
-from lxdnode.node.instances.lxc.idmap_shift import ShiftIntent
 from lxdnode.node.local_state import LocalState
+from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
 from tests.harness.daemons import ApiError, Cluster, Daemon
@@ -121,7 +121,7 @@ def test_failed_restore_is_not_repeated_over_newer_files(cluster: Cluster, name:
 
 def test_restore_that_filled_disk_is_not_repeated(cluster: Cluster, name: str) -> None:
     """The first intent record fits on the disk, but its update after the files are restored does not."""
-    member, notes = cluster[2], f"notes/{SNAPSHOTS}"
+    member, notes = cluster[2], f"notes/{SNAPSHOTS.directory}"
     member.lxc("snapshot", name, "before")
     (member.directory / notes).mkdir(parents=True, exist_ok=True)
     assert member.process is not None
@@ -143,7 +143,7 @@ def test_restore_is_not_repeated_after_host_error(cluster: Cluster, name: str) -
     member.lxc("snapshot", name, "before")
     _die_in_a_restore(member, name)
     id = View(recovery.read(member.directory / "raft").state).get_by_name(records.CONTAINERS, name)[0]
-    (obstacle := member.directory / "notes" / SHIFTS / id).mkdir(parents=True)
+    (obstacle := member.directory / "notes" / SHIFTS.directory / id).mkdir(parents=True)
     member.start().wait_ready()
     obstacle.rmdir()
     member.call("POST", f"/1.0/containers/{name}/files?path=/mark", b"the work of weeks")

@@ -7,10 +7,10 @@ import pytest
 import trio
 
 from lxdnode.node.instances.intents import MOVES, SHIFTS, VOLUMES, MoveIntent, VolumeIntent
-from lxdnode.node.instances.lxc.idmap_shift import ShiftIntent
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.storage import records
+from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.storage.volumes import _RENAMES, _RenameIntent
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery

@@ -37,7 +37,9 @@ def _change(member: Daemon, path: str, *actions: str) -> None:
 
 def _await_reports(member: Daemon) -> None:
     within(
-        20, "all queued reports are committed", lambda: not list((member.directory / "notes" / UNREPORTED).iterdir())
+        20,
+        "all queued reports are committed",
+        lambda: not list((member.directory / "notes" / UNREPORTED.directory).iterdir()),
     )
 
 

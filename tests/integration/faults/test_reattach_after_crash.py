@@ -13,9 +13,9 @@ import trio
 
 from lxdnode.drivers.linux.cgroup import Setting
 from lxdnode.node.images.images import ImageIntent
-from lxdnode.node.instances.lxc.idmap_shift import ShiftIntent
 from lxdnode.node.instances.records import CONTAINERS
-from lxdnode.node.local_state import LocalState
+from lxdnode.node.local_state import LocalState, StateKind
+from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
 from scripts.lib.busybox import assemble, find_busybox, unified
@@ -239,10 +239,10 @@ def test_image_file_without_record_is_deleted_at_restart(server: Daemon, fingerp
     images, notes = server.directory / "images", LocalState(server.directory / "notes")
     for name in (fingerprint, "ab" * 32):
         (images / name).touch()
-        trio.run(notes.put, "images", name, ImageIntent())
+        trio.run(notes.put, StateKind("images", ImageIntent), name, ImageIntent())
     restart(server)
     assert [path.name for path in images.iterdir()] == [fingerprint]
-    assert list(notes.all("images", ImageIntent)) == []
+    assert list(notes.all(StateKind("images", ImageIntent))) == []
 
 
 @pytest.fixture
@@ -273,7 +273,7 @@ def test_interrupted_id_shift_is_completed(server: Daemon, body: dict[str, Any],
     server.kill()
     trio.run(
         LocalState(server.directory / "notes").put,
-        "owners",
+        StateKind("owners", ShiftIntent),
         view.get_by_name(CONTAINERS, "c1")[0],
         ShiftIntent("[]", wanted),
     )

@@ -362,6 +362,15 @@ def test_snapshots_are_locked_while_running_container_is_exported(member: Daemon
     member.delete(f"{URL}/snapshots/s0")
 
 
+def test_update_does_not_wait_for_the_end_of_a_rebuild(member: Daemon) -> None:
+    create(member, "default", running=False)
+    body = {"source": {"type": "image", "alias": "busybox"}}
+    with held(member, ["tar", *COPYING], "POST", f"{URL}/rebuild", body) as operation:
+        with pytest.raises(ApiError, match='busy running a "rebuild" operation'):
+            COMMANDS["reconfigure"](member, operation)
+    assert error_of(member, operation) == ""
+
+
 def test_copy_that_waited_for_a_move_says_where_the_container_went(member: Daemon) -> None:
     create(member, "default", running=False)
     with held(member, SENDING, "POST", f"{URL}?target=m2", {"migration": True}) as move:

@@ -102,15 +102,17 @@ def test_snapshots_follow_schedule_and_pattern_of_pool(cluster: Cluster) -> None
     client.lxc("storage", "set", "default", "volume.snapshots.schedule=@yearly", "volume.snapshots.pattern=auto-%d")
     volume(owner, "create", "default", "timed")
     client.lxc("storage", "set", "default", "volume.snapshots.schedule=", "volume.snapshots.pattern=")
-    [id] = within(30, "the cursor", lambda: [path.name for path in owner.directory.glob(f"notes/{CURSORS}/[!.]*")])
+    [id] = within(
+        30, "the cursor", lambda: [path.name for path in owner.directory.glob(f"notes/{CURSORS.directory}/[!.]*")]
+    )
     # As if the daemon had been down for years.
-    (owner.directory / "notes" / CURSORS / id).write_bytes(msgspec.msgpack.encode(Cursor("@yearly", 1e9)))
+    (owner.directory / "notes" / CURSORS.directory / id).write_bytes(msgspec.msgpack.encode(Cursor("@yearly", 1e9)))
     volume(client, "set", "default", "timed", "user.wake=up")
     assert within(90, "the snapshot", lambda: client.get(f"{VOLUMES}/timed/snapshots")) == [
         f"{VOLUMES}/timed/snapshots/auto-0"
     ]
     client.lxc("project", "set", "default", "restricted=true", "restricted.devices.nic=allow")
-    within(30, "the schedule is suspended", lambda: not (owner.directory / "notes" / CURSORS / id).exists())
+    within(30, "the schedule is suspended", lambda: not (owner.directory / "notes" / CURSORS.directory / id).exists())
     client.lxc("project", "set", "default", "restricted=", "restricted.devices.nic=")
     with pytest.raises(AssertionError, match="@startup applies only to containers"):
         volume(client, "set", "default", "timed", "snapshots.schedule=@startup")
@@ -169,7 +171,7 @@ def test_failing_background_task_is_reported_until_it_works(server: Daemon) -> N
             one["last_message"] for one in warnings if (one["type"], one["status"]) == ("Background task failed", "new")
         ]
 
-    undeletable = server.directory / "notes" / CURSORS / "cursor"
+    undeletable = server.directory / "notes" / CURSORS.directory / "cursor"
     undeletable.mkdir(parents=True)
     volume(server, "create", "default", "trigger")
     assert 'Task "volume-schedules" failed' in within(20, "the failure is reported", failures)[0]

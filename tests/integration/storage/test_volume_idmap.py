@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from lxdnode.node.instances.lxc.idmap_shift import ShiftIntent
-from lxdnode.node.local_state import LocalState
+from lxdnode.node.local_state import LocalState, StateKind
 from lxdnode.node.storage.records import KIND, VOLUMES
+from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
 from tests.harness.daemons import ApiError, Daemon
@@ -185,7 +185,9 @@ def test_interrupted_volume_shift_is_completed(server: Daemon, launch: Launch, f
     server.kill()
     view = View(recovery.read(server.directory / "raft").state)
     [(id, _)] = view.all(VOLUMES, str(view.find(KIND, "over")))
-    trio.run(LocalState(server.directory / "notes").put, "volumes", id, ShiftIntent(shifted, "[]"))
+    trio.run(
+        LocalState(server.directory / "notes").put, StateKind("volumes", ShiftIntent), id, ShiftIntent(shifted, "[]")
+    )
     os.chown(files / "a", 0, 0)
     server.start().wait_ready()
     assert {path.stat().st_uid for path in (files, files / "a", files / "b")} == {0}

@@ -11,7 +11,7 @@ from lxdnode.node.instances.intents import MOVES, MoveIntent
 from lxdnode.node.instances.reconcile import InstanceReconciler
 from lxdnode.node.instances.records import CONTAINERS, KIND, Instance
 from lxdnode.node.local_state import LocalState
-from lxdnode.node.state import Locks
+from lxdnode.node.locks import Locks
 from lxdnode.node.store.tables import Tx
 from tests.harness.fakes.db import FakeDatabase
 

@@ -12,9 +12,9 @@ from lxdnode.node.instances.driver.handle import InstancePaths
 from lxdnode.node.instances.records import RUNNING, STOPPED, expand
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
 from lxdnode.node.local_state import LocalState
+from lxdnode.node.locks import Locks
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import Profile
-from lxdnode.node.state import Locks
 from lxdnode.node.storage.records import KIND, POOLS, Pool
 from lxdnode.node.store.applied_index import WatermarkWriter
 from lxdnode.node.store.store import Store

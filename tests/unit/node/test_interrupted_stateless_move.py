@@ -15,9 +15,9 @@ from lxdnode.node.instances.evacuation.manager import Evacuations
 from lxdnode.node.instances.evacuation.steps import EvacuationSteps
 from lxdnode.node.instances.records import STOPPED
 from lxdnode.node.instances.running.status_writer import StatusReport
+from lxdnode.node.locks import Locks
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import Profile
-from lxdnode.node.state import Locks
 from lxdnode.node.storage.records import KIND, POOLS, Pool
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import State

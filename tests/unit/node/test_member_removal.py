@@ -11,9 +11,9 @@ import trio
 from lxdnode.node.cluster import remove_member, voters
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.local_state import LocalState
+from lxdnode.node.locks import Locks
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, Member
-from lxdnode.node.state import Locks
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import generate

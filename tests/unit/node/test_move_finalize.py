@@ -12,7 +12,7 @@ from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.moves.manager import Moves
 from lxdnode.node.instances.records import CONTAINERS, Instance
 from lxdnode.node.local_state import LocalState
-from lxdnode.node.state import Locks
+from lxdnode.node.locks import Locks
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.node import RaftNode

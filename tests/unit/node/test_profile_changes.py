@@ -7,10 +7,10 @@ from unittest.mock import AsyncMock
 
 import trio
 
-from lxdnode.node.instances.profile_changes import ProfileChanges
+from lxdnode.node.instances.profile_changes import _SIZES, ProfileChanges
 from lxdnode.node.local_state import LocalState
+from lxdnode.node.locks import Locks
 from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.state import Locks
 from lxdnode.node.store.store import Store
 from lxdnode.raft.node import RaftNode
 from tests.harness.raft.cluster import change
@@ -25,9 +25,9 @@ async def test_unused_profile_reads_local_state_only_if_it_has_or_had_a_size(
     store, reads = Store(log, 1), []
 
     class CountingState(LocalState):
-        def get(self, kind: str, name: str, type: Any) -> Any:
+        def get(self, kind: Any, name: str) -> Any:
             reads.append(name)
-            return super().get(kind, name, type)
+            return super().get(kind, name)
 
     node: Any = SimpleNamespace(
         store=store, log=log, member=1, locks=Locks(), local_state=CountingState(tmp_path / "notes")
@@ -39,7 +39,7 @@ async def test_unused_profile_reads_local_state_only_if_it_has_or_had_a_size(
         profile = Profile(name="p", devices={"root": {"type": "disk", "path": "/", "size": size}})
         await store.transact(lambda tx: tx.put(PROFILES, "p", profile), requestor="test", request="resize")
         await ProfileChanges(node, runner, cast(Any, None), cast(Any, AsyncMock())).apply("p")
-        return len(reads), node.local_state.names("profile-sizes")
+        return len(reads), node.local_state.names(_SIZES)
 
     assert await set_size_and_restart("") == (0, [])
     assert await set_size_and_restart("1GB") == (1, ["p"])

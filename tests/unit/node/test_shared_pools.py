@@ -11,7 +11,7 @@ import trio.testing
 
 from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.state import Locks
+from lxdnode.node.locks import Locks
 from lxdnode.node.storage import pools_db, volumes_db
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import KIND, Pool

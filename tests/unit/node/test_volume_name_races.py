@@ -19,7 +19,7 @@ from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.local_state import LocalState
-from lxdnode.node.state import Locks
+from lxdnode.node.locks import Action, Locks
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.disk_limits import DiskLimit
 from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, Volume
@@ -196,7 +196,7 @@ async def test_waiting_reconciler_does_not_repeat_deletion_after_partition(place
         with suppress(Unavailable):
             await late.reconciler().reconcile(id)
 
-    async with trio.open_nursery() as waiting, locks.hold(id, "delete"):
+    async with trio.open_nursery() as waiting, locks.hold(id, Action.DELETE):
         await late._transact(
             "test", "delete", lambda draft: volumes_db.mark_deleting(draft, draft.get_by_name(POOLS, "p"), id)
         )

@@ -1,0 +1,179 @@
+"""In-process locks, and the actions for which instances and custom volumes are locked."""
+
+from collections.abc import AsyncIterator, Collection, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+import trio
+
+from lxdnode.node.errors import instance_busy
+
+
+class Effect(Enum):
+    """What an action does to an instance or volume. It decides what may continue beside the action."""
+
+    READS_FILES = auto()
+    REPLACES_FILES = auto()
+    """Creates, moves, replaces or deletes the files."""
+    SETTINGS = auto()
+    SNAPSHOTS = auto()
+    """Renames or deletes snapshots."""
+    POWER = auto()
+    """Starts or stops the instance."""
+    FREEZER = auto()
+
+
+_LONG = True
+_SHORT = False
+
+
+class Action(Enum):
+    """A reason to lock an instance or a custom volume. Clients see its string form in "busy" errors.
+
+    Attributes:
+        is_long: The duration depends on the amount of data, on another server or on the guest.
+    """
+
+    START = "start", Effect.POWER, _SHORT
+    STOP = "stop", Effect.POWER, _LONG
+    RESTART = "restart", Effect.POWER, _LONG
+    FREEZE = "freeze", Effect.FREEZER, _SHORT
+    UNFREEZE = "unfreeze", Effect.FREEZER, _SHORT
+    REATTACH = "take up", Effect.FREEZER, _SHORT
+    UPDATE = "update", Effect.SETTINGS, _SHORT
+    CHANGE = "change", Effect.SETTINGS, _SHORT
+    RENAME_SNAPSHOT = "rename a snapshot", Effect.SNAPSHOTS, _SHORT
+    DELETE_SNAPSHOT = "delete a snapshot", Effect.SNAPSHOTS, _SHORT
+    SNAPSHOT = "snapshot", Effect.READS_FILES, _LONG
+    SCHEDULED = "scheduled snapshot", Effect.READS_FILES, _LONG
+    """A scheduled snapshot, expiry or replication. Clients cannot predict it, so they wait instead of failing."""
+    COPY = "copy", Effect.READS_FILES, _LONG
+    BACKUP = "backup", Effect.READS_FILES, _LONG
+    MIGRATE = "migrate", Effect.READS_FILES, _LONG
+    PUBLISH = "publish", Effect.READS_FILES, _LONG
+    REPLICATE = "replicate", Effect.READS_FILES, _LONG
+    CREATE = "create", Effect.REPLACES_FILES, _LONG
+    MOVE = "move", Effect.REPLACES_FILES, _LONG
+    MOVE_TO_POOL = "move to another pool", Effect.REPLACES_FILES, _LONG
+    REFRESH = "refresh", Effect.REPLACES_FILES, _LONG
+    REBUILD = "rebuild", Effect.REPLACES_FILES, _LONG
+    RESTORE = "restore", Effect.REPLACES_FILES, _LONG
+    SHIFT_OWNERS = "shift owners", Effect.REPLACES_FILES, _LONG
+    RENAME = "rename", Effect.REPLACES_FILES, _SHORT
+    DELETE = "delete", Effect.REPLACES_FILES, _SHORT
+    CLEAN_UP = "clean up", Effect.REPLACES_FILES, _SHORT
+
+    def __init__(self, text: str, effect: Effect, is_long: bool) -> None:
+        self.text = text
+        self.effect = effect
+        self.is_long = is_long
+
+    def __str__(self) -> str:
+        return self.text
+
+
+@dataclass(eq=False)
+class _Session:
+    id: str
+    conflicts: Collection[Effect]
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    ended: trio.Event = field(default_factory=trio.Event)
+
+
+class Locks:
+    """In-process locks that serialize changes to an object on this host.
+
+    There is one lock per object ID. It is created on first use and dropped when no task holds or awaits it.
+    """
+
+    def __init__(self) -> None:
+        self._locks: dict[str, trio.Lock] = {}
+        self._holders: dict[str, Action | str] = {}
+        self._pins: list[tuple[str, Action]] = []
+        self._sessions: list[_Session] = []
+
+    @asynccontextmanager
+    async def hold(self, id: str, action: Action) -> AsyncIterator[None]:
+        """Lock an instance or volume for the duration of the block, after ending the sessions that conflict."""
+        async with self.hold_named(id, action):
+            for session in [one for one in self._sessions if one.id == id and action.effect in one.conflicts]:
+                session.scope.cancel()
+                await session.ended.wait()
+            yield
+
+    @asynccontextmanager
+    async def hold_named(self, name: str, purpose: Action | str) -> AsyncIterator[None]:
+        """Hold any other lock, such as `cluster`, for the duration of the block. `held` reports its purpose."""
+        async with self.hold_briefly(name):
+            self._holders[name] = purpose
+            try:
+                yield
+            finally:
+                del self._holders[name]
+
+    @asynccontextmanager
+    async def hold_briefly(self, id: str) -> AsyncIterator[None]:
+        """Hold an object's lock without appearing as its holder, so that operations wait instead of failing as busy."""
+        lock = self._locks.setdefault(id, trio.Lock())
+        try:
+            async with lock:
+                yield
+        finally:
+            if not lock.locked() and not lock.statistics().tasks_waiting:
+                self._locks.pop(id, None)
+
+    @contextmanager
+    def session(self, id: str, conflicts: Collection[Effect]) -> Iterator[None]:
+        """Use an object during the block without its lock, until an action needs the object for itself.
+
+        An action whose effect is in `conflicts` cancels the block and waits for its end.
+
+        Raises:
+            NodeError: Such an action is running.
+        """
+        if (holder := self.holder(id)) is not None and holder.effect in conflicts:
+            raise instance_busy(holder.text)
+        session = _Session(id, conflicts)
+        self._sessions.append(session)
+        try:
+            with session.scope:
+                yield
+        finally:
+            self._sessions.remove(session)
+            session.ended.set()
+
+    def session_count(self, id: str) -> int:
+        """Return the number of sessions that are using an object."""
+        return sum(session.id == id for session in self._sessions)
+
+    @contextmanager
+    def pin(self, id: str, action: Action) -> Iterator[None]:
+        """Mark an object as being read by `action` while the block runs, without taking its lock.
+
+        Several such marks (pins) can exist at once. `pinned_by` reports them.
+        """
+        self._pins.append((id, action))
+        try:
+            yield
+        finally:
+            self._pins.remove((id, action))
+
+    def pinned_by(self, id: str) -> Action | None:
+        """Return an action that is reading an object without holding its lock, or None."""
+        return next((action for pinned, action in self._pins if pinned == id), None)
+
+    @property
+    def is_any_object_held(self) -> bool:
+        """Whether any container or volume is locked."""
+        return any(map(self.holder, self._holders))
+
+    @property
+    def held(self) -> dict[str, Action | str]:
+        """The action or purpose for which each lock is held, by object ID or name."""
+        return dict(self._holders)
+
+    def holder(self, id: str) -> Action | None:
+        """Return the action that holds an object's lock, or None."""
+        holder = self._holders.get(id)
+        return holder if isinstance(holder, Action) else None
