@@ -159,6 +159,7 @@ async def create_container(request: ApiRequest) -> Response:
         return forward(request, member)
     wanted, origin = creation.resolve_request(view, request.node, request.project, body)
     if refreshed := creation.container_to_refresh(view, request.project, body):
+        origin.check_type(expand(view, refreshed).type)
         return await _refresh(request, refreshed, body, origin)
     if body.source.type == "migration" or isinstance(origin, source.RemoteCopySource):
         if body.start:  # A migrated container that was running is started.

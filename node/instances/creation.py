@@ -193,8 +193,7 @@ def resolve_request(
             raise Invalid(str(error)) from None
     origin = _find_origin(view, node, project, request.source)
     size = instance_types.limits(request.instance_type) if request.instance_type else {}
-    if request.type and origin.type and request.type != origin.type:
-        raise Invalid(f'Cannot create an instance of type "{request.type}" from a source of type "{origin.type}"')
+    origin.check_type(request.type)
     wanted = db.InstanceSpec(
         type=origin.type or request.type or CONTAINER,
         name=request.name or generate_name(lambda name: view.find(KIND, name, project) is not None),

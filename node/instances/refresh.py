@@ -17,7 +17,6 @@ from typing import Protocol
 
 import msgspec
 import structlog
-import trio
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.images.architectures import host_architectures
@@ -136,6 +135,7 @@ class Refreshes:
             container, instance = intents.readable(self._node, id), expand(self._node.store.view(), id)
             if is_true(instance.config.get("security.protection.delete")):
                 raise Invalid(f'Cannot rebuild "{instance.name}": it is protected by security.protection.delete')
+            origin.check_type(instance.type)
             if origin.architecture not in ("", *host_architectures()):
                 raise Invalid("Requested architecture isn't supported by this host")
             image = await self._storage.image_content(origin.fingerprint) if isinstance(origin, ImageSource) else None
@@ -164,7 +164,7 @@ class Refreshes:
                 )
                 if image is None:
                     async with driver.mounted(staged) as path:
-                        await trio.Path(path / "rootfs").mkdir(mode=0o755)
+                        await self._containers.runner.driver(instance.type).initialize_volume(path)
                         await fsutil.sync_directories(path)
 
             await self._replace_files(id, intent, unpack, requestor)

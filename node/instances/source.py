@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from lxdnode.drivers.storage.stream_format import Subvolume
+from lxdnode.node.errors import Invalid
 from lxdnode.node.images.records import Remote
 from lxdnode.node.instances.migration_sink import InstanceSink
 from lxdnode.node.instances.records import Instance, Snapshot
@@ -31,6 +32,11 @@ class InstanceSource:
     volume_description: str = ""
     trigger: str = "create"
     resources: tuple[str, ...] = ()
+
+    def check_type(self, wanted: str) -> None:
+        """Raise Invalid if this source cannot fill an instance of the type `wanted`, where "" stands for any."""
+        if wanted and self.type not in ("", wanted):
+            raise Invalid(f'Cannot create an instance of type "{wanted}" from a source of type "{self.type}"')
 
 
 @dataclass(frozen=True, kw_only=True)

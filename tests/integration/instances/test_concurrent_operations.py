@@ -365,9 +365,11 @@ def test_snapshots_are_locked_while_running_container_is_exported(member: Daemon
 def test_update_does_not_wait_for_the_end_of_a_rebuild(member: Daemon) -> None:
     create(member, "default", running=False)
     body = {"source": {"type": "image", "alias": "busybox"}}
-    with held(member, ["tar", *COPYING], "POST", f"{URL}/rebuild", body) as operation:
-        with pytest.raises(ApiError, match='busy running a "rebuild" operation'):
-            COMMANDS["reconfigure"](member, operation)
+    with (
+        held(member, ["tar", *COPYING], "POST", f"{URL}/rebuild", body) as operation,
+        pytest.raises(ApiError, match='busy running a "rebuild" operation'),
+    ):
+        COMMANDS["reconfigure"](member, operation)
     assert error_of(member, operation) == ""
 
 

@@ -22,17 +22,19 @@ def restart(server: Daemon) -> None:
     server.start().wait_ready()
 
 
-@pytest.fixture
-def api(server: Daemon, monkeypatch: pytest.MonkeyPatch) -> Iterator[Daemon]:
-    """A server with both drivers and the stopped instance `guest` of the second."""
-    with monkeypatch.context() as patched:
-        patched.setattr(server, "program", patched_daemon(process_driver.register))
-        restart(server)
-        server.post(INSTANCES, {"name": "guest", "type": VM, "source": {"type": "none"}})
-        yield server
-        for name in ("guest", "copy", "c1"):
-            server.lxc("delete", "--force", name, check=False)
+@pytest.fixture(scope="module", autouse=True)
+def second_driver(server: Daemon) -> None:
+    server.program = patched_daemon(process_driver.register)
     restart(server)
+
+
+@pytest.fixture
+def api(server: Daemon) -> Iterator[Daemon]:
+    """A server with the stopped instance `guest` of the second driver."""
+    server.post(INSTANCES, {"name": "guest", "type": VM, "source": {"type": "none"}})
+    yield server
+    for name in ("guest", "copy", "c1"):
+        server.lxc("delete", "--force", name, check=False)
 
 
 def test_instance_without_rootfs_runs_beside_a_container(api: Daemon, fingerprint: str) -> None:
@@ -76,5 +78,7 @@ def test_type_is_inherited_and_limits_sources_and_devices(api: Daemon, fingerpri
     assert api.get(f"{INSTANCES}/copy")["type"] == VM
     with pytest.raises(ApiError, match='from a source of type "container"'):
         api.post(INSTANCES, {"name": "c1", "type": VM, "source": {"type": "image", "fingerprint": fingerprint}})
+    with pytest.raises(ApiError, match='from a source of type "container"'):
+        api.post(f"{GUEST}/rebuild", {"source": {"type": "image", "fingerprint": fingerprint}})
     with pytest.raises(ApiError, match="cannot have a unix-char device"):
         api.patch(GUEST, {"devices": {"null": {"type": "unix-char", "path": "/dev/null"}}})
