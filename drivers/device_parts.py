@@ -37,7 +37,7 @@ class Nic(msgspec.Struct, frozen=True, tag_field="part"):
         tagged_only: Whether the bridge port has no untagged VLAN.
         isolated: Whether the bridge port is cut off from other isolated ports.
         filtered: Whether the NIC may only send from its own address.
-        names: Original alternative names of a physical NIC, or None if an earlier release did not record them.
+        names: Original alternative names of a physical NIC, or None for other NICs.
         number: Original interface index of a physical NIC, or 0.
         token: Tamper-proof identifier of a physical NIC.
         settings: Further original settings, as returned by `netlink.settings`.

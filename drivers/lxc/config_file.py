@@ -191,7 +191,7 @@ def render(configuration: Configuration, layout: Layout) -> str:
 
 
 def _base(configuration: Configuration) -> Iterable[str]:
-    container, monitor, _old_pivot = cgroup_names(configuration.group)
+    container, monitor = cgroup_names(configuration.group)
     yield f"lxc.log.file = {configuration.lxc_log}"
     yield "lxc.log.level = warn"
     yield f"lxc.uts.name = {configuration.hostname or configuration.name}"
@@ -215,12 +215,9 @@ def _base(configuration: Configuration) -> Iterable[str]:
     yield f"lxc.hook.post-stop = sh -c {shlex.quote(_STOP_HOOK)} {shlex.quote(str(configuration.stopped))}"
 
 
-def cgroup_names(group: str) -> tuple[str, str, str]:
-    """Return the names of a container's payload, monitor and pivot cgroups. None may exist before a start.
-
-    Only containers that were started by earlier versions have a pivot cgroup of their own.
-    """
-    return (PAYLOAD_PREFIX + group, f"lxd-node.monitor.{group}", f"{PIVOT}.{group}")
+def cgroup_names(group: str) -> tuple[str, str]:
+    """Return the names of a container's payload and monitor cgroups. Neither may exist before a start."""
+    return (PAYLOAD_PREFIX + group, f"lxd-node.monitor.{group}")
 
 
 def _rootfs(configuration: Configuration) -> Iterable[str]:

@@ -14,7 +14,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.cgroup import MOUNTS
 from lxdnode.drivers.linux.idmap import Range, of_process
 from lxdnode.drivers.linux.process import parent
-from lxdnode.drivers.lxc.config_file import cgroup_names
+from lxdnode.drivers.lxc.config_file import PIVOT
 from tests.harness.lxc_runtime import RuntimeHost
 
 
@@ -36,7 +36,7 @@ async def test_repeated_start_and_stop_run_no_helper_program(runtime: RuntimeHos
     running = await runtime.start(configuration := runtime.configure())
     assert set(of_process(running.init.pid)) == set(configuration.idmap)
     await running.kill()
-    assert not list(MOUNTS.glob(f"*/{cgroup_names(configuration.group)[2]}"))
+    assert not list(MOUNTS.glob(f"*/{PIVOT}.{configuration.group}"))
     assert (configuration.stopped.read_text(), executed.read_text()) == ("stop\n", "")
 
 

@@ -147,7 +147,7 @@ def identity(link: Any) -> str:
     """Return a name-independent fingerprint of an interface that container root cannot easily forge.
 
     After liblxc has moved a NIC, this recognizes it even without a unique identifier (`token`). Wireless NICs have
-    none, nor do the NICs of containers started by an earlier release. `link` is a pyroute2 link message.
+    none. `link` is a pyroute2 link message.
     """
     # Some virtual functions have no permanent address, but do have a bus address.
     identity = link.get_attr("IFLA_PERM_ADDRESS") or link.get_attr("IFLA_PARENT_DEV_NAME")
