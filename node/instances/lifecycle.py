@@ -487,7 +487,7 @@ class Lifecycle:
             return
         if live.target == "reboot":
             try:
-                await self.runner.start(id, "instance-restarted")
+                await self.runner.start(id, "instance-restarted", is_reboot=True)
                 logger.info("container has rebooted", container=name)
                 return
             except NoLease:

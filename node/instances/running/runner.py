@@ -253,13 +253,20 @@ class Runner:
         return await self._storage.usage(instance.container)
 
     async def start(
-        self, id: str, event: str = "instance-started", *, stateful: bool = False, held: bool = False
+        self,
+        id: str,
+        event: str = "instance-started",
+        *,
+        stateful: bool = False,
+        held: bool = False,
+        is_reboot: bool = False,
     ) -> None:
         """Start a stopped container and record its new state.
 
         Args:
             stateful: Restore the container from its checkpoint.
             held: Keep it frozen, and do not record the start, until `resume_after_move` is called.
+            is_reboot: The guest has rebooted. It can do so indefinitely, so no `@startup` snapshot is taken.
 
         Raises:
             DriverError: The start failed. No processes are left, and the checkpoint is kept.
@@ -272,11 +279,13 @@ class Runner:
                 await self.reports.report_ready(id, False)
             instance = await self.addresses.allocate(id, in_use=stateful)
             async with self.addresses.starting(instance):
-                await self._start(instance, event, stateful, held, permit)
+                await self._start(instance, event, stateful, held, is_reboot, permit)
 
-    async def _start(self, instance: Expanded, event: str, stateful: bool, held: bool, permit: Path | None) -> None:
+    async def _start(
+        self, instance: Expanded, event: str, stateful: bool, held: bool, is_reboot: bool, permit: Path | None
+    ) -> None:
         async def before_boot() -> Expanded:
-            if self.before_start and event:
+            if self.before_start and not is_reboot:
                 await self.before_start(instance)
             return self.reports.expand_with_pending(instance.id)
 

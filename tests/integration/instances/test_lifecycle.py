@@ -163,7 +163,7 @@ def test_stop_succeeds_when_cgroup_cannot_be_removed(server: Daemon, name: str) 
 
 
 def test_reboot_and_poweroff_from_inside(server: Daemon, name: str) -> None:
-    create(server, name)
+    create(server, name, config={"snapshots.schedule": "@startup"})
     change(server, name, "start")
     first = server.get(f"/1.0/containers/{name}/state")["pid"]
     # Without `-n`, busybox syncs all host disks, including one that another test has suspended.
@@ -171,6 +171,7 @@ def test_reboot_and_poweroff_from_inside(server: Daemon, name: str) -> None:
     within(
         10, "the container has a new init", lambda: server.get(f"/1.0/containers/{name}/state")["pid"] not in (0, first)
     )
+    assert len(server.get(f"/1.0/containers/{name}/snapshots")) == 1  # Only the client's start takes one.
     run(server, name, "poweroff", "-n", "-f")
     within(10, "stopped", lambda: server.get(f"/1.0/containers/{name}")["status"] == "Stopped")
     power = server.get(f"/1.0/containers/{name}")["config"]["volatile.last_state.power"]
