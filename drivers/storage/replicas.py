@@ -47,6 +47,10 @@ class Replicas(ABC):
     async def capture(self, set_name: str, name: str, volume: Volume) -> None:
         """Create a copy of a volume's current state. This is atomic, and takes no space."""
 
+    async def can_be_parent(self, snapshot: Volume, volume: Volume) -> bool:
+        """Return whether a copy of a snapshot is a useful parent for newer snapshots and for the volume."""
+        return True
+
     @abstractmethod
     def send(self, set_name: str, name: str, parent: str) -> AsyncGenerator[bytes, None]:
         """Stream a captured copy, once.

@@ -178,6 +178,32 @@ def test_optimized_zfs_backup_round_trips_with_lxd(peers: dict[str, Daemon], tan
             one.lxc("delete", f"sent/s{moment}")
 
 
+@pytest.mark.lab
+def test_zfs_streams_are_sent_to_lxd_and_accepted_only_if_trusted(
+    peers: dict[str, Daemon], tank: str, tmp_path: Path
+) -> None:
+    def receptions(name: str) -> int:
+        return subprocess.check_output(["zpool", "history", "-i", f"lxdn-{name}"]).count(b"finish receiving")
+
+    lxd = peers["lxd"]
+    server = peers["lxd-node"]
+    server.lxc("init", "bb", "sent", "--storage", tank)
+    _create_marked_snapshots(server, "sent", tmp_path / "mark")
+    lxd.lxc("copy", "lxd-node:sent", "lxd:sent", "--storage", tank)
+    assert receptions("lxd") == 3
+    for trusted, streams in (("false", 0), ("true", 3)):
+        server.lxc("delete", "sent")
+        server.lxc("config", "set", "backups.trusted", trusted)
+        lxd.lxc("copy", "lxd:sent", "lxd-node:sent", "--storage", tank)
+        assert receptions("lxd-node") == streams
+    server.lxc("config", "unset", "backups.trusted")
+    assert _mark(server, "sent") == (b"2", "1000", "5")
+    for moment in (1, 0):
+        server.lxc("restore", "sent", f"s{moment}")
+        assert _mark(server, "sent") == (str(moment).encode(), "1000", "5")
+        server.lxc("delete", f"sent/s{moment}")
+
+
 @pytest.mark.parametrize("driver", ["btrfs", "dir"])
 def test_crash_during_optimized_import_leaves_nothing_behind(
     peers: dict[str, Daemon], optimized: Path, driver: str

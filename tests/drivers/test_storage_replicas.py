@@ -147,3 +147,24 @@ async def test_sent_copy_shows_whether_its_volume_has_diverged(pools: list[Drive
     await here.delete_volume(C1)
     await replicas(here).prune("out")
     assert not await replicas(here).sets()
+
+
+async def test_first_replication_sends_the_data_of_snapshots_once(pools: list[Driver]) -> None:
+    here, there = pools
+    volumes = {"s": SNAPSHOT, "t": Volume(SNAPSHOT.kind, "c1/later"), "a": C1}
+    path = await here.create_volume(C1)
+    (path / "large").write_bytes(large := os.urandom(LARGE))
+    for name, volume in volumes.items():
+        (path / "note").write_text(name)
+        if volume.kind.is_snapshot:
+            await here.copy_volume(C1, volume)
+            assert await replicas(here).can_be_parent(volume, C1)
+    sizes = [await transfer(pools, volumes[name], name, parent) for name, parent in (("s", ""), ("t", "s"), ("a", "t"))]
+    assert sum(sizes) < 1.2 * LARGE
+    for name, volume in volumes.items():
+        await replicas(there).promote("in", name, volume)
+    await replicas(there).prune("in")
+    for name, volume in volumes.items():
+        async with there.mounted(volume) as files:
+            assert (files / "note").read_text() == name
+            assert (files / "large").read_bytes() == large

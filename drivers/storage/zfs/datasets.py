@@ -110,10 +110,14 @@ class Datasets:
     async def is_unchanged(self, name: str, origin: str) -> bool:
         """Return whether a clone still has exactly the files of its origin snapshot."""
         async with self.temporary_snapshots(name) as [snapshot]:
-            [[written]] = await zfs("get", "-Hp", "-o", "value", f"written@{origin}", snapshot)
-            if not written.isdigit() or int(written) > _MAX_WRITTEN_BY_CLONING:
-                return False
-            return len(await run("zfs", "send", "-i", origin, snapshot)) == _EMPTY_STREAM
+            return await self.is_same(snapshot, origin)
+
+    async def is_same(self, snapshot: str, origin: str) -> bool:
+        """Return whether the snapshot of a clone has exactly the files of the clone's origin. The names are full."""
+        [[written]] = await zfs("get", "-Hp", "-o", "value", f"written@{origin}", snapshot)
+        if not written.isdigit() or int(written) > _MAX_WRITTEN_BY_CLONING:
+            return False
+        return len(await run("zfs", "send", "-i", origin, snapshot)) == _EMPTY_STREAM
 
     async def _image_snapshot(self, name: str) -> str:
         """Return the snapshot of an image volume from which a dataset was cloned, directly or not, or ""."""

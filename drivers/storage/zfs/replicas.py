@@ -20,7 +20,7 @@ from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.replicas import MoveParent, Replicas
 from lxdnode.drivers.storage.zfs import quotas, streams
-from lxdnode.drivers.storage.zfs.cli import dataset_of, zfs
+from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, get, zfs
 from lxdnode.drivers.storage.zfs.datasets import REPLICA_SNAPSHOT
 from lxdnode.drivers.storage.zfs.driver import Zfs, dataset_name
 
@@ -59,15 +59,33 @@ class ZfsReplicas(Replicas):
     async def capture(self, set_name: str, name: str, volume: Volume) -> None:
         await zfs("snapshot", f"{self._datasets.path(dataset_name(volume))}@replica-{set_name}.{name}")
 
+    async def can_be_parent(self, snapshot: Volume, volume: Volume) -> bool:
+        async with self._datasets.temporary_snapshots(dataset_name(snapshot), dataset_name(volume)) as [old, new]:
+            return await streams.is_ancestor(self._datasets, await self._source(old), new)
+
+    async def _source(self, copy: str) -> str:
+        """Return the ZFS snapshot to send for a captured copy.
+
+        A snapshot volume is a clone that nothing descends from, so its origin is sent if that has the same files.
+        """
+        kind = self._datasets.kind_of(copy)
+        [origin] = await get(dataset_of(copy), "origin") if kind and kind.is_snapshot else [NONE]
+        return origin if origin != NONE and await self._datasets.is_same(copy, origin) else copy
+
     async def send(self, set_name: str, name: str, parent: str) -> AsyncGenerator[bytes, None]:
-        snapshot, base = await self._snapshot(set_name, name), (await self._snapshots()).get((set_name, parent))
+        copy = await self._snapshot(set_name, name)
+        snapshot = await self._source(copy)
+        base = (await self._snapshots()).get((set_name, parent))
+        base = base and await self._source(base)
+        if base == snapshot:  # Two snapshot volumes have one origin, and a stream cannot start where it ends.
+            base = None
         options = ("-i", base) if base and await streams.is_ancestor(self._datasets, base, snapshot) else ()
         yield _INCREMENTAL if options else _COMPLETE
         argv = ("zfs", "send", *options, snapshot)
         async with command.running(*argv, name=f"sending {snapshot}", stdout=subprocess.PIPE) as process:
             async for block in tar_transfer.blocks(process):
                 yield bytes(block)
-        yield await streams.trailer(snapshot)
+        yield await streams.trailer(copy)
 
     async def receive(self, set_name: str, name: str, parent: str, chunks: AsyncIterator[bytes]) -> None:
         first = await anext(chunks, b"")

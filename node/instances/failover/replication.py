@@ -175,8 +175,9 @@ class Replication:
                         continue
                     copies.append(Copy(volume, uuid.uuid4().hex, db.file_state(view, instance, volume)))
                     parents[copies[-1].name] = parent.name if parent else ""
-                    # On ZFS, a snapshot is a clone that its volume does not descend from.
-                    if policy.pool_driver(view, volume.pool) != "zfs":
+                    if volume.kind.is_snapshot and await replicas_in(self._storage, volume.pool).can_be_parent(
+                        host_volume(volume), host_volume(group[-1])
+                    ):
                         parent = copies[-1]
             new = [copy for copy in copies if copy.name in parents]
             await self._capture_each(id, (copy for copy in new if copy.volume.kind.is_snapshot))
