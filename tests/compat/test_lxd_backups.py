@@ -187,14 +187,16 @@ def test_zfs_streams_are_sent_to_lxd_and_accepted_only_if_trusted(
 
     lxd = peers["lxd"]
     server = peers["lxd-node"]
+    for name, peer in peers.items():
+        lxd.lxc("remote", "add", name, f"unix://{peer.socket}", check=False)
     server.lxc("init", "bb", "sent", "--storage", tank)
     _create_marked_snapshots(server, "sent", tmp_path / "mark")
-    lxd.lxc("copy", "lxd-node:sent", "lxd:sent", "--storage", tank)
+    lxd.lxc("copy", "lxd-node:sent", "lxd:sent", "--storage", tank, "--mode", "relay")
     assert receptions("lxd") == 3
     for trusted, streams in (("false", 0), ("true", 3)):
         server.lxc("delete", "sent")
         server.lxc("config", "set", "backups.trusted", trusted)
-        lxd.lxc("copy", "lxd:sent", "lxd-node:sent", "--storage", tank)
+        lxd.lxc("copy", "lxd:sent", "lxd-node:sent", "--storage", tank, "--mode", "relay")
         assert receptions("lxd-node") == streams
     server.lxc("config", "unset", "backups.trusted")
     assert _mark(server, "sent") == (b"2", "1000", "5")

@@ -107,6 +107,8 @@ def test_send_streams_under_a_disk_limit_must_be_signed(server: Daemon, tenant: 
             forged.write_bytes(entry("backup/index.yaml", index) + entry("backup/container.bin", stream) + bytes(1024))
             with pytest.raises(AssertionError, match="without --optimized-storage"):
                 tenant.lxc(server, "import", "corp:", str(forged), "forged")
+            index = b"{name: v, type: custom, optimized: true, backend: btrfs, config: {volume: {config: {size: 8MB}}}}"
+            forged.write_bytes(entry("backup/index.yaml", index) + entry("backup/volume.bin", stream) + bytes(1024))
             with pytest.raises(AssertionError, match="without --optimized-storage"):
                 tenant.lxc(server, "storage", "volume", "import", f"corp:{pool}", str(forged))
             tenant.lxc(server, "import", "corp:", f"{tmp_path}/own", "own")
