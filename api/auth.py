@@ -9,7 +9,6 @@ import re
 from collections import Counter
 from collections.abc import AsyncIterator, Hashable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
-from typing import Protocol
 from urllib.parse import parse_qsl, urlencode
 from weakref import WeakValueDictionary
 
@@ -17,8 +16,9 @@ import msgspec
 import trio
 
 from lxdnode.node import budgets
-from lxdnode.node.auth.identity import Caller, Peer
+from lxdnode.node.auth.identity import Caller, Identity, Peer
 from lxdnode.node.auth.logins import is_local
+from lxdnode.node.auth.trust import Authenticator
 from lxdnode.node.errors import Forbidden
 
 REQUESTOR_HEADER = "x-lxd-node-author"
@@ -44,41 +44,28 @@ _CROSS_SITE_DENIED = (
 )
 
 
-class RequestAuthenticator(Protocol):
-    """Interface that authenticates a request, returning the trusted caller or None.
-
-    `headers` has lowercase names. It is called for every request, so it must be fast and use no read barrier.
-    """
-
-    def authenticate(self, peer: Peer, headers: Mapping[str, str]) -> Caller | None: ...
-
-
-def identify(trust: RequestAuthenticator, peer: Peer, headers: Mapping[str, str]) -> Caller:
+def identify(trust: Authenticator, peer: Peer, headers: Mapping[str, str]) -> Caller:
     """Return the caller of a request, who may be untrusted.
 
-    For a request forwarded by a member, the original client's identity is taken from the headers.
+    For a request forwarded by a member, the original client's identity is taken from the headers. One of an
+    unknown kind is untrusted.
     """
     caller = trust.authenticate(peer, headers)
     if caller is None:
         return Caller(peer=peer)
     if caller.member is None or REQUESTOR_HEADER not in headers:
         return caller
-    requestor, login, origin = (
-        headers[REQUESTOR_HEADER],
-        int(headers.get(LOGIN_HEADER, "0")),
-        headers.get(ORIGIN_HEADER),
-    )
+    claimed = Identity.parse(headers[REQUESTOR_HEADER], int(headers.get(LOGIN_HEADER, "0")))
+    identity = None if UNTRUSTED_HEADER in headers else claimed
     client = dict(parse_qsl(headers[CLIENT_HEADER], keep_blank_values=True)) if CLIENT_HEADER in headers else None
-    projects = headers.get(PROJECTS_HEADER)
+    projects = frozenset(filter(None, headers[PROJECTS_HEADER].split(","))) if PROJECTS_HEADER in headers else None
     return msgspec.structs.replace(
         caller,
-        author=requestor,
-        trusted=UNTRUSTED_HEADER not in headers,
-        login=login,
+        identity=identity,
+        grants=trust.forwarded_grants(identity, projects),
         session=headers.get(SESSION_HEADER, ""),
-        origin=origin,
+        origin=headers.get(ORIGIN_HEADER),
         forwarded_for=client,
-        projects=None if projects is None else frozenset(filter(None, projects.split(","))),
     )
 
 
@@ -87,8 +74,8 @@ def identity_headers(caller: Caller) -> list[tuple[bytes, bytes]]:
     headers = [(REQUESTOR_HEADER.encode(), caller.author.encode()), (LOGIN_HEADER.encode(), str(caller.login).encode())]
     if client := caller.requestor:
         headers.append((CLIENT_HEADER.encode(), urlencode(client).encode()))
-    if caller.projects is not None:
-        headers.append((PROJECTS_HEADER.encode(), ",".join(sorted(caller.projects)).encode()))
+    if caller.is_restricted:
+        headers.append((PROJECTS_HEADER.encode(), ",".join(sorted(caller.grants.projects)).encode()))
     if caller.session and not is_local(caller.session):  # Only this member can check a local login.
         headers.append((SESSION_HEADER.encode(), caller.session.encode()))
     if caller.origin is not None:
@@ -179,7 +166,7 @@ class RequestLimiter:
             slot.release()
 
     def _limiters(self, caller: Caller) -> list[trio.CapacityLimiter]:
-        if caller.projects is not None:
+        if caller.is_restricted:
             account = budgets.current_account() or caller.account()
             return [self._accounts.setdefault(account, trio.CapacityLimiter(_PER_ACCOUNT))]
         if caller.member is not None:

@@ -1,45 +1,66 @@
 """The permissions that routes declare, and the step that enforces them on clients that are restricted to projects."""
 
+from dataclasses import dataclass
 from enum import Enum
 
 from lxdnode.api.request import ApiRequest
-from lxdnode.node.errors import Forbidden
+from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
 from lxdnode.node.projects.uploads import Decompression, Upload
 
 
+@dataclass(frozen=True)
+class Rule:
+    """What a permission requires.
+
+    Attributes:
+        text: Description for the manual.
+        entitlement: What the client needs in the project.
+        feature: If the project lacks this feature, the client needs the entitlement in `default` too.
+    """
+
+    text: str
+    entitlement: Entitlement | None = None
+    feature: str = ""
+
+
+def _needs(entitlement: Entitlement, feature: str = "") -> Rule:
+    inherited = f", and in `default` if the project lacks `{feature}`" if feature else ""
+    return Rule(f"Clients that may {entitlement} in the project{inherited}", entitlement, feature)
+
+
 class Permission(Enum):
-    """Which trusted clients may call a route. Administrators may call all. The values are shown in the manual."""
+    """Which trusted clients may call a route. Administrators may call all."""
 
-    ADMIN = "Administrators only"
-    CLIENT = "Every trusted client. A restricted client sees and changes only what is its own"
-    PROJECT = "Clients with access to the project"
-    PROJECT_LIST = "Clients with access to the project. With `all-projects`, each client gets its own projects"
-    PROJECT_IN_PATH = "Clients with access to the project in the path"
-    EDIT_IMAGES = f"Clients with access to the project, and to `default` if the project lacks `{IMAGES_FEATURE}`"
-    EDIT_PROFILES = f"Clients with access to the project, and to `default` if the project lacks `{PROFILES_FEATURE}`"
-    EDIT_VOLUMES = f"Clients with access to the project, and to `default` if the project lacks `{VOLUMES_FEATURE}`"
-
-
-_FEATURES = {
-    Permission.EDIT_IMAGES: IMAGES_FEATURE,
-    Permission.EDIT_PROFILES: PROFILES_FEATURE,
-    Permission.EDIT_VOLUMES: VOLUMES_FEATURE,
-}
+    ADMIN = Rule("Administrators only")
+    CLIENT = Rule("Every trusted client. A restricted client sees and changes only what is its own")
+    VIEW = _needs(Entitlement.VIEW)
+    EDIT = _needs(Entitlement.EDIT)
+    CHANGE_STATE = _needs(Entitlement.CHANGE_STATE)
+    EXEC = _needs(Entitlement.EXEC)
+    FILES = _needs(Entitlement.FILES)
+    SNAPSHOTS = _needs(Entitlement.SNAPSHOTS)
+    BACKUPS = _needs(Entitlement.BACKUPS)
+    PROJECT_LIST = Rule(f"{VIEW.text}. With `all-projects`, each client gets its own projects", Entitlement.VIEW)
+    PROJECT_IN_PATH = Rule(f"{VIEW.text} in the path", Entitlement.VIEW)
+    EDIT_IMAGES = _needs(Entitlement.EDIT, IMAGES_FEATURE)
+    EDIT_PROFILES = _needs(Entitlement.EDIT, PROFILES_FEATURE)
+    EDIT_VOLUMES = _needs(Entitlement.EDIT, VOLUMES_FEATURE)
+    VOLUME_SNAPSHOTS = _needs(Entitlement.SNAPSHOTS, VOLUMES_FEATURE)
+    VOLUME_BACKUPS = _needs(Entitlement.BACKUPS, VOLUMES_FEATURE)
 
 
 async def confirm_forwarded(request: ApiRequest) -> None:
-    """Check that this member grants a certificate or a login the access that the forwarding member claims.
+    """Check that this member grants a client the access that the forwarding member claims.
 
     Raises:
         Forbidden: The forwarding member has missed its removal or restriction.
     """
-    caller, trust = request.caller, request.node.trust
-    if caller.member is not None and (caller.certificate or caller.session) and not trust.is_still_trusted(caller):
-        await request.view()  # It may be this member that is behind.
-        if not trust.is_still_trusted(caller):
-            raise Forbidden
+    caller = request.caller
+    is_forwarded = caller.member is not None and caller.trusted and not caller.is_daemon
+    if is_forwarded and not request.node.trust.is_still_trusted(caller):
+        await request.refresh_caller()  # It may be this member that is behind.
 
 
 async def check_target_allowed(request: ApiRequest) -> None:
@@ -57,20 +78,22 @@ async def check_restricted(permission: Permission | None, request: ApiRequest) -
     Raises:
         Forbidden: The client lacks the permission.
     """
-    if permission in (Permission.ADMIN, None):
-        request.require_admin(f"{request.method} {request.path}")
     if permission is Permission.CLIENT:
+        return
+    rule: Rule = (permission or Permission.ADMIN).value
+    if rule.entitlement is None:
+        request.require_admin(f"{request.method} {request.path}")
         return
     await request.refresh_caller()
     if permission is Permission.PROJECT_IN_PATH:
-        request.require_project(request.arguments["name"])
+        request.require(rule.entitlement, request.arguments["name"])
     elif not (permission is Permission.PROJECT_LIST and request.all_projects):
-        request.require_project(request.project)
-    volume_type = request.arguments.get("type") if permission is Permission.EDIT_VOLUMES else None
+        request.require(rule.entitlement)
+    volume_type = request.arguments.get("type") if rule.feature == VOLUMES_FEATURE else None
     if volume_type == "image":  # All projects that have an image share its volume.
         request.require_admin("changing an image volume")
-    if permission in _FEATURES and volume_type != "container":  # A root volume is never inherited.
-        request.require_feature(_FEATURES[permission])
+    if rule.feature and volume_type != "container":  # A root volume is never inherited.
+        request.require_feature(rule.feature, entitlement=rule.entitlement)
 
 
 def limit_upload(request: ApiRequest) -> Upload | None:

@@ -19,6 +19,7 @@ from lxdnode.api.auth import RequestLimiter, Slot, identify, needs_history_budge
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute, origin
 from lxdnode.node import budgets
+from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, PreconditionFailed, TooLarge
@@ -460,7 +461,7 @@ class ApiRequest:
 
     def includes(self, project: str) -> bool:
         """Return whether a list that supports `all-projects` includes the objects of a project."""
-        return self.caller.may_access(project) if self.all_projects else project == self.project
+        return self.caller.may_view(project) if self.all_projects else project == self.project
 
     def project_for(self, feature: str, project: str = "") -> str:
         """Return the project that holds the images, profiles or volumes (by `feature`) that the request refers to.
@@ -496,24 +497,29 @@ class ApiRequest:
         if not self.caller.is_admin:
             raise Forbidden(f"not authorized: {action} needs an administrator, and this certificate is restricted")
 
-    def require_project(self, name: str) -> None:
-        """Raise Forbidden if the caller is restricted to other projects, whether or not the project `name` exists.
+    def require(self, entitlement: Entitlement, project: str = "") -> None:
+        """Raise Forbidden unless the caller has an entitlement in a project, whether or not that exists.
 
-        Call this for each project that a request body names, before looking anything up in it. "" is allowed.
+        Call this for each project that a request body names, before looking anything up in it. The default is the
+        request's project.
         """
-        if name and not self.caller.may_access(name):
-            raise Forbidden(
-                f'not authorized: this certificate has no access to project "{name}": see "lxc project list"'
-            )
+        project = project or self.project
+        if self.caller.grants.allows(entitlement, project):
+            return
+        if project in self.caller.grants.projects:
+            raise Forbidden(f'not authorized: you may not {entitlement} in project "{project}": ask an administrator')
+        raise Forbidden(
+            f'not authorized: this certificate has no access to project "{project}": see "lxc project list"'
+        )
 
-    def require_feature(self, feature: str, project: str = "") -> None:
+    def require_feature(self, feature: str, project: str = "", entitlement: Entitlement = Entitlement.EDIT) -> None:
         """Raise Forbidden unless the caller may change the images, profiles or volumes (by `feature`) of a project.
 
         Args:
             project: A project named in the body, to use instead of the request's.
         """
-        self.require_project(project)
-        if not self.caller.may_access(self.project_for(feature, project)):
+        self.require(entitlement, project)
+        if not self.caller.grants.allows(entitlement, self.project_for(feature, project)):
             raise Forbidden(
                 f'not authorized: project "{project or self.project}" has {feature}=false, so this would change '
                 f'project "{DEFAULT_PROJECT}", to which this certificate has no access'

@@ -97,7 +97,7 @@ async def _send_health(request: ApiRequest, listener: Listener) -> None:
 async def _replay(request: ApiRequest, listener: Listener, since: tuple[int, float]) -> None:
     index, number = since
     view = request.node.store.view()
-    first_index = {project: named_since(view, project) for project in request.caller.projects or ()}
+    first_index = {project: named_since(view, project) for project in request.caller.grants.projects}
     async for item in request.services.history.replay(request.node.log, index if number == float("inf") else index - 1):
         for message in filter(None, map(listener.select, lifecycle(item, after=since))):
             if item.index >= first_index.get(message.get("project", ""), 0):

@@ -33,9 +33,7 @@ async def list_protected(request: ApiRequest) -> Response:
     return sync(sorted(statuses, key=lambda item: (item.project, item.name)))
 
 
-@blueprint.api_route(
-    "POST", "/1.0/instances/<name>/replica", permission=Permission.PROJECT, extension="cluster_healing"
-)
+@blueprint.api_route("POST", "/1.0/instances/<name>/replica", permission=Permission.EDIT, extension="cluster_healing")
 async def replicate(request: ApiRequest) -> Response:
     """Update a container's replica on its standby member now."""
     container, failover = await find_local_container(request), request.services.containers.failover

@@ -19,7 +19,7 @@ from lxdnode.node.store.tables import Tx, View
 blueprint = ApiBlueprint("image_aliases", __name__)
 
 
-@blueprint.api_route("GET", "/1.0/images/aliases", permission=Permission.PROJECT, response=list[Alias])
+@blueprint.api_route("GET", "/1.0/images/aliases", permission=Permission.VIEW, response=list[Alias])
 async def list_aliases(request: ApiRequest) -> Response:
     """List the image aliases sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
@@ -40,7 +40,7 @@ async def create_alias(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "GET", "/1.0/images/aliases/<path:name>", permission=Permission.PROJECT, allow_untrusted=True, response=Alias
+    "GET", "/1.0/images/aliases/<path:name>", permission=Permission.VIEW, allow_untrusted=True, response=Alias
 )
 async def show_alias(request: ApiRequest) -> Response:
     """Get an image alias and its ETag. Untrusted clients can only see aliases of public images."""

@@ -20,6 +20,7 @@ from lxdnode.api.types.images import Source as Asked
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures, number
 from lxdnode.node import budgets
+from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, TooLarge
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images import profiles as image_profiles
@@ -48,7 +49,7 @@ DOWNLOADING = "Downloading image"
 """Description of every operation that adds an image, whatever its source."""
 
 
-@blueprint.api_route("GET", "/1.0/images", permission=Permission.PROJECT, allow_untrusted=True, response=list[Image])
+@blueprint.api_route("GET", "/1.0/images", permission=Permission.VIEW, allow_untrusted=True, response=list[Image])
 async def list_images(request: ApiRequest) -> Response:
     """List the images sorted by fingerprint, as URLs or, with `recursion`, as objects.
 
@@ -177,7 +178,7 @@ async def _create_from_source(request: ApiRequest, body: ImagesPost) -> Response
     if source.image_type not in ("", "container"):
         raise Invalid(f'Cannot add an image of type "{source.image_type}": lxd-node supports containers only')
     if source.type in ("container", "snapshot"):  # Otherwise the project is one on the other server.
-        request.require_project(source.project)
+        request.require(Entitlement.FILES, source.project)
     else:
         leave_witness(request)
     is_snapshot = "/" in source.name
@@ -313,7 +314,7 @@ def _check_source(source: Asked) -> None:
 
 
 @blueprint.api_route(
-    "GET", "/1.0/images/<fingerprint>", permission=Permission.PROJECT, allow_untrusted=True, response=Image
+    "GET", "/1.0/images/<fingerprint>", permission=Permission.VIEW, allow_untrusted=True, response=Image
 )
 async def show_image(request: ApiRequest) -> Response:
     """Get an image and its ETag by fingerprint or fingerprint prefix."""
@@ -370,7 +371,7 @@ async def delete_image(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/images/<fingerprint>/export", permission=Permission.PROJECT, allow_untrusted=True)
+@blueprint.api_route("GET", "/1.0/images/<fingerprint>/export", permission=Permission.FILES, allow_untrusted=True)
 async def export_image(request: ApiRequest) -> Response:
     """Download an image's file, or both files of a split image as multipart, from any member that has them."""
     view = await request.view()
@@ -388,7 +389,7 @@ async def export_image(request: ApiRequest) -> Response:
     return await image_transfer.send(fingerprint, files, request.headers.get("range", ""))
 
 
-@blueprint.api_route("POST", "/1.0/images/<fingerprint>/export", permission=Permission.PROJECT, body=ImageExportPost)
+@blueprint.api_route("POST", "/1.0/images/<fingerprint>/export", permission=Permission.FILES, body=ImageExportPost)
 async def push_image(request: ApiRequest) -> Response:
     """Push an image to another server that has issued a token for it."""
     fingerprint, _record = image_db.find(await request.view(), _project(request), request.arguments["fingerprint"])
@@ -419,7 +420,7 @@ async def push_image(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("POST", "/1.0/images/<fingerprint>/secret", permission=Permission.PROJECT)
+@blueprint.api_route("POST", "/1.0/images/<fingerprint>/secret", permission=Permission.FILES)
 async def create_secret(request: ApiRequest) -> Response:
     """Create a token that lets an untrusted client download a private image once."""
     view = await request.view()

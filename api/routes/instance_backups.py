@@ -30,7 +30,7 @@ _EXTENSION = "container_backup"
 _PATH = "/1.0/instances/<name>/backups"
 
 
-@blueprint.api_route("GET", _PATH, permission=Permission.PROJECT, extension=_EXTENSION, response=list[Backup])
+@blueprint.api_route("GET", _PATH, permission=Permission.VIEW, extension=_EXTENSION, response=list[Backup])
 async def list_backups(request: ApiRequest) -> Response:
     """List a container's backups, oldest first, as URLs or, with `recursion`, as objects."""
     view, name = await request.view(), request.arguments["name"]
@@ -41,7 +41,7 @@ async def list_backups(request: ApiRequest) -> Response:
     return sync_list(with_project(path, request.project) for path in paths)
 
 
-@blueprint.api_route("POST", _PATH, permission=Permission.PROJECT, extension=_EXTENSION, body=BackupsPost)
+@blueprint.api_route("POST", _PATH, permission=Permission.BACKUPS, extension=_EXTENSION, body=BackupsPost)
 async def create_backup(request: ApiRequest) -> Response:
     """Create a backup of a running or stopped container."""
     container = await find_local_container(request)
@@ -74,7 +74,7 @@ async def create_backup(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", f"{_PATH}/<backup>", permission=Permission.PROJECT, extension=_EXTENSION, response=Backup)
+@blueprint.api_route("GET", f"{_PATH}/<backup>", permission=Permission.VIEW, extension=_EXTENSION, response=Backup)
 async def show_backup(request: ApiRequest) -> Response:
     """Get a container backup."""
     view, name = await request.view(), request.arguments["name"]
@@ -82,7 +82,7 @@ async def show_backup(request: ApiRequest) -> Response:
     return sync(render_backup(name, backup, legacy=request.is_legacy))
 
 
-@blueprint.api_route("POST", f"{_PATH}/<backup>", permission=Permission.PROJECT, extension=_EXTENSION, body=BackupPost)
+@blueprint.api_route("POST", f"{_PATH}/<backup>", permission=Permission.BACKUPS, extension=_EXTENSION, body=BackupPost)
 async def rename_backup(request: ApiRequest) -> Response:
     """Rename a container backup."""
     container = await find_local_container(request)
@@ -98,7 +98,7 @@ async def rename_backup(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("DELETE", f"{_PATH}/<backup>", permission=Permission.PROJECT, extension=_EXTENSION)
+@blueprint.api_route("DELETE", f"{_PATH}/<backup>", permission=Permission.BACKUPS, extension=_EXTENSION)
 async def delete_backup(request: ApiRequest) -> Response:
     """Delete a container backup."""
     container = await find_local_container(request)
@@ -112,7 +112,7 @@ async def delete_backup(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", f"{_PATH}/<backup>/export", permission=Permission.PROJECT, extension=_EXTENSION)
+@blueprint.api_route("GET", f"{_PATH}/<backup>/export", permission=Permission.BACKUPS, extension=_EXTENSION)
 async def export_backup(request: ApiRequest) -> Response:
     """Download a container backup as a tarball."""
     container = await find_local_container(request)

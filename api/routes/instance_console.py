@@ -15,7 +15,7 @@ blueprint = ApiBlueprint("instance_console", __name__)
 
 
 @blueprint.api_route(
-    "POST", "/1.0/instances/<name>/console", permission=Permission.PROJECT, extension="console", body=ConsolePost
+    "POST", "/1.0/instances/<name>/console", permission=Permission.EXEC, extension="console", body=ConsolePost
 )
 async def attach_console(request: ApiRequest) -> Response:
     """Attach to a container's console, with one websocket for the terminal and one for control messages."""
@@ -38,14 +38,14 @@ async def attach_console(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>/console", permission=Permission.PROJECT, extension="console")
+@blueprint.api_route("GET", "/1.0/instances/<name>/console", permission=Permission.EXEC, extension="console")
 async def show_console_log(request: ApiRequest) -> Response:
     """Get a container's console log."""
     container = await find_local_container(request)
     return raw(await console.read_log(request.services.containers.runner, container))
 
 
-@blueprint.api_route("DELETE", "/1.0/instances/<name>/console", permission=Permission.PROJECT, extension="console")
+@blueprint.api_route("DELETE", "/1.0/instances/<name>/console", permission=Permission.EXEC, extension="console")
 async def clear_console_log(request: ApiRequest) -> Response:
     """Clear a container's console log."""
     container = await find_local_container(request)

@@ -27,7 +27,7 @@ _PROTECTED_LOGS = ("lxc.log", "lxc.conf")
 _LOG = re.compile(r"lxc\.log|lxc\.conf|(migration_|snapshot_|exec_)[^/]*")
 
 
-@blueprint.api_route("POST", "/1.0/instances/<name>/exec", permission=Permission.PROJECT, body=ExecPost)
+@blueprint.api_route("POST", "/1.0/instances/<name>/exec", permission=Permission.EXEC, body=ExecPost)
 async def execute(request: ApiRequest) -> Response:
     """Run a command in a container, optionally with websockets for its standard streams."""
     container = await find_local_container(request)
@@ -64,7 +64,7 @@ async def execute(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>/logs", permission=Permission.PROJECT)
+@blueprint.api_route("GET", "/1.0/instances/<name>/logs", permission=Permission.EXEC)
 async def list_logs(request: ApiRequest) -> Response:
     """List the URLs of a container's log files."""
     container = await find_local_container(request)
@@ -79,7 +79,7 @@ async def list_logs(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>/logs/<file>", permission=Permission.PROJECT)
+@blueprint.api_route("GET", "/1.0/instances/<name>/logs/<file>", permission=Permission.EXEC)
 async def show_log(request: ApiRequest) -> Response:
     """Get the contents of a container log file."""
     container = await find_local_container(request)
@@ -91,7 +91,7 @@ async def show_log(request: ApiRequest) -> Response:
         raise NotFound(f"Log {path.name} of container {container.name}: no such file or directory") from None
 
 
-@blueprint.api_route("DELETE", "/1.0/instances/<name>/logs/<file>", permission=Permission.PROJECT)
+@blueprint.api_route("DELETE", "/1.0/instances/<name>/logs/<file>", permission=Permission.EXEC)
 async def delete_log(request: ApiRequest) -> Response:
     """Delete a container log file. lxc.log and lxc.conf cannot be deleted."""
     container = await find_local_container(request)

@@ -53,9 +53,7 @@ T = TypeVar("T")
 
 
 # Declared before GET, whose rule would also match HEAD.
-@blueprint.api_route(
-    "HEAD", "/1.0/instances/<name>/files", permission=Permission.PROJECT, extension="instance_file_head"
-)
+@blueprint.api_route("HEAD", "/1.0/instances/<name>/files", permission=Permission.FILES, extension="instance_file_head")
 async def stat_file(request: ApiRequest) -> Response:
     """Get the type, owner, mode, size and modification time of a file in a container, as response headers."""
     container = await find_local_container(request)
@@ -67,7 +65,7 @@ async def stat_file(request: ApiRequest) -> Response:
     return raw(b"", _headers(status), status.size if status.type == "file" else 0)
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>/files", permission=Permission.PROJECT)
+@blueprint.api_route("GET", "/1.0/instances/<name>/files", permission=Permission.FILES)
 async def read_file(request: ApiRequest) -> Response:
     """Get a file's contents, a symlink's target or a directory's entries from a container."""
     container = await find_local_container(request)
@@ -193,7 +191,7 @@ async def _stream(
         await close(container, descriptor)
 
 
-@blueprint.api_route("POST", "/1.0/instances/<name>/files", permission=Permission.PROJECT)
+@blueprint.api_route("POST", "/1.0/instances/<name>/files", permission=Permission.FILES)
 async def write_file(request: ApiRequest) -> Response:
     """Create or write a file, directory or symlink in a container.
 
@@ -295,7 +293,7 @@ def _write_all(descriptor: int, data: bytes) -> None:
             view = view[os.write(descriptor, view) :]
 
 
-@blueprint.api_route("DELETE", "/1.0/instances/<name>/files", permission=Permission.PROJECT, extension="file_delete")
+@blueprint.api_route("DELETE", "/1.0/instances/<name>/files", permission=Permission.FILES, extension="file_delete")
 async def delete_file(request: ApiRequest) -> Response:
     """Delete a file, symlink or empty directory in a container."""
     container = await find_local_container(request)
@@ -309,7 +307,7 @@ async def delete_file(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>/sftp", permission=Permission.PROJECT)
+@blueprint.api_route("GET", "/1.0/instances/<name>/sftp", permission=Permission.FILES)
 async def open_sftp(request: ApiRequest) -> Response:
     """Switch the connection to SFTP, for access to a container's files. The request needs `Upgrade: sftp`."""
     if not request.wants_sftp:

@@ -29,14 +29,14 @@ _PATH = "/1.0/instances/<name>/metadata"
 _TEMPLATES = f"{_PATH}/templates"
 
 
-@blueprint.api_route("GET", _PATH, permission=Permission.PROJECT, extension=_EXTENSION, response=Metadata)
+@blueprint.api_route("GET", _PATH, permission=Permission.FILES, extension=_EXTENSION, response=Metadata)
 async def show_metadata(request: ApiRequest) -> Response:
     """Get a container's metadata.yaml and its ETag. All fields are empty if the container has no such file."""
     current = await _read(request, await find_local_container(request))
     return sync(current, etag=etag_of(current))
 
 
-@blueprint.api_route("PUT", _PATH, permission=Permission.PROJECT, extension=_EXTENSION, body=MetadataPut)
+@blueprint.api_route("PUT", _PATH, permission=Permission.FILES, extension=_EXTENSION, body=MetadataPut)
 async def replace_metadata(request: ApiRequest) -> Response:
     """Replace a container's metadata.yaml."""
     container = await find_local_container(request)
@@ -46,7 +46,7 @@ async def replace_metadata(request: ApiRequest) -> Response:
     return await _write_metadata(request, container, body.apply_to(Metadata()))
 
 
-@blueprint.api_route("PATCH", _PATH, permission=Permission.PROJECT, extension=_EXTENSION, body=MetadataPut)
+@blueprint.api_route("PATCH", _PATH, permission=Permission.FILES, extension=_EXTENSION, body=MetadataPut)
 async def patch_metadata(request: ApiRequest) -> Response:
     """Update a container's metadata.yaml, merging properties and templates by key. Omitted fields are unchanged."""
     container = await find_local_container(request)
@@ -67,7 +67,7 @@ async def _write_metadata(request: ApiRequest, container: Expanded, new: Metadat
     return await _change(request, container, partial(metadata.write_to_volume, _volume(request, container), text))
 
 
-@blueprint.api_route("GET", _TEMPLATES, permission=Permission.PROJECT, extension=_EXTENSION, response=list[str])
+@blueprint.api_route("GET", _TEMPLATES, permission=Permission.FILES, extension=_EXTENSION, response=list[str])
 async def read_templates(request: ApiRequest) -> Response:
     """List a container's template files, or with `path`, get the contents of one."""
     container = await find_local_container(request)
@@ -81,19 +81,19 @@ async def read_templates(request: ApiRequest) -> Response:
     return raw(text, {"Content-Disposition": f"inline;filename={quote(name)}"}, len(text))
 
 
-@blueprint.api_route("POST", _TEMPLATES, permission=Permission.PROJECT, extension=_EXTENSION)
+@blueprint.api_route("POST", _TEMPLATES, permission=Permission.FILES, extension=_EXTENSION)
 async def create_template(request: ApiRequest) -> Response:
     """Create or replace a template file from the request body. Under /1.0/containers it must not exist."""
     return await _write(request, new=request.is_legacy)
 
 
-@blueprint.api_route("PUT", _TEMPLATES, permission=Permission.PROJECT, extension=_EXTENSION)
+@blueprint.api_route("PUT", _TEMPLATES, permission=Permission.FILES, extension=_EXTENSION)
 async def replace_template(request: ApiRequest) -> Response:
     """Create or replace a template file from the request body."""
     return await _write(request, new=False)
 
 
-@blueprint.api_route("DELETE", _TEMPLATES, permission=Permission.PROJECT, extension=_EXTENSION)
+@blueprint.api_route("DELETE", _TEMPLATES, permission=Permission.FILES, extension=_EXTENSION)
 async def delete_template(request: ApiRequest) -> Response:
     """Delete a container's template file."""
     container = await find_local_container(request)

@@ -33,7 +33,7 @@ blueprint = ApiBlueprint("instance_snapshots", __name__)
 _PATH = "/1.0/instances/<name>/snapshots"
 
 
-@blueprint.api_route("GET", _PATH, permission=Permission.PROJECT, response=list[Snapshot])
+@blueprint.api_route("GET", _PATH, permission=Permission.VIEW, response=list[Snapshot])
 async def list_snapshots(request: ApiRequest) -> Response:
     """List a container's snapshots, oldest first, as URLs or, with `recursion`, as objects."""
     view, name = await request.view(), request.arguments["name"]
@@ -45,7 +45,7 @@ async def list_snapshots(request: ApiRequest) -> Response:
     return sync_list(with_project(path, request.project) for path in paths)
 
 
-@blueprint.api_route("POST", _PATH, permission=Permission.PROJECT, body=SnapshotsPost)
+@blueprint.api_route("POST", _PATH, permission=Permission.SNAPSHOTS, body=SnapshotsPost)
 async def create_snapshot(request: ApiRequest) -> Response:
     """Create a snapshot of a running or stopped container."""
     container = await find_local_container(request)
@@ -65,7 +65,7 @@ async def create_snapshot(request: ApiRequest) -> Response:
     return start_operation(request, "Snapshotting instance", container.name, create, deferred_cancel=not body.stateful)
 
 
-@blueprint.api_route("GET", f"{_PATH}/<snapshot>", permission=Permission.PROJECT, response=Snapshot)
+@blueprint.api_route("GET", f"{_PATH}/<snapshot>", permission=Permission.VIEW, response=Snapshot)
 async def read_snapshot(request: ApiRequest) -> Response:
     """Get a container snapshot and its ETag."""
     view = await request.view()
@@ -104,7 +104,7 @@ async def _local_sizes(request: ApiRequest, view: View, id: str, only: str) -> d
 
 
 @blueprint.api_route(
-    "PUT", f"{_PATH}/<snapshot>", permission=Permission.PROJECT, extension="snapshot_expiry", body=SnapshotPut
+    "PUT", f"{_PATH}/<snapshot>", permission=Permission.SNAPSHOTS, extension="snapshot_expiry", body=SnapshotPut
 )
 async def replace_snapshot(request: ApiRequest) -> Response:
     """Set a snapshot's expiry date. Without a date, the snapshot never expires."""
@@ -112,7 +112,7 @@ async def replace_snapshot(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PATCH", f"{_PATH}/<snapshot>", permission=Permission.PROJECT, extension="snapshot_expiry", body=SnapshotPut
+    "PATCH", f"{_PATH}/<snapshot>", permission=Permission.SNAPSHOTS, extension="snapshot_expiry", body=SnapshotPut
 )
 async def patch_snapshot(request: ApiRequest) -> Response:
     """Set a snapshot's expiry date, if the request has one."""
@@ -141,7 +141,7 @@ async def _set_expiry(request: ApiRequest, *, keep_if_absent: bool) -> Response:
     return start_operation(request, "Updating snapshot", name, already_done)
 
 
-@blueprint.api_route("POST", f"{_PATH}/<snapshot>", permission=Permission.PROJECT, body=SnapshotPost)
+@blueprint.api_route("POST", f"{_PATH}/<snapshot>", permission=Permission.SNAPSHOTS, body=SnapshotPost)
 async def rename_snapshot(request: ApiRequest) -> Response:
     """Rename a container snapshot, or migrate it to another server."""
     container = await find_local_container(request)
@@ -168,7 +168,7 @@ def _check_migration(container: str, body: SnapshotPost) -> None:
         )
 
 
-@blueprint.api_route("DELETE", f"{_PATH}/<snapshot>", permission=Permission.PROJECT)
+@blueprint.api_route("DELETE", f"{_PATH}/<snapshot>", permission=Permission.SNAPSHOTS)
 async def delete_snapshot(request: ApiRequest) -> Response:
     """Delete a container snapshot."""
     container = await find_local_container(request)

@@ -63,7 +63,7 @@ _ACTIONS = {
 }
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>/state", permission=Permission.PROJECT, response=State)
+@blueprint.api_route("GET", "/1.0/instances/<name>/state", permission=Permission.VIEW, response=State)
 async def show_state(request: ApiRequest) -> Response:
     """Get a container's runtime state and resource usage."""
     container = await find_local_container(request)
@@ -73,7 +73,7 @@ async def show_state(request: ApiRequest) -> Response:
     return sync(state)
 
 
-@blueprint.api_route("PUT", "/1.0/instances/<name>/state", permission=Permission.PROJECT, body=StatePut)
+@blueprint.api_route("PUT", "/1.0/instances/<name>/state", permission=Permission.CHANGE_STATE, body=StatePut)
 async def change_state(request: ApiRequest) -> Response:
     """Start, stop, restart, freeze or unfreeze a container."""
     container = await find_local_container(request)
@@ -90,7 +90,11 @@ async def change_state(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PUT", "/1.0/instances", permission=Permission.PROJECT, extension="instance_bulk_state_change", body=InstancesPut
+    "PUT",
+    "/1.0/instances",
+    permission=Permission.CHANGE_STATE,
+    extension="instance_bulk_state_change",
+    body=InstancesPut,
 )
 async def change_all_states(request: ApiRequest) -> Response:
     """Start, stop, restart, freeze or unfreeze all containers of a project in parallel, on all members.

@@ -29,6 +29,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import canonical, number
 from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES, VIRTUAL_MACHINE
+from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.images.records import Remote
 from lxdnode.node.instances import (
@@ -72,7 +73,7 @@ async def list_containers(request: ApiRequest) -> Response:
     entries = [
         (container.name, container.project, id)
         async for id, container in Sliced(containers)
-        if kind in ("", container.type) and request.caller.may_access(container.project)
+        if kind in ("", container.type) and request.caller.may_view(container.project)
     ]
     entries.sort()
     live_state = _live_state(request, request.node.members.reachable())
@@ -127,7 +128,7 @@ def _with_snapshots(request: ApiRequest, view: View, id: str, text: bytes) -> Wi
     return WithList(text, "snapshots", (render_snapshot(view, id, one, legacy=request.is_legacy) for _, one in records))
 
 
-@blueprint.api_route("POST", "/1.0/instances", permission=Permission.PROJECT, target=True, body=InstancesPost)
+@blueprint.api_route("POST", "/1.0/instances", permission=Permission.EDIT, target=True, body=InstancesPost)
 async def create_container(request: ApiRequest) -> Response:
     """Create a container on the member `target`, or on the best member of the cluster or of the group `@GROUP`.
 
@@ -200,7 +201,7 @@ async def _refresh(request: ApiRequest, id: str, body: InstancesPost, origin: so
 @blueprint.api_route(
     "POST",
     "/1.0/instances/<name>/rebuild",
-    permission=Permission.PROJECT,
+    permission=Permission.EDIT,
     extension="instances_rebuild",
     body=RebuildPost,
 )
@@ -235,8 +236,8 @@ def _authorize_source(request: ApiRequest, requested: Source) -> None:
     """Raise Forbidden if the caller may not create a container from a source."""
     if requested.type == "image" and requested.server:  # The image is downloaded into the project.
         request.require_feature(IMAGES_FEATURE)
-    else:
-        request.require_project(requested.project)
+    elif requested.type == "copy" or requested.project:
+        request.require(Entitlement.FILES, requested.project)
     if requested.live and requested.type != "copy":  # CRIU restores whatever the other server sends as root.
         request.require_admin("accepting a live migration (use --stateless instead)")
 
@@ -282,7 +283,7 @@ async def _import(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>", permission=Permission.PROJECT, response=Instance)
+@blueprint.api_route("GET", "/1.0/instances/<name>", permission=Permission.VIEW, response=Instance)
 async def show_container(request: ApiRequest) -> Response:
     """Get a container and its ETag. With `recursion`, it includes `state`, `snapshots` and `backups`.
 
@@ -302,7 +303,7 @@ async def show_container(request: ApiRequest) -> Response:
     return sync_with_list(_with_snapshots(request, view, instance.id, encoder.encode(full)), _etag(instance))
 
 
-@blueprint.api_route("PUT", "/1.0/instances/<name>", permission=Permission.PROJECT, body=InstancePut)
+@blueprint.api_route("PUT", "/1.0/instances/<name>", permission=Permission.EDIT, body=InstancePut)
 async def replace_container(request: ApiRequest) -> Response:
     """Replace a container's config, devices, profiles, ephemeral flag and description, or restore a snapshot."""
     container = await find_local_container(request)
@@ -331,9 +332,7 @@ async def replace_container(request: ApiRequest) -> Response:
     return start_operation(request, "Updating instance", container.name, update)
 
 
-@blueprint.api_route(
-    "PATCH", "/1.0/instances/<name>", permission=Permission.PROJECT, extension="patch", body=InstancePut
-)
+@blueprint.api_route("PATCH", "/1.0/instances/<name>", permission=Permission.EDIT, extension="patch", body=InstancePut)
 async def patch_container(request: ApiRequest) -> Response:
     """Update a container, merging config by key and devices by name. Omitted fields are unchanged."""
     container = await find_local_container(request)
@@ -371,12 +370,14 @@ async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Map
     )
 
 
-@blueprint.api_route("POST", "/1.0/instances/<name>", permission=Permission.PROJECT, target=True, body=InstancePost)
+@blueprint.api_route("POST", "/1.0/instances/<name>", permission=Permission.EDIT, target=True, body=InstancePost)
 async def rename_or_move_container(request: ApiRequest) -> Response:
     """Rename a container, move it to the member `target`, a pool or a project, or migrate it to another server."""
     await check_target_allowed(request)
     body = await request.json(InstancePost)
-    request.require_project(body.project)
+    request.require(Entitlement.EDIT, body.project)
+    if body.project not in ("", request.project):  # The client may be able to read files in the other project.
+        request.require(Entitlement.FILES)
     is_local_move = body.migration and (body.pool or body.project not in ("", request.project))
     if (
         not is_local_move
@@ -500,7 +501,7 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
     return start_operation(request, "Moving instance", container.name, move, deferred_cancel=True)
 
 
-@blueprint.api_route("DELETE", "/1.0/instances/<name>", permission=Permission.PROJECT)
+@blueprint.api_route("DELETE", "/1.0/instances/<name>", permission=Permission.EDIT)
 async def delete_container(request: ApiRequest) -> Response:
     """Delete a stopped container."""
     container = await find_local_container(request)

@@ -11,9 +11,9 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.node.auth import logins
+from lxdnode.node.auth import identity, logins
 from lxdnode.node.auth.records import Login
-from lxdnode.node.auth.trust import is_revoked
+from lxdnode.node.auth.trust import grants
 from lxdnode.node.errors import Forbidden, Unavailable
 from lxdnode.node.settings.keys import LOGIN_EXPIRY
 from lxdnode.node.timeutil import to_datetime
@@ -94,7 +94,7 @@ async def create_login(request: ApiRequest) -> Response:
     Without quorum, a caller on the Unix socket gets a `local` login.
     """
     caller = request.caller
-    if caller.session or caller.author.startswith("member:"):  # The new login would outlive its requestor.
+    if caller.session or caller.is_daemon:  # The new login would outlive its requestor.
         raise Forbidden('A browser login or a cluster member cannot create a login: run "lxd-node ui"')
     token, until = logins.new_secret(), _session_limit(request)
     try:
@@ -129,7 +129,7 @@ async def redeem_login(request: ApiRequest) -> Response:
     if (
         "origin" in request.headers
         or login is None
-        or is_revoked(view, login.author, login.candid_revision, frozenset())
+        or grants(view, identity.Identity.parse(login.author, login.candid_revision)) is None
     ):
         raise Forbidden(logins.INVALID_LINK)
     secret = logins.new_secret(logins.id_of(token))

@@ -3,11 +3,13 @@
 import msgspec
 from quart.wrappers import Response
 
+from lxdnode.api.auth import UNTRUSTED_HEADER
 from lxdnode.api.forward import forward
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import raw
 from lxdnode.api.route import ApiBlueprint
+from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.cluster.health import unready_reason
 from lxdnode.node.metrics.exposition import CONTENT_TYPE
 
@@ -20,9 +22,9 @@ METRICS_ADDRESS_PATHS = PROBE_PATHS | {"/", "/1.0", "/1.0/metrics"}
 
 def _may_read_metrics(request: ApiRequest) -> bool:
     # A member that forwards a request has already made this check, with the client's certificate at hand.
-    return request.caller.member is not None or request.node.trust.may_read_metrics(
-        request.caller.peer, request.headers
-    )
+    if request.caller.member is not None:
+        return UNTRUSTED_HEADER in request.headers
+    return request.node.trust.may_read_metrics(request.caller.peer, request.headers)
 
 
 @blueprint.api_route(
@@ -34,11 +36,13 @@ async def show_metrics(request: ApiRequest) -> Response:
     With `project`, and for a restricted certificate, the response has only the metrics of containers in those projects.
     """
     if not request.caller.trusted and request.caller.member is None:
-        allowed = request.node.trust.metrics_projects(request.caller.peer)
-        request.caller = msgspec.structs.replace(request.caller, projects=allowed)
-    projects = request.caller.projects
+        granted = request.node.trust.metrics_grants(request.caller.peer)
+        request.caller = msgspec.structs.replace(request.caller, grants=granted)
+    caller = request.caller
+    projects = frozenset(filter(caller.may_view, caller.grants.projects)) if caller.is_restricted else None
     if request.query.get("project"):
-        request.require_project(request.project)
+        if caller.is_restricted:
+            request.require(Entitlement.VIEW)
         projects = frozenset({request.project})
     if (target := request.other_target(request.node.store.view())) is not None:
         return forward(request, target)

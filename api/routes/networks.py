@@ -41,7 +41,7 @@ _PUBLIC_KEYS = frozenset({"bridge.mtu", "dns.domain", "ipv4.address", "ipv4.nat"
 """The keys that restricted clients see. Their containers can observe these values anyway."""
 
 
-@blueprint.api_route("GET", "/1.0/networks", permission=Permission.PROJECT, extension="network", response=list[Network])
+@blueprint.api_route("GET", "/1.0/networks", permission=Permission.VIEW, extension="network", response=list[Network])
 async def list_networks(request: ApiRequest) -> Response:
     """List the managed networks, sorted by name, followed by this host's unmanaged interfaces.
 
@@ -93,7 +93,7 @@ async def create_network(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "GET", "/1.0/networks/<name>", permission=Permission.PROJECT, extension="network", target=True, response=Network
+    "GET", "/1.0/networks/<name>", permission=Permission.VIEW, extension="network", target=True, response=Network
 )
 async def show_network(request: ApiRequest) -> Response:
     """Get a managed network or an unmanaged interface of this host, with its ETag."""
@@ -159,7 +159,7 @@ async def delete_network(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "GET",
     "/1.0/networks/<name>/leases",
-    permission=Permission.PROJECT,
+    permission=Permission.VIEW,
     extension="network_leases",
     response=list[Lease],
 )
@@ -175,7 +175,7 @@ async def list_leases(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "GET",
     "/1.0/networks/<name>/state",
-    permission=Permission.PROJECT,
+    permission=Permission.VIEW,
     extension="network_state",
     target=True,
     response=NetworkState,

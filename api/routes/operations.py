@@ -19,7 +19,7 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.node import budgets
 from lxdnode.node.certificates import tokens
 from lxdnode.node.certificates.tokens import TokenOperation
-from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.http.operation_websockets import CONTROL, NO_SECRET
 from lxdnode.node.members.db import find_member
 from lxdnode.node.operations.operations import CANCELLED, RUNNING, SUCCESS, Operation, lost_operation, parse_id
@@ -120,9 +120,10 @@ async def wait_for_operation(request: ApiRequest) -> Response:
         return sync((await _wait_for_token(request, token)).render())
     if elsewhere := _foreign_operation_response(request):
         return elsewhere
-    operation = _find(request)
+    has_secret = not request.caller.trusted  # Nothing else admits an untrusted client to this route.
+    operation = request.node.operations.get(request.arguments["id"]) if has_secret else _find(request)
     await operation.wait(_timeout(request.query.get("timeout", "")))
-    return sync(_render(request, operation))
+    return sync(operation.render() if has_secret else _render(request, operation))
 
 
 @blueprint.api_route(
@@ -162,7 +163,12 @@ def _find(request: ApiRequest) -> Operation:
     Raises:
         NotFound: There is no such operation in the caller's projects.
     """
-    return request.node.operations.get(request.arguments["id"], request.caller.projects)
+    operation = request.node.operations.get(request.arguments["id"])
+    caller = request.caller
+    is_own = caller.owns(operation.author) and operation.project in caller.grants.projects
+    if not (is_own or caller.may_view(operation.project)):
+        raise not_found("Operation", operation.id)
+    return operation
 
 
 def _render(request: ApiRequest, operation: Operation) -> dict[str, Any]:

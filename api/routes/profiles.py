@@ -26,7 +26,7 @@ Content = Callable[[Record, ProfilePut], Fields]
 """Function that computes a profile's new (description, config, devices) from its record and a request."""
 
 
-@blueprint.api_route("GET", "/1.0/profiles", permission=Permission.PROJECT, response=list[Profile])
+@blueprint.api_route("GET", "/1.0/profiles", permission=Permission.VIEW, response=list[Profile])
 async def list_profiles(request: ApiRequest) -> Response:
     """List the profiles sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
@@ -51,7 +51,7 @@ async def create_profile(request: ApiRequest) -> Response:
     return created(profile_url(_project(request), body.name))
 
 
-@blueprint.api_route("GET", "/1.0/profiles/<name>", permission=Permission.PROJECT, response=Profile)
+@blueprint.api_route("GET", "/1.0/profiles/<name>", permission=Permission.VIEW, response=Profile)
 async def show_profile(request: ApiRequest) -> Response:
     """Get a profile and its ETag."""
     view = await request.view()

@@ -39,7 +39,7 @@ blueprint = ApiBlueprint("projects", __name__, needs_project=False)
 async def list_projects(request: ApiRequest) -> Response:
     """List the projects sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    names = filter(request.caller.may_access, project_names(view))
+    names = filter(request.caller.may_view, project_names(view))
     return sync_list(_render(view, get_project(view, name)) if request.recursion else _url(name) for name in names)
 
 

@@ -27,6 +27,7 @@ from lxdnode.api.types.storage import (
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.rollback import Rollback
+from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, NotImplementedHere, not_found
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import placement
@@ -129,7 +130,8 @@ async def create_volume(request: ApiRequest) -> Response:
     if request.headers.get("content-type", "") == "application/octet-stream":
         return await _import(request)
     body = await request.json(VolumesPost)
-    request.require_project(body.source.project)
+    if body.source.name or body.source.project:
+        request.require(Entitlement.FILES, body.source.project)
     view = await request.view()
     pool = request.arguments["pool"]
     view.get_by_name(POOLS, pool)
@@ -255,7 +257,7 @@ def _copy(request: ApiRequest, requested: VolumeSource, target: CopyTarget) -> O
 @blueprint.api_route(
     "GET",
     "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>",
-    permission=Permission.PROJECT,
+    permission=Permission.VIEW,
     extension="storage",
     target=True,
     response=Volume,
@@ -270,7 +272,7 @@ async def show_volume(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "GET",
     "/1.0/storage-pools/<pool>/volumes/<type>/<name>/state",
-    permission=Permission.PROJECT,
+    permission=Permission.VIEW,
     extension="storage_volume_state",
     target=True,
     response=VolumeState,
@@ -332,6 +334,8 @@ async def rename_volume(request: ApiRequest) -> Response:
     """Rename a custom volume, or start an operation that moves it to another pool, project or server."""
     body = await request.json(VolumePost)
     request.require_feature(VOLUMES_FEATURE, body.project)
+    if body.project not in ("", request.project):  # The client may be able to read files in the other project.
+        request.require(Entitlement.FILES)
     if request.arguments["type"] != "custom":
         raise Invalid(f'Renaming storage volumes of type "{request.arguments["type"]}" is not allowed')
     pool = request.arguments["pool"]
@@ -511,7 +515,7 @@ def _is_visible(request: ApiRequest, view: View, volume: Record) -> bool:
 def _is_accessible(request: ApiRequest, view: View, volume: Record) -> bool:
     """Return whether a volume belongs to any project that the caller may access."""
     owners = image_db.projects_with(view, volume.name) if volume.kind == "image" else [volume.project]
-    return request.caller.is_admin or any(map(request.caller.may_access, owners))
+    return request.caller.is_admin or any(map(request.caller.may_view, owners))
 
 
 async def _all(request: ApiRequest, view: View, pool_id: str, pool: Pool) -> list[Volume]:

@@ -3,11 +3,13 @@
 import pwd
 from collections.abc import Iterable
 from contextvars import ContextVar
+from enum import StrEnum
 from functools import cache
-from typing import Literal
+from typing import Literal, assert_never
 
 import msgspec
 
+from lxdnode.node.auth.grants import NO_ACCESS, Entitlement, Grants
 from lxdnode.node.budgets import Account
 from lxdnode.node.projects.records import project_of_url
 
@@ -38,76 +40,133 @@ class Peer(msgspec.Struct, frozen=True, kw_only=True):
     pid: int = -1
 
 
+class IdentityKind(StrEnum):
+    """How an identity was authenticated. The values are stored, and sent to other members."""
+
+    UNIX = "unix"
+    CERTIFICATE = "certificate"
+    CA = "ca"
+    """A certificate that is trusted only because the CA signed it."""
+    CANDID = "login"
+    MEMBER = "member"
+
+
+class Identity(msgspec.Struct, frozen=True):
+    """An authenticated client or member.
+
+    Attributes:
+        name: UID, certificate fingerprint, user name or member ID, depending on `kind`.
+        revision: Revision of the secret that signed a Candid login, and otherwise 0.
+    """
+
+    kind: IdentityKind
+    name: str
+    revision: int = 0
+
+    @classmethod
+    def parse(cls, author: str, revision: int = 0) -> "Identity | None":
+        """Return the identity that a stored or forwarded `Caller.author` names, or None if its kind is unknown."""
+        kind, _, name = author.partition(":")
+        try:
+            return cls(IdentityKind(kind), name, revision)
+        except ValueError:
+            return None
+
+
 class Caller(msgspec.Struct, frozen=True, kw_only=True):
     """The authenticated identity behind an API request.
 
     A request forwarded by a member keeps the original client's requestor and gains no privileges.
 
     Attributes:
-        author: Requestor for the history: `unix:UID`, `certificate:FINGERPRINT`, `login:USER`, `member:NUMBER`, or
-            `ca:FINGERPRINT` for a certificate that is trusted only because the CA signed it.
+        identity: None for an untrusted client.
+        grants: The caller's access when it was authenticated. An untrusted client has roles only for the metrics.
         member: ID of the cluster member that opened the connection, or None for a client.
     """
 
     peer: Peer
-    trusted: bool = False
-    author: str = ""
+    identity: Identity | None = None
+    grants: Grants = NO_ACCESS
     member: int | None = None
-    login: int = 0
-    """Revision of the secret that signed the caller's Candid login, or 0 if the caller has not logged in."""
     session: str = ""
-    """ID of the browser login that the caller uses, or "". `author` is then the client that requested the login."""
+    """ID of the browser login that the caller uses, or "". `identity` is then the client that requested the login."""
     origin: str | None = None
     """Origin of the web page, if this is a cross-site browser request."""
     forwarded_for: dict[str, str] | None = None
     """The `requestor` of a forwarded request, as determined by the member that received it."""
-    projects: frozenset[str] | None = None
-    """Names of the projects that the caller's certificate is restricted to, or None if it is not restricted."""
+
+    @property
+    def trusted(self) -> bool:
+        """Whether the caller is authenticated, which by itself grants no access to any project."""
+        return self.identity is not None
+
+    @property
+    def author(self) -> str:
+        """The identity as `KIND:NAME`, for the history and other records, or "" for an untrusted client."""
+        return f"{self.identity.kind}:{self.identity.name}" if self.identity else ""
+
+    @property
+    def login(self) -> int:
+        """Revision of the secret that signed the caller's Candid login, or 0."""
+        return self.identity.revision if self.identity else 0
 
     @property
     def is_admin(self) -> bool:
-        """Whether the caller has full access: it is trusted and not restricted to projects."""
-        return self.trusted and self.projects is None
+        """Whether the caller has been granted the administration of the cluster."""
+        return self.trusted and self.grants.is_admin
+
+    @property
+    def is_daemon(self) -> bool:
+        """Whether the caller is a member that acts by itself, and not for a client."""
+        return self.identity is not None and self.identity.kind is IdentityKind.MEMBER
+
+    @property
+    def is_restricted(self) -> bool:
+        """Whether the caller is confined to its roles, unlike an administrator or an anonymous client."""
+        return not self.grants.is_admin and (self.trusted or bool(self.grants.roles))
 
     @property
     def certificate(self) -> str:
         """Fingerprint of the trust store entry that authenticated the caller, or "" if none did."""
-        kind, _, name = self.author.partition(":")
-        return name if kind == "certificate" else ""
+        return self.identity.name if self.identity and self.identity.kind is IdentityKind.CERTIFICATE else ""
 
     def account(self, *, is_essential: bool = False) -> Account | None:
         """Return the account whose budgets the caller uses, or None if it is not restricted."""
-        return None if self.projects is None else Account(self.projects, is_essential)
+        return Account(self.grants.projects, is_essential) if self.is_restricted else None
 
-    def may_access(self, project: str) -> bool:
-        """Return whether the caller's restriction, if it has one, includes a project."""
-        return self.projects is None or project in self.projects
+    def may_view(self, project: str) -> bool:
+        """Return whether the caller may see the objects of a project. This is the filter for all lists and events."""
+        return self.grants.allows(Entitlement.VIEW, project)
 
     def visible_urls(self, urls: Iterable[str]) -> list[str]:
-        """Return those API URLs whose objects are in a project that the caller may access."""
-        return [url for url in urls if self.projects is None or project_of_url(url) in self.projects]
+        """Return those API URLs whose objects the caller may see."""
+        return list(urls) if self.is_admin else [url for url in urls if self.may_view(project_of_url(url))]
 
     def owns(self, author: str) -> bool:
         """Return whether the caller may see the secrets of, and cancel, an operation that `author` created."""
-        return self.projects is None or author == self.author
+        return self.is_admin or (self.trusted and author == self.author)
 
     @property
     def requestor(self) -> dict[str, str]:
         """The client as LXD describes it in lifecycle events, or {} for a member that acts by itself."""
         if self.forwarded_for is not None:
             return self.forwarded_for
-        kind, _, name = self.author.partition(":")
-        if kind not in _PROTOCOLS:
+        if self.identity is None:
             return {}
-        return {
-            "username": _user_name(int(name)) if kind == "unix" else name,
-            "protocol": _PROTOCOLS[kind],
-            "address": self.peer.address if self.member is None else "",  # Older members do not forward it.
-        }
-
-
-_PROTOCOLS = {"unix": "unix", "certificate": "tls", "ca": "tls", "login": "candid"}
-"""LXD's name of the authentication protocol, by the prefix of `Caller.author`."""
+        name = self.identity.name
+        match self.identity.kind:
+            case IdentityKind.MEMBER:
+                return {}
+            case IdentityKind.UNIX:
+                name = _user_name(int(name))
+                protocol = "unix"
+            case IdentityKind.CERTIFICATE | IdentityKind.CA:
+                protocol = "tls"
+            case IdentityKind.CANDID:
+                protocol = "candid"
+            case unknown:
+                assert_never(unknown)
+        return {"username": name, "protocol": protocol, "address": self.peer.address if self.member is None else ""}
 
 
 @cache

@@ -8,13 +8,15 @@ import datetime
 from collections.abc import Mapping
 from functools import lru_cache
 from types import ModuleType
+from typing import assert_never
 
 import msgspec
 import trio
 from cryptography import x509
 
 from lxdnode.drivers.config import InvalidKey, is_true
-from lxdnode.node.auth.identity import Caller, Peer
+from lxdnode.node.auth.grants import ADMIN, NO_ACCESS, Grants, operator_of
+from lxdnode.node.auth.identity import Caller, Identity, IdentityKind, Peer
 from lxdnode.node.auth.logins import BrowserLogins, id_of, is_local, unexpired
 from lxdnode.node.auth.records import LOGINS
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES
@@ -152,11 +154,11 @@ class Authenticator:
             return None
         member = self.member_of(peer.fingerprint) if peer.fingerprint else 0
         if member:
-            return Caller(peer=peer, trusted=True, author=f"member:{member}", member=member)
+            return self._caller(peer, Identity(IdentityKind.MEMBER, str(member)), member=member)
         if headers.get("user-agent") == NOTIFIER:
             return None
         if peer.kind == "unix":
-            return Caller(peer=peer, trusted=True, author=f"unix:{peer.uid}")
+            return self._caller(peer, Identity(IdentityKind.UNIX, str(peer.uid)))
         origin = headers.get("origin")
         if not _is_origin_allowed(origin, self._store.view()):
             return None  # Browsers present their client certificate for any web page.
@@ -164,25 +166,45 @@ class Authenticator:
         if scheme.lower() == "bearer" and origin is None and (caller := self._authenticate_session(peer, secret)):
             return caller
         if self._logins.applies_to(headers):
-            user, login = self._logins.user(headers), self._logins.revision
-            return Caller(peer=peer, trusted=True, author=f"login:{user}", login=login, origin=origin) if user else None
-        view = self._store.view()
-        if view.get(CERTIFICATES, peer.fingerprint) is not None and is_valid(peer):
-            author, projects = f"certificate:{peer.fingerprint}", allowed_projects(view, peer.fingerprint)
-            return Caller(peer=peer, trusted=True, author=author, origin=origin, projects=projects)
+            identity = Identity(IdentityKind.CANDID, self._logins.user(headers), self._logins.revision)
+            return self._caller(peer, identity, origin=origin) if identity.name else None
+        caller = self._caller(peer, Identity(IdentityKind.CERTIFICATE, peer.fingerprint), origin=origin)
+        if caller and is_valid(peer):
+            return caller
         if self._is_trusted_by_ca(peer):
-            return Caller(peer=peer, trusted=True, author=f"ca:{peer.fingerprint}", origin=origin)
+            return self._caller(peer, Identity(IdentityKind.CA, peer.fingerprint), origin=origin)
         return None
+
+    def _caller(
+        self,
+        peer: Peer,
+        identity: Identity | None,
+        *,
+        member: int | None = None,
+        origin: str | None = None,
+        session: str = "",
+    ) -> Caller | None:
+        if (granted := grants(self._store.view(), identity)) is None:
+            return None
+        return Caller(peer=peer, identity=identity, grants=granted, member=member, origin=origin, session=session)
+
+    def forwarded_grants(self, identity: Identity | None, projects: frozenset[str] | None) -> Grants:
+        """Return the grants of a forwarded request's client, which `is_still_trusted` must then confirm.
+
+        Args:
+            projects: The projects to which the forwarding member confines the client, or None if it names none.
+        """
+        if projects is None:
+            return ADMIN if identity else NO_ACCESS
+        own = grants(self._store.view(), identity)
+        return own.within(projects) if own and projects <= own.projects else operator_of(projects)
 
     def _authenticate_session(self, peer: Peer, secret: str) -> Caller | None:
         view = self._store.view()
         if (login := self.browser_logins.find(view, secret, is_redeemed=True)) is None:
             return None
-        session = id_of(secret)
-        caller = Caller(peer=peer, trusted=True, author=login.author, login=login.candid_revision, session=session)
-        if caller.certificate:
-            caller = msgspec.structs.replace(caller, projects=allowed_projects(view, caller.certificate))
-        return None if _is_caller_revoked(caller, view) else caller
+        caller = self._caller(peer, Identity.parse(login.author, login.candid_revision), session=id_of(secret))
+        return None if caller is None or _is_caller_revoked(caller, view) else caller
 
     def _is_trusted_by_ca(self, peer: Peer) -> bool:
         """Return whether `core.trust_ca_certificates` admits a peer. Removed members have a CA's certificate too."""
@@ -198,10 +220,10 @@ class Authenticator:
         is_known = any(view.get(table, peer.fingerprint) for table in TABLES.values())
         return is_known and is_valid(peer) and _is_origin_allowed(headers.get("origin"), view)
 
-    def metrics_projects(self, peer: Peer) -> frozenset[str] | None:
-        """Return the projects whose metrics an otherwise untrusted client may read, or None for all metrics."""
+    def metrics_grants(self, peer: Peer) -> Grants:
+        """Return the grants that select the metrics for an otherwise untrusted client that may read any."""
         is_open = not self._settings.flag(METRICS_AUTHENTICATION)
-        return None if is_open else allowed_projects(self._store.view(), peer.fingerprint)
+        return ADMIN if is_open else _certificate_grants(self._store.view(), peer.fingerprint)
 
     def is_still_trusted(self, caller: Caller) -> bool:
         """Return whether the caller of a running websocket or operation still has all the access that it had.
@@ -213,7 +235,7 @@ class Authenticator:
             return False
         if is_local(caller.session) and self.browser_logins.get(self._store.view(), caller.session) is None:
             return False
-        if caller.author.startswith("member:"):
+        if caller.is_daemon:
             return self.member_of(caller.peer.fingerprint) != 0
         return not _is_caller_revoked(caller, self._store.view())
 
@@ -327,34 +349,46 @@ def _ca_grants_access(view: View, fingerprint: str) -> bool:
     return record is None or not record.restricted
 
 
-def allowed_projects(view: View, fingerprint: str) -> frozenset[str] | None:
-    """Return the names of the projects that a certificate is restricted to, or None if it is not restricted.
-
-    A certificate that is not in the trust store has no projects.
-    """
+def _certificate_grants(view: View, fingerprint: str) -> Grants:
     record = view.get(CERTIFICATES, fingerprint) or view.get(METRICS_CERTIFICATES, fingerprint)
     if record is None:
-        return frozenset()
-    return frozenset(names_of_ids(view, record.projects)) if record.restricted else None
+        return operator_of(frozenset())
+    return operator_of(frozenset(names_of_ids(view, record.projects))) if record.restricted else ADMIN
+
+
+def grants(view: View, identity: Identity | None) -> Grants | None:
+    """Return what an identity may do now, or None if it is unknown or revoked.
+
+    Requests, browser logins, tokens, forwarding and revocation all ask this function. A member's key is checked with
+    its connection.
+    """
+    if identity is None:
+        return None
+    match identity.kind:
+        case IdentityKind.UNIX | IdentityKind.MEMBER:
+            return ADMIN
+        case IdentityKind.CERTIFICATE:
+            return _certificate_grants(view, identity.name) if view.get(CERTIFICATES, identity.name) else None
+        case IdentityKind.CA:
+            return ADMIN if _ca_grants_access(view, identity.name) else None
+        case IdentityKind.CANDID:
+            return ADMIN if identity.revision == rules.secret(view)[1] else None
+        case unknown:
+            assert_never(unknown)
 
 
 def _is_caller_revoked(caller: Caller, view: View) -> bool:
     if caller.session and not is_local(caller.session) and not unexpired(view.get(LOGINS, caller.session)):
         return True
-    return not _is_origin_allowed(caller.origin, view) or is_revoked(view, caller.author, caller.login, caller.projects)
+    if not _is_origin_allowed(caller.origin, view):
+        return True
+    return caller.trusted and is_revoked(view, caller.identity, caller.grants)
 
 
-def is_revoked(view: View, author: str, login: int, projects: frozenset[str] | None = None) -> bool:
-    """Return whether the client that had this `Caller.author`, `login` and `projects` has lost any of its access."""
-    kind, _, name = author.partition(":")
-    if kind == "certificate":
-        if view.get(CERTIFICATES, name) is None:
-            return True
-        allowed = allowed_projects(view, name)
-        return allowed is not None and (projects is None or not projects <= allowed)
-    if kind == "ca":
-        return not _ca_grants_access(view, name)
-    return kind == "login" and login != rules.secret(view)[1]
+def is_revoked(view: View, identity: Identity | None, held: Grants) -> bool:
+    """Return whether an identity is no longer trusted, or has lost any of the access `held`."""
+    current = grants(view, identity)
+    return current is None or not current.covers(held)
 
 
 def _macaroons() -> ModuleType:

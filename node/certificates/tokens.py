@@ -13,6 +13,8 @@ from typing import Any
 import msgspec
 
 from lxdnode.drivers.errors import with_remedy
+from lxdnode.node.auth.grants import ADMIN
+from lxdnode.node.auth.identity import Identity
 from lxdnode.node.auth.trust import is_revoked
 from lxdnode.node.certificates.records import JOIN_TOKENS, TOKEN_TABLES, TOKENS, Token
 from lxdnode.node.errors import AlreadyExists, Forbidden, not_found
@@ -53,7 +55,7 @@ def _is_expired(token: Token) -> bool:
 
 
 def _is_orphaned(view: View, token: Token) -> bool:
-    return is_revoked(view, token.issuer, token.issuer_login)
+    return is_revoked(view, Identity.parse(token.issuer, token.issuer_login), ADMIN)
 
 
 def issue(tx: Tx, id: str, token: Token, table: Table[Token] = TOKENS) -> None:

@@ -57,7 +57,7 @@ class Listener:
         self._restricted = None if caller is None or caller.is_admin else caller
         self.project = project
         self.local = local
-        self.audience = (local, project, self._restricted and (self._restricted.author, self._restricted.projects))
+        self.audience = (local, project, self._restricted and (self._restricted.author, self._restricted.grants))
         """Equal for listeners that get the same messages."""
         self._send, self._receive = trio.open_memory_channel[str](QUEUE_LIMIT)
         self._ledger = ledger

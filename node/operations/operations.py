@@ -4,7 +4,7 @@ import hashlib
 import secrets
 import uuid
 from collections import Counter, defaultdict, deque
-from collections.abc import Awaitable, Callable, Hashable, Mapping, Set
+from collections.abc import Awaitable, Callable, Hashable, Mapping
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Literal
@@ -399,14 +399,14 @@ class Operations:
         if failures:
             raise failures[0]
 
-    def get(self, id: str, projects: Set[str] | None = None) -> Operation:
-        """Return one of this member's operations by ID, considering only those in `projects` unless that is None.
+    def get(self, id: str) -> Operation:
+        """Return one of this member's operations by ID.
 
         Raises:
             NotFound: The ID is unknown, or the operation's result has been evicted.
         """
         operation = self._results.get(id) or self._known.get(id)
-        if operation is None or (projects is not None and operation.project not in projects):
+        if operation is None:
             raise not_found("Operation", id)
         return operation
 

@@ -39,7 +39,7 @@ def redact_event(message: dict[str, Any], author: str, caller: Caller) -> dict[s
     """
     if message["type"] == "gap":
         return message
-    if message["type"] == "logging" or not caller.may_access(message["project"]):
+    if message["type"] == "logging" or not caller.may_view(message["project"]):
         return None
     metadata: dict[str, Any] = message["metadata"]
     if message["type"] == "operation":
@@ -47,7 +47,7 @@ def redact_event(message: dict[str, Any], author: str, caller: Caller) -> dict[s
     if not _PROJECT_OBJECT.match(metadata["source"]):
         return None
     requestor: Mapping[str, str] = metadata.get("requestor", {})
-    if requestor.get("username") == caller.certificate:
+    if caller.certificate and requestor.get("username") == caller.certificate:
         return message
     # A command line may contain secrets, and is hidden in the operation too.
     hidden = ("requestor", "context") if metadata["action"] == "instance-exec" else ("requestor",)

@@ -123,7 +123,7 @@ def _route(route: Route) -> Iterator[str]:
         f"Request: {_type_link(route.body)}.": route.body,
         f"Response: {_type_link(route.response)}.": route.response,
         "Accepts `?target=MEMBER`.": route.target,
-        f"Permission: {route.permission and route.permission.value}.": route.permission,
+        f"Permission: {route.permission and route.permission.value.text}.": route.permission,
         "Also open to untrusted clients.": route.allow_untrusted,
         "Safe to retry.": route.idempotent,
         f"Extension: `{route.extension}`.": route.extension,

@@ -20,7 +20,8 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.drivers import cpu_work, sandbox
 from lxdnode.drivers.storage import archive
 from lxdnode.node import budgets
-from lxdnode.node.auth.identity import Caller, Peer
+from lxdnode.node.auth.grants import operator_of
+from lxdnode.node.auth.identity import Caller, Identity, Peer
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.errors import OverBudget
 from lxdnode.node.http.operation_websockets import CONTROL, OperationWebsockets
@@ -32,7 +33,7 @@ from tests.harness.inprocess_api import ApiMember, HttpResponse, cluster, node_o
 
 PAIR = generate()
 ACCOUNT = budgets.Account(frozenset({"default"}))
-TENANT = Caller(peer=Peer(kind="tls"), trusted=True, author="certificate:a", projects=ACCOUNT.projects)
+TENANT = Caller(peer=Peer(kind="tls"), identity=Identity.parse("certificate:a"), grants=operator_of(ACCOUNT.projects))
 LIFECYCLE = frozenset({"lifecycle"})
 
 

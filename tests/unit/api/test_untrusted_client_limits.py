@@ -26,7 +26,8 @@ from lxdnode.api.auth import RequestLimiter
 from lxdnode.api.filtering import parse
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.routes import images
-from lxdnode.node.auth.identity import Caller, Peer
+from lxdnode.node.auth.grants import ADMIN
+from lxdnode.node.auth.identity import Caller, Identity, Peer
 from lxdnode.node.errors import Invalid
 from lxdnode.node.http.operation_websockets import OperationWebsockets, receive_into
 from lxdnode.node.images.records import IMAGES, Image
@@ -282,7 +283,10 @@ async def test_oldest_untrusted_connections_are_evicted(tmp_path: Path, monkeypa
 async def test_connection_with_operation_secret_is_not_evicted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """For example a server that spends hours copying a container, or a client logged in through Candid."""
     monkeypatch.setattr("lxdnode.api.auth.MAX_UNTRUSTED_CONNECTIONS", 10)
-    sockets, root = OperationWebsockets(("0",)), Caller(peer=Peer(kind="unix"), author="unix:0")
+    sockets, root = (
+        OperationWebsockets(("0",)),
+        Caller(peer=Peer(kind="unix"), identity=Identity.parse("unix:0"), grants=ADMIN),
+    )
 
     async def echo(_operation: Operation) -> None:
         socket = await sockets.get("0")
