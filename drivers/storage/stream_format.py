@@ -45,6 +45,8 @@ Fits = Callable[[list[Subvolume]], bool]
 Consumer = Callable[[AsyncIterator[bytes]], Awaitable[None]]
 Fetch = Callable[[Subvolume, Consumer], Awaitable[None]]
 """Passes the next stream of a migration to a consumer."""
+Copy = Callable[[Driver, Sequence[Volume], Sequence[Volume]], Awaitable[None]]
+"""Copies snapshots and then their volume from the given pool, keeping their data shared."""
 Validate = Callable[[str], Awaitable[None]]
 """Validates the volume that was created for a key of the `History`, and raises to reject it."""
 
@@ -56,13 +58,15 @@ class StreamFormat(ABC):
 
     Args:
         scratch: Directory for temporary data outside the pool.
+        copy: Brings volumes into the pool, if it cannot receive the streams itself.
     """
 
     needs_trust: ClassVar[bool] = False
     """Whether a crafted stream could attack the host, because it cannot be received in the sandbox."""
 
-    def __init__(self, pool: Driver, scratch: Path) -> None:
+    def __init__(self, pool: Driver, scratch: Path, copy: Copy | None = None) -> None:
         self._pool = pool
+        self._copy = copy
         self._scratch = scratch
 
     def can_migrate(self, snapshots: Iterable[str]) -> bool:

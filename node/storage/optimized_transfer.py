@@ -25,6 +25,7 @@ from lxdnode.node.storage.import_checks import CheckpointValidator, validate_vol
 from lxdnode.node.storage.instance_snapshots import container_volumes
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.send_parent_cache import MoveCache
+from lxdnode.node.storage.transfer import copy
 
 _MAX_STREAMS, _MAX_NAME_BYTES = 2000, 255
 """Maximum number of streams in a backup, since tar gets all names at once, and maximum file name length in bytes."""
@@ -60,7 +61,7 @@ class OptimizedTransfer:
     def format_of(self, pool: str, name: str = "") -> StreamFormat:
         """Return the stream format `name` for a pool. The default is its own, which requires `supports_backup`."""
         driver = self._pools.driver(pool)
-        return STREAM_FORMATS[name or driver.stream_format](driver, self._scratch)
+        return STREAM_FORMATS[name or driver.stream_format](driver, self._scratch, partial(copy, driver))
 
     def accepted_format(self, pool: str, *, is_admin: bool) -> str:
         """Return the name of the stream format that a pool accepts from another server, or ""."""

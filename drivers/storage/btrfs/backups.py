@@ -111,9 +111,15 @@ class BtrfsFormat(StreamFormat):
         for subvolume, path in received:
             if subvolume.path != "/":
                 parts[subvolume.snapshot][NestedSubvolume(subvolume.path, subvolume.readonly)] = area.path / path
-        for snapshot, volume in volumes.items():
+        for snapshot in volumes:
             await trio.to_thread.run_sync(nesting.insert_nested, area.path / roots[snapshot], parts[snapshot])
-            await self._pool.copy_volume(area.volume(roots[snapshot]), volume, origin=area.pool)
+        sources = [area.volume(roots[snapshot]) for snapshot in volumes]
+        if self._copy and area.pool is not self._pool:
+            await self._copy(area.pool, sources, list(volumes.values()))
+        else:
+            for source, volume in zip(sources, volumes.values(), strict=True):
+                await self._pool.copy_volume(source, volume, origin=area.pool)
+        for snapshot in volumes:
             await validate(snapshot)
 
     @classmethod
