@@ -19,10 +19,10 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container
 from lxdnode.api.types.backups import NEVER, Backup, BackupPost, BackupsPost
 from lxdnode.node.images.db import check_compressor
-from lxdnode.node.instances import backup_db
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.records import Backup as Record
 from lxdnode.node.projects.records import with_project
+from lxdnode.node.storage import backup_db
 
 blueprint = ApiBlueprint("instance_backups", __name__)
 
@@ -34,7 +34,9 @@ _PATH = "/1.0/instances/<name>/backups"
 async def list_backups(request: ApiRequest) -> Response:
     """List a container's backups, oldest first, as URLs or, with `recursion`, as objects."""
     view, name = await request.view(), request.arguments["name"]
-    records = [backup for _, backup in backup_db.list_backups(view, instance_db.find(view, request.project, name))]
+    records = [
+        backup for _, backup in backup_db.instances.list_backups(view, instance_db.find(view, request.project, name))
+    ]
     if request.recursion:
         return sync_list(render_backup(name, backup, legacy=request.is_legacy) for backup in records)
     paths = (f"{request.instances_url}/{quote(name)}/backups/{quote(backup.name, safe='')}" for backup in records)
@@ -46,7 +48,7 @@ async def create_backup(request: ApiRequest) -> Response:
     """Create a backup of a running or stopped container."""
     container = await find_local_container(request)
     body = await request.json(BackupsPost)
-    name = body.name or backup_db.next_name(request.node.store.view(), container.id)
+    name = body.name or backup_db.instances.next_name(request.node.store.view(), container.id)
     backup_db.check_name(name)
     check_compressor(body.compression_algorithm, is_admin=request.caller.is_admin)
     backup = Record(
@@ -78,7 +80,9 @@ async def create_backup(request: ApiRequest) -> Response:
 async def show_backup(request: ApiRequest) -> Response:
     """Get a container backup."""
     view, name = await request.view(), request.arguments["name"]
-    _id, backup = backup_db.find(view, instance_db.find(view, request.project, name), request.arguments["backup"])
+    _id, backup = backup_db.instances.find(
+        view, instance_db.find(view, request.project, name), request.arguments["backup"]
+    )
     return sync(render_backup(name, backup, legacy=request.is_legacy))
 
 
@@ -86,7 +90,7 @@ async def show_backup(request: ApiRequest) -> Response:
 async def rename_backup(request: ApiRequest) -> Response:
     """Rename a container backup."""
     container = await find_local_container(request)
-    id, _ = backup_db.find(request.node.store.view(), container.id, request.arguments["backup"])
+    id, _ = backup_db.instances.find(request.node.store.view(), container.id, request.arguments["backup"])
     body = await request.json(BackupPost)
     backup_db.check_name(body.name)
     rename = request.services.containers.backups.rename
@@ -102,7 +106,7 @@ async def rename_backup(request: ApiRequest) -> Response:
 async def delete_backup(request: ApiRequest) -> Response:
     """Delete a container backup."""
     container = await find_local_container(request)
-    id, _ = backup_db.find(request.node.store.view(), container.id, request.arguments["backup"])
+    id, _ = backup_db.instances.find(request.node.store.view(), container.id, request.arguments["backup"])
     delete = request.services.containers.backups.delete
     return _start_operation(
         request,
@@ -116,7 +120,7 @@ async def delete_backup(request: ApiRequest) -> Response:
 async def export_backup(request: ApiRequest) -> Response:
     """Download a container backup as a tarball."""
     container = await find_local_container(request)
-    id, _ = backup_db.find(request.node.store.view(), container.id, request.arguments["backup"])
+    id, _ = backup_db.instances.find(request.node.store.view(), container.id, request.arguments["backup"])
     return await send_file(request.services.containers.backups.path(id), {}, request.headers.get("range", ""))
 
 

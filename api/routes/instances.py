@@ -33,7 +33,6 @@ from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.images.records import Remote
 from lxdnode.node.instances import (
-    backup_db,
     creation,
     name_reservations,
     placement,
@@ -50,6 +49,7 @@ from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import IMAGES_FEATURE, get_project, qualify, with_project
+from lxdnode.node.storage import backup_db
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced
@@ -119,7 +119,7 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> Itera
 
 
 def _backups(request: ApiRequest, view: View, id: str, name: str) -> list[Any]:
-    return [render_backup(name, one, legacy=request.is_legacy) for _, one in backup_db.list_backups(view, id)]
+    return [render_backup(name, one, legacy=request.is_legacy) for _, one in backup_db.instances.list_backups(view, id)]
 
 
 def _with_snapshots(request: ApiRequest, view: View, id: str, text: bytes) -> WithList:
@@ -489,7 +489,7 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
             "package criu, or use --stateless to restart the container on the target"
         )
     _check_new_name(view, container, container.project, name)
-    if backups := ", ".join(backup.name for _id, backup in backup_db.list_backups(view, container.id)):
+    if backups := ", ".join(backup.name for _id, backup in backup_db.instances.list_backups(view, container.id)):
         raise Invalid(f"Instance has backups, which a move would delete: download and delete them first ({backups})")
 
     async def move(operation: Operation) -> None:

@@ -21,7 +21,7 @@ from lxdnode.node.images.db import check_compressor
 from lxdnode.node.instances.backups import signing
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import VOLUMES_FEATURE, with_project
-from lxdnode.node.storage import volume_backups_db
+from lxdnode.node.storage import backup_db
 from lxdnode.node.storage.records import VolumeBackup as Record
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.node.timeutil import ZERO_TIME, expiry_seconds, to_datetime
@@ -37,7 +37,7 @@ _route = partial(blueprint.api_route, extension="custom_volume_backup", target=T
 async def list_volume_backups(request: ApiRequest) -> Response:
     """List a custom volume's backups, oldest first, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    backups = volume_backups_db.list_backups(view, _locate_volume(request, view)[1]).values()
+    backups = [backup for _, backup in backup_db.volumes.list_backups(view, _locate_volume(request, view)[1])]
     if request.recursion:
         return sync_list(_render(backup) for backup in backups)
     volume = url(request.arguments["pool"], "custom", request.arguments["name"], DEFAULT_PROJECT)
@@ -54,9 +54,9 @@ async def create_volume_backup(request: ApiRequest) -> Response:
     if member != request.node.member:
         raise OnOtherMember(member)
     body = await request.json(VolumeBackupsPost)
-    name = body.name or volume_backups_db.next_name(view, volume)
+    name = body.name or backup_db.volumes.next_name(view, volume)
     restrictions.check_action(view, request.project_for(VOLUMES_FEATURE), restrictions.BACKUPS)
-    volume_backups_db.check_name_available(view, volume, name)
+    backup_db.volumes.check_name_available(view, volume, name)
     check_compressor(body.compression_algorithm, is_admin=request.caller.is_admin)
     expires_at = expiry_seconds(body.expires_at) if body.expires_at else 0.0
     backup = Record(
@@ -76,7 +76,7 @@ async def create_volume_backup(request: ApiRequest) -> Response:
 async def show_volume_backup(request: ApiRequest) -> Response:
     """Get a backup of a custom volume."""
     view = await request.view()
-    return sync(_render(volume_backups_db.find(view, _locate_volume(request, view)[1], request.arguments["backup"])[1]))
+    return sync(_render(backup_db.volumes.find(view, _locate_volume(request, view)[1], request.arguments["backup"])[1]))
 
 
 @_route("POST", _ONE, permission=Permission.VOLUME_BACKUPS, body=BackupPost)
@@ -84,7 +84,7 @@ async def rename_volume_backup(request: ApiRequest) -> Response:
     """Rename a backup of a custom volume."""
     volume, id = await _find_local(request)
     name = (await request.json(BackupPost)).name
-    volume_backups_db.check_name_available(request.node.store.view(), volume, name)
+    backup_db.volumes.check_name_available(request.node.store.view(), volume, name)
     return _start_operation(
         request, "Renaming", name, partial(request.services.storage.backups.rename, volume, id, name)
     )
@@ -114,7 +114,7 @@ async def _find_local(request: ApiRequest) -> tuple[str, str]:
     """Return the IDs of the volume and the backup in the request's path, or forward to the backup's member."""
     view = await request.view()
     volume = _locate_volume(request, view)[1]
-    id, backup = volume_backups_db.find(view, volume, request.arguments["backup"])
+    id, backup = backup_db.volumes.find(view, volume, request.arguments["backup"])
     if backup.member != request.node.member:
         raise OnOtherMember(backup.member)
     return volume, id

@@ -39,7 +39,7 @@ from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, with_project
-from lxdnode.node.storage import snapshots_db, volume_backups_db, volumes_db
+from lxdnode.node.storage import backup_db, snapshots_db, volumes_db
 from lxdnode.node.storage.records import POOLS, Pool, to_driver_volume, volume_prefix
 from lxdnode.node.storage.records import Volume as Record
 from lxdnode.node.storage.volume_copies import CopyTarget
@@ -481,7 +481,7 @@ def locate(request: ApiRequest, view: View, *, or_snapshot: bool = False, backup
     if not holders:
         raise not_found("Storage pool volume", name)
     if backup:
-        holders = {member: id for member, id in holders.items() if volume_backups_db.has(view, id, backup)} or holders
+        holders = {member: id for member, id in holders.items() if backup_db.volumes.has(view, id, backup)} or holders
     if len(holders) > 1:
         raise AlreadyExists(f"more than one node has a volume named {name}: select one with --target")
     return next(iter(holders.items()))

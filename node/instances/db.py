@@ -22,7 +22,6 @@ from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.keys import default_size, known_volume_keys
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, error_context, instance_busy
 from lxdnode.node.instances import (
-    backup_db,
     cloud_init,
     ip_allocations,
     name_reservations,
@@ -57,6 +56,7 @@ from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import get_project, qualify, with_project
+from lxdnode.node.storage import backup_db
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
@@ -475,7 +475,7 @@ def delete_records(tx: Tx, id: str) -> None:
     if container is None:
         return
     snapshot_db.delete_all_records(tx, id)
-    backup_db.delete_all_records(tx, id)
+    backup_db.instances.delete_all_records(tx, id)
     status = tx.get(STATUS, id) or Status()
     volatile.release(tx, id, status.volatile, container.member)
     ip_allocations.release(tx, id, status)

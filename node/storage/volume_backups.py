@@ -27,7 +27,7 @@ from lxdnode.node.locks import Action
 from lxdnode.node.migration.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.state import Node
-from lxdnode.node.storage import snapshots_db, volume_backup_format, volume_backups_db, volumes_db
+from lxdnode.node.storage import backup_db, snapshots_db, volume_backup_format, volumes_db
 from lxdnode.node.storage.optimized_transfer import OptimizedTransfer
 from lxdnode.node.storage.records import (
     POOLS,
@@ -79,7 +79,7 @@ class VolumeBackups:
         async with self._snapshots.locked(volume_id, Action.BACKUP) as (driver, volume), Rollback() as undo:
             compressor = compressor or self._node.settings.in_project(volume.project, "backups.compression_algorithm")
             transact = partial(self._node.store.transact, requestor=requestor, request=f"back up volume {volume.name}")
-            await transact(lambda tx: volume_backups_db.reserve(tx, volume_id, id, backup))
+            await transact(lambda tx: backup_db.volumes.reserve(tx, volume_id, id, backup))
             undo.add("delete the backup", self._remove, volume_id, id)
             view = self._node.store.view()
             snapshots = {} if backup.volume_only else snapshots_db.list_snapshots(view, volume_id)
@@ -103,7 +103,7 @@ class VolumeBackups:
                     with interruptible():
                         await archive.pack_volume(self.path(id), paths, index, compressor, is_block=volume.is_block)
             point_of_no_return()
-            await transact(lambda tx: volume_backups_db.update(tx, volume_id, id, phase="created"), undo=undo)
+            await transact(lambda tx: backup_db.volumes.update(tx, volume_id, id, phase="created"), undo=undo)
 
     @asynccontextmanager
     async def _stable_copy(self, id: str, driver: Driver, volume: Volume, requestor: str) -> AsyncIterator[HostVolume]:
@@ -121,12 +121,12 @@ class VolumeBackups:
 
     async def rename(self, volume_id: str, id: str, name: str, requestor: str) -> None:
         """Rename a backup."""
-        rename = partial(volume_backups_db.update, volume=volume_id, id=id, name=name)
+        rename = partial(backup_db.volumes.update, owner=volume_id, id=id, name=name)
         await self._node.store.transact(rename, requestor=requestor, request="rename volume backup")
 
     async def delete(self, volume_id: str, id: str, requestor: str) -> None:
         """Delete a backup's file and record."""
-        mark_deleting = partial(volume_backups_db.update, volume=volume_id, id=id, phase="deleting")
+        mark_deleting = partial(backup_db.volumes.update, owner=volume_id, id=id, phase="deleting")
         async with self._node.locks.hold(id, Action.DELETE):
             await self._node.store.transact(mark_deleting, requestor=requestor, request="delete volume backup")
             await self._remove(volume_id, id)
@@ -134,7 +134,7 @@ class VolumeBackups:
     async def _remove(self, volume_id: str, id: str) -> None:
         await fsutil.remove(self._stage(id))
         await trio.Path(self.path(id)).unlink(missing_ok=True)
-        delete = partial(volume_backups_db.delete_record, volume=volume_id, id=id)
+        delete = partial(backup_db.volumes.delete_record, owner=volume_id, id=id)
         await self._node.delete_records(delete, "delete record of volume backup")
 
     async def expire(self) -> float:

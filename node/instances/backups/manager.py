@@ -14,12 +14,13 @@ import trio
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import archive, fsutil
-from lxdnode.node.instances import backup_db, snapshot_db
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.backup_paths import backup_path
 from lxdnode.node.instances.backups import format as backup_format
 from lxdnode.node.instances.backups import signing
 from lxdnode.node.instances.intents import readable
-from lxdnode.node.instances.records import Backup, Expanded, Snapshot, expand
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Backup, Expanded, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.local_state import log_recovery_errors
@@ -27,9 +28,10 @@ from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.state import Node
+from lxdnode.node.storage import backup_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import POOLS
-from lxdnode.node.store.tables import Tx
+from lxdnode.node.store.tables import Tx, View
 
 _STAGING_PREFIX = ".stage-"
 
@@ -73,7 +75,7 @@ class Backups:
         self.directory.mkdir(mode=0o700, exist_ok=True)
         id = str(uuid.uuid4())
         stage = self.directory / f"{_STAGING_PREFIX}{id}"
-        await self._transact(requestor, "create", lambda tx: backup_db.reserve(tx, container, id, backup))
+        await self._transact(requestor, "create", lambda tx: backup_db.instances.reserve(tx, container, id, backup))
         async with AsyncExitStack() as stack, Rollback() as undo:
             # A running container is unlocked while tar packs. A snapshot deleted then would be exported empty.
             stack.enter_context(self._node.locks.pin(container, Action.BACKUP))
@@ -85,7 +87,7 @@ class Backups:
                 await pack(container, id, stage, backup.container_only, compressor)
             await fsutil.remove(stage)
             point_of_no_return()
-            await self._transact(requestor, "create", lambda tx: backup_db.mark_created(tx, container, id), undo)
+            await self._transact(requestor, "create", lambda tx: _mark_created(tx, container, id), undo)
 
     def _is_optimized(self, container: str, backup: Backup) -> bool:
         """Return whether to create an optimized backup. As in LXD, pools without support get a plain backup."""
@@ -150,11 +152,13 @@ class Backups:
 
     async def rename(self, container: str, id: str, new: str, requestor: str) -> None:
         """Rename a backup."""
-        await self._transact(requestor, "rename", lambda tx: backup_db.rename(tx, container, id, new))
+        await self._transact(requestor, "rename", lambda tx: backup_db.instances.update(tx, container, id, name=new))
 
     async def delete(self, container: str, id: str, requestor: str) -> None:
         """Delete a backup's file and database record."""
-        await self._transact(requestor, "delete", lambda tx: backup_db.mark_deleting(tx, container, id))
+        await self._transact(
+            requestor, "delete", lambda tx: backup_db.instances.update(tx, container, id, phase="deleting")
+        )
         large_files.unlink(self.path(id))
         await self._delete_record(container, id)
 
@@ -163,17 +167,34 @@ class Backups:
         for path in self._leftover_files:
             with log_recovery_errors(path=str(path)):
                 await fsutil.remove(path)
-        for container, id in list(backup_db.unfinished(self._node.store.view(), self._node.member)):
+        for container, id in _unfinished(self._node.store.view(), self._node.member):
             with log_recovery_errors(backup=id):
                 large_files.unlink(self.path(id))
                 await self._delete_record(container, id)
 
     async def _delete_record(self, container: str, id: str) -> None:
         await self._node.delete_records(
-            lambda tx: backup_db.delete_record(tx, container, id), "delete record of backup"
+            lambda tx: backup_db.instances.delete_record(tx, container, id), "delete record of backup"
         )
 
     async def _transact(
         self, requestor: str, action: str, rule: Callable[[Tx], None], undo: Rollback | None = None
     ) -> None:
         await self._node.store.transact(rule, requestor=requestor, request=f"{action} backup", undo=undo, waits=True)
+
+
+def _mark_created(tx: Tx, container: str, id: str) -> None:
+    if tx.get(CONTAINERS, container) is None:  # An ephemeral container has stopped.
+        raise NodeError("Cannot finish the backup: the container was deleted during the backup")
+    backup_db.instances.update(tx, container, id, phase="created")
+
+
+def _unfinished(view: View, member: int) -> list[tuple[str, str]]:
+    """Return (container ID, backup ID) for each backup on a member that is being created or deleted."""
+    return [
+        (owner, id)
+        for owner in sorted(view.state.groups(BACKUPS.name))
+        if (container := view.get(CONTAINERS, owner)) and container.member == member
+        for id, backup in view.all(BACKUPS, owner)
+        if backup.phase != "created"
+    ]

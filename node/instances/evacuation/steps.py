@@ -11,7 +11,6 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.autostart import shutdown_timeout
-from lxdnode.node.instances.backup_db import list_backups
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.evacuation import db, policy
 from lxdnode.node.instances.lifecycle import Lifecycle
@@ -19,6 +18,7 @@ from lxdnode.node.instances.moves.manager import Moves
 from lxdnode.node.instances.records import Expanded, expand
 from lxdnode.node.locks import Action
 from lxdnode.node.state import Node
+from lxdnode.node.storage import backup_db
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
@@ -109,7 +109,9 @@ class EvacuationSteps:
         stop = partial(self._stop, id, request.member, requestor)
         async with self._node.locks.hold(id, Action.MOVE):
             intents.current(self._node, id)
-            if backups := ", ".join(one.name for _id, one in list_backups(self._node.store.view(), id)):
+            if backups := ", ".join(
+                one.name for _id, one in backup_db.instances.list_backups(self._node.store.view(), id)
+            ):
                 raise NodeError(f"It has backups, which a move would delete. Download and delete them first: {backups}")
             live, instance = self._runner.live(id), self._get(id)
             if live is None and policy.should_run(instance):

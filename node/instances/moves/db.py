@@ -8,12 +8,13 @@ import msgspec
 
 from lxdnode.drivers.storage.keys import known_volume_keys
 from lxdnode.node.errors import NodeError, NotFound
-from lxdnode.node.instances import backup_db, cloud_init, name_reservations, snapshot_db, validation, volatile
+from lxdnode.node.instances import cloud_init, name_reservations, snapshot_db, validation, volatile
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.availability.records import LEASES
 from lxdnode.node.instances.records import CONTAINERS, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.projects.records import qualify
+from lxdnode.node.storage import backup_db
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx
 
@@ -90,7 +91,7 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
         tx.register_name(KIND, name, id, f'Name "{name}" already in use', project=container.project)
         snapshot_db.rename_parent(tx, id, container, moved)
         kept |= cloud_init.new_id()
-    backup_db.delete_all_records(tx, id)
+    backup_db.instances.delete_all_records(tx, id)
     tx.put(CONTAINERS, id, moved)
     status = tx.get(STATUS, id) or Status()
     tx.put(STATUS, id, msgspec.structs.replace(status, volatile=kept, state=status.state if live else STOPPED))

@@ -16,7 +16,7 @@ from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import snapshot_keys
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.instances import backup_db, snapshot_db
+from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.backups.manager import Backups
 from lxdnode.node.instances.records import (
     BACKUPS,
@@ -37,6 +37,7 @@ from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import PROJECTS
 from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler, first_expiry
 from lxdnode.node.state import Node
+from lxdnode.node.storage import backup_db
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import Sliced
 
@@ -124,7 +125,7 @@ class Scheduler:
                     await self._snapshots.delete(id, snapshot.name, self._requestor, expired_by=time.time())
 
     async def _expire_backups(self, id: str) -> None:
-        for backup_id, backup in backup_db.list_backups(self._node.store.view(), id):
+        for backup_id, backup in backup_db.instances.list_backups(self._node.store.view(), id):
             if 0 < backup.expires_at <= time.time() and backup.phase == "created":
                 await self._backups.delete(id, backup_id, self._requestor)
 
