@@ -40,6 +40,7 @@ FILES = (
     "node/cluster_resources/reconciler.py",
     "node/local_state.py",
     "node/storage/pools.py",
+    "node/storage/transfer.py",
     "node/storage/instance_snapshots.py",
     "node/storage/image_volumes.py",
     "node/storage/manager.py",

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import failover
+from tests.harness import failover, snapshot_history
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.failover import PATIENT, forget_orphans, shorten_lease
 from tests.harness.servers import PREFIX
@@ -59,6 +59,20 @@ def replicate(api: Daemon) -> None:
 
 def warnings(api: Daemon) -> str:
     return json.dumps([item for item in api.get("/1.0/warnings?recursion=1") if item["status"] == "new"])
+
+
+def test_unchanged_snapshots_are_replicated_once(cluster: Cluster, web: Daemon) -> None:
+    pool = snapshot_history.pool_directory(cluster[2], "default")
+    occupied = snapshot_history.occupied(pool)
+    received = snapshot_history.received(cluster[2])
+    (snapshot_history.directory_of(cluster[1], "instance", "default", NAME) / "data").write_bytes(
+        os.urandom(snapshot_history.SIZE)
+    )
+    for snapshot in snapshot_history.SNAPSHOTS:
+        web.lxc("snapshot", NAME, snapshot)
+    replicate(web)
+    assert snapshot_history.SIZE <= snapshot_history.received(cluster[2]) - received <= snapshot_history.LIMIT
+    assert snapshot_history.occupied(pool) - occupied <= snapshot_history.LIMIT
 
 
 @pytest.mark.extension("cluster_healing")

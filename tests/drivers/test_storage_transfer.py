@@ -1,0 +1,133 @@
+"""Passes over earlier files: in place on a nearly full device, from a changing source, and from an untrusted one."""
+
+import os
+import random
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import fsutil, rsync
+from lxdnode.drivers.storage.base import STATE, Driver, Kind, Volume
+from lxdnode.drivers.storage.registry import find
+from lxdnode.node.migration.messages import Header, Snapshot
+from lxdnode.node.migration.session import Sink, VolumeToSend, send
+from lxdnode.node.storage import transfer
+from lxdnode.node.storage.import_checks import validate_volume
+from lxdnode.node.storage.instance_snapshots import container_volumes
+from tests.harness.fakes.websocket_pair import websocket_pair
+
+pytestmark = pytest.mark.skipif(os.getuid() != 0, reason="needs root")
+
+MIB = 1 << 20
+NET_RAW = bytes.fromhex("0100000200200000" + "00" * 12)
+PARTS = dict(zip(("a", "b", ""), container_volumes("c", ("a", "b")), strict=True))
+
+
+@pytest.fixture
+def small(tmp_path: Path) -> Iterator[Path]:
+    """A file system of 8 MiB."""
+    path = tmp_path / "small"
+    path.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "small", path], check=True)
+    yield path
+    subprocess.run(["umount", path], check=True)
+
+
+@pytest.fixture
+async def pool(tmp_path: Path) -> AsyncIterator[Driver]:
+    driver = find("btrfs")
+    created = driver(tmp_path, "fast", await driver(tmp_path, "fast", {"size": "1GiB"}).create())
+    yield created
+    await created.delete()
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_pass_in_place_needs_no_room_for_two_versions(tmp_path: Path, small: Path, is_remote: bool) -> None:
+    data = random.Random(0).randbytes(5 * MIB)
+    versions = {tmp_path / "z": data, tmp_path / "a": b"shifted" + data[:MIB] + bytes(MIB) + data[2 * MIB : -7]}
+    for owner, (tree, content) in enumerate(versions.items()):
+        (tree / tree.name).mkdir(parents=True)
+        (tree / tree.name / "moved").write_bytes(data[: 2 * MIB])
+        for name, text in ("changed", content), ("same", b"same"):
+            (tree / name).write_bytes(text)
+            os.chown(tree / name, owner, owner)
+            os.setxattr(tree / name, "security.capability", NET_RAW)
+            os.utime(tree / name, (1e9, 1e9))
+    here, there = websocket_pair()
+    sink = Sink(there, lambda text: None)
+    async with trio.open_nursery() as nursery:
+        if is_remote:
+            items = [VolumeToSend("c", tree) for tree in versions]
+            nursery.start_soon(send, here, Header(snapshots=(Snapshot("old"),)), items, lambda text: None)
+            await sink.receive_header()
+            await sink.send_header({}, in_place=True)
+        for tree in versions:
+            if is_remote:
+                await sink.receive_files(small, "c")
+            else:
+                await fsutil.copy_changes(tree, rsync.Destination(small), in_place=True)
+            assert await rsync.is_identical(tree, small)
+        nursery.cancel_scope.cancel()
+
+
+async def test_copy_from_another_driver_has_the_files_of_the_frozen_source(pool: Driver, tmp_path: Path) -> None:
+    origin = find("dir")(tmp_path, "plain", {})
+    await origin.create()
+    volumes = list(PARTS.values())
+    for volume in volumes:
+        files = await origin.create_volume(volume)
+        (files / "one").write_text("old")
+        (files / "two").hardlink_to(files / "one")
+        os.utime(files / "one", (1e9, 1e9))
+
+    class Guest:
+        @asynccontextmanager
+        async def __call__(self) -> AsyncIterator[None]:
+            (files / "two").unlink()
+            (files / "two").write_text("new")
+            os.utime(files / "two", (1e9, 1e9))
+            yield
+
+        async def wait_stopped(self) -> None:
+            await trio.sleep_forever()
+
+    await transfer.copy(pool, origin, volumes, volumes, freezer=Guest())
+    assert (pool.path(volumes[-1]) / "two").read_text() == "new"
+    for volume in volumes:
+        assert await rsync.is_identical(origin.path(volume), pool.path(volume))
+
+
+@pytest.mark.parametrize("hostile", [*PARTS, None])
+async def test_every_pass_is_validated(pool: Driver, hostile: str | None) -> None:
+    async def unpack(snapshot: str, path: Path) -> None:
+        (path / STATE).mkdir()
+        if snapshot == hostile:
+            (path / "rootfs").symlink_to("/")
+        else:
+            (path / "rootfs").mkdir()
+
+    receiver = transfer.Receiver(pool, transfer.TarballSource(unpack), lambda path, _: validate_volume(path, None))
+    if hostile is None:
+        await receiver.receive(PARTS)
+        assert [path.name for part in PARTS.values() for path in pool.path(part).iterdir()] == ["rootfs"] * 3
+    else:
+        with pytest.raises(DriverError, match="has no root file system"):
+            await receiver.receive(PARTS)
+        assert await pool.list_local_volumes() == []
+    assert not list(pool.mount_point.glob("images/*"))
+
+
+async def test_only_scratch_volumes_of_a_previous_daemon_are_deleted(pool: Driver) -> None:
+    left = await pool.create_volume(Volume(Kind.IMAGE, ".scratch-earlier"))
+
+    async def unpack(snapshot: str, path: Path) -> None:
+        await transfer.delete_stale(pool)
+        assert await trio.Path(path).exists()
+
+    await transfer.Receiver(pool, transfer.TarballSource(unpack)).receive(PARTS)
+    assert not left.exists()
