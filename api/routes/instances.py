@@ -431,7 +431,7 @@ def _move_locally(request: ApiRequest, container: Expanded, body: InstancePost) 
 
     async def move(operation: Operation) -> None:
         if pool != container.container.pool:
-            await own.moves.change_pool(container.id, pool, operation.id, requestor, container_only=instance_only)
+            await own.move_source.change_pool(container.id, pool, operation.id, requestor, container_only=instance_only)
         point_of_no_return()
         if (project, name) != (container.project, container.name):
             await own.lifecycle.rename(container.id, name, requestor, project)
@@ -453,11 +453,11 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
 
     Returns None if the member is reachable or the storage is not shared.
     """
-    view, moves = await request.view(), request.services.containers.moves
+    view = await request.view()
+    containers = request.services.containers
     instance = expand(view, instance_db.find(view, request.project, request.arguments["name"]))
-    if instance.container.member in {*request.node.members.reachable(), request.node.member} or not moves.is_shared(
-        instance.id
-    ):
+    is_reachable = instance.container.member in {*request.node.members.reachable(), request.node.member}
+    if is_reachable or not containers.move_source.is_shared(instance.id):
         return None
     target = _resolve_target(request, view, placement.Workload.of(instance))
     if target != request.node.member:
@@ -467,7 +467,7 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
         request,
         "Moving instance",
         instance.name,
-        lambda op: moves.take_from_offline_member(instance.id, new, op.id, requestor),
+        lambda op: containers.move_target.take_from_offline_member(instance.id, new, op.id, requestor),
     )
 
 
@@ -496,7 +496,7 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
         if is_running and not live:
             await own.evacuations.move_with_restart(Job(requestor, lambda _text: None), container.id, target, name)
         else:
-            await own.moves.send(container.id, target, name, operation.id, requestor, live_migration=is_running)
+            await own.move_source.send(container.id, target, name, operation.id, requestor, live_migration=is_running)
 
     return start_operation(request, "Moving instance", container.name, move, deferred_cancel=True)
 

@@ -9,7 +9,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, raw
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.errors import Forbidden, Invalid
-from lxdnode.node.instances.moves.manager import HandoverRequest
+from lxdnode.node.instances.moves.target import HandoverRequest
 from lxdnode.node.store.lifecycle_events import attribute_to
 
 blueprint = ApiBlueprint("internal_moves", __name__)
@@ -24,7 +24,7 @@ async def receive_container(request: ApiRequest) -> Response:
         raise Forbidden()
     handover = await request.json(HandoverRequest)
     attribute_to(request.caller.author, handover.requestor)
-    await request.services.containers.moves.receive(request.arguments["id"], handover)
+    await request.services.containers.move_target.receive(request.arguments["id"], handover)
     return empty()
 
 
@@ -34,7 +34,9 @@ async def send_volume(request: ApiRequest) -> Response:
     if request.caller.member is None:
         raise Forbidden()
     return raw(
-        request.services.containers.moves.stream_volume(request.arguments["id"], request.query.get("snapshot", ""))
+        request.services.containers.move_source.stream_volume(
+            request.arguments["id"], request.query.get("snapshot", "")
+        )
     )
 
 
@@ -47,7 +49,7 @@ async def send_files(request: ApiRequest) -> None:
     if request.caller.member is None:
         raise Forbidden()
     await request.socket.accept()
-    await request.services.containers.moves.send_files(
+    await request.services.containers.move_source.send_files(
         request.arguments["id"],
         request.socket,
         request.query.get("snapshot", ""),
@@ -67,7 +69,7 @@ async def send_volumes(request: ApiRequest) -> Response:
     move, last = request.query.get("move", ""), request.query.get("last", "")
     if not re.fullmatch("[0-9a-f]{0,64}", move + last):
         raise Invalid('The move IDs in "move" and "last" must each have 32 hexadecimal digits')
-    return raw(request.services.containers.moves.stream_optimized(request.arguments["id"], move, last))
+    return raw(request.services.containers.move_source.stream_optimized(request.arguments["id"], move, last))
 
 
 @blueprint.api_route("POST", "/internal/volumes/<id>/release", permission=Permission.ADMIN, long_running=True)

@@ -24,7 +24,9 @@ from lxdnode.node.instances.intents import (
 )
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.migrations.manager import Migrations
-from lxdnode.node.instances.moves.manager import Moves
+from lxdnode.node.instances.moves.recovery import MoveRecovery
+from lxdnode.node.instances.moves.source import MoveSource
+from lxdnode.node.instances.moves.target import MoveTarget
 from lxdnode.node.instances.placement import Launches
 from lxdnode.node.instances.profile_changes import ProfileChanges
 from lxdnode.node.instances.reconcile import InstanceReconciler
@@ -62,8 +64,10 @@ class InstanceManager:
         self.scheduler = Scheduler(node, self.snapshots, self.backups)
         self.runner.before_start = self.scheduler.before_start
         self.recovery_writer = RecoveryWriter(node, storage)
-        self.moves = Moves(node, storage, self.lifecycle)
-        self.evacuations = Evacuations(node, EvacuationSteps(node, self.lifecycle, self.moves))
+        self._move_recovery = MoveRecovery(node, storage, self.lifecycle)
+        self.move_source = MoveSource(node, storage, self.lifecycle, self._move_recovery)
+        self.move_target = MoveTarget(node, storage, self.lifecycle, self._move_recovery)
+        self.evacuations = Evacuations(node, EvacuationSteps(node, self.lifecycle, self.move_source))
         self.refreshes = Refreshes(node, storage, self.lifecycle)
         self.migrations = Migrations(node, storage, self.lifecycle, self.refreshes)
         self.failover = Failover(node, storage, self.lifecycle)
@@ -111,7 +115,7 @@ class InstanceManager:
             self.refreshes.recover,  # Before pending snapshots are deleted.
             self.snapshots.recover,
             self.backups.recover,
-            partial(self.moves.recover, nursery),
+            partial(self._move_recovery.recover, nursery),
             self._recover_volumes,
             self.lifecycle.renames.recover,
         )

@@ -251,6 +251,18 @@ class RootVolumes:
         await self.remove(container, self.snapshot_names(id))
         await self._node.local_state.delete(intents.SHIFTS, id)
 
+    async def check_no_orphans(self, pool: str, name: str, snapshots: list[str]) -> None:
+        """Refuse a move if an orphaned volume in `pool` has the name of the container or of one of its snapshots."""
+        driver = self._storage.driver(pool)
+        volume = Volume(Kind.CONTAINER, name)
+        if await driver.has_volume(volume):
+            raise NodeError(
+                f"Cannot move container {name}: an orphaned volume with that name exists. Move "
+                f"{driver.location(volume)} away"
+            )
+        for snapshot in snapshots:
+            await self._storage.snapshots.check_no_orphan(pool, name, snapshot)
+
     async def copy_to_pool(self, instance: Expanded, pool: str, snapshots: Iterable[str]) -> None:
         """Copy a stopped container's volume and the named snapshots to another pool."""
         container, size = instance.container, root_size(instance)

@@ -14,7 +14,7 @@ from lxdnode.node.instances.autostart import shutdown_timeout
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.evacuation import db, policy
 from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.moves.manager import Moves
+from lxdnode.node.instances.moves.source import MoveSource
 from lxdnode.node.instances.records import Expanded, expand
 from lxdnode.node.locks import Action
 from lxdnode.node.state import Node
@@ -54,7 +54,7 @@ class EvacuationSteps:
     Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
     """
 
-    def __init__(self, node: Node, containers: Lifecycle, moves: Moves) -> None:
+    def __init__(self, node: Node, containers: Lifecycle, moves: MoveSource) -> None:
         self._node = node
         self._containers = containers
         self._runner = containers.runner

@@ -1,0 +1,296 @@
+"""The source side of a container's move to another member, and moves between the pools of one member."""
+
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, aclosing
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import tar_transfer
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.http.operation_websockets import Socket
+from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.intents import MOVES, MoveIntent, check_no_pending_shift
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.moves import db as move_db
+from lxdnode.node.instances.moves import live_sync
+from lxdnode.node.instances.moves.live_cutover import CheckpointFailed, check_not_frozen, live_cutover
+from lxdnode.node.instances.moves.recovery import MoveRecovery, get_instance, transact
+from lxdnode.node.instances.moves.target import HandoverRequest
+from lxdnode.node.instances.records import BACKUPS, Instance, expand
+from lxdnode.node.locks import Action
+from lxdnode.node.members.db import name_of
+from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.state import Node
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.optimized_transfer import TransferSpec
+from lxdnode.node.store import lifecycle_events
+from lxdnode.node.trio_util import run_until
+
+logger = structlog.get_logger(__name__)
+StopCallback = Callable[[InstanceHandle], Awaitable[None]]
+
+
+class MoveSource:
+    """Moves this member's containers away.
+
+    Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
+    """
+
+    def __init__(self, node: Node, storage: Storage, containers: Lifecycle, recovery: MoveRecovery) -> None:
+        self._node = node
+        self._storage = storage
+        self._containers = containers
+        self._root_volumes = containers.root_volumes
+        self._recovery = recovery
+
+    async def send(
+        self,
+        id: str,
+        target: int,
+        name: str,
+        operation: str,
+        requestor: str,
+        *,
+        live_migration: bool = False,
+        stop: StopCallback | None = None,
+    ) -> None:
+        """Move a container to another member, optionally renaming it.
+
+        Args:
+            live_migration: Move the processes of a running container with it.
+            stop: Stops a running container after most of its data has been copied. With `live_migration`, it is called
+                only if the container cannot be checkpointed. The caller starts the container again, also after a
+                failure.
+        """
+        await self._node.wait_until_ready()
+        async with self._containers.exclusive(id, Action.MOVE):
+            check_no_pending_shift(self._node.local_state, id)
+            live = self._containers.runner.live(id)
+            if live is not None and not (live_migration or stop):
+                raise NodeError(move_db.RUNNING_ERROR)
+            if live is not None and self.is_shared(id):
+                # Its processes would keep the volume busy, and the target needs it.
+                raise NodeError(move_db.RUNNING_ERROR)
+            client = lifecycle_events.requestor_of(requestor)
+            handover = HandoverRequest(self._node.member, name, operation, requestor=client, incremental=True)
+            self._node.store.dry_run(lambda tx: move_db.begin(tx, id, name, operation, live=live is not None))
+            if live is not None:
+                handover = msgspec.structs.replace(handover, live=live_migration, streams=stop is not None)
+                await self._send_running(id, live, target, handover, requestor, stop)
+                return
+            try:
+                await self._hand_over(id, target, handover, requestor)
+            except (DriverError, NodeError):
+                if await self._recovery.finalize_or_defer(id):
+                    raise
+            else:
+                await self._recovery.finalize_or_defer(id)
+
+    async def _hand_over(self, id: str, target: int, handover: HandoverRequest, requestor: str) -> None:
+        await self._begin(id, handover, requestor)
+        if self.is_shared(id):
+            point_of_no_return()
+            await self._storage.shared.release(
+                get_instance(self._node, id).pool,
+                get_instance(self._node, id).qualified_name,
+                self._root_volumes.snapshot_names(id),
+            )
+        with interruptible():  # The caller rolls the move back, unless the target has committed first.
+            await self._request_receive(id, target, handover)
+        point_of_no_return()
+
+    async def _begin(self, id: str, handover: HandoverRequest, requestor: str, *, is_running: bool = False) -> None:
+        container = get_instance(self._node, id)
+        backups = [backup_id for backup_id, _ in self._node.store.view().all(BACKUPS, id)]
+        intent = MoveIntent(
+            "send", container.pool, container.qualified_name, self._root_volumes.snapshot_names(id), backups
+        )
+        await self._node.local_state.put(MOVES, id, intent)
+        await transact(
+            self._node, requestor, lambda tx: move_db.begin(tx, id, handover.name, handover.operation, live=is_running)
+        )
+
+    async def _request_receive(self, id: str, target: int, handover: HandoverRequest) -> None:
+        """Ask the target member to receive a container, and wait for its response.
+
+        Raises:
+            NodeError: The target failed or went offline. The wait ends then because the container may be frozen.
+        """
+        peers = self._node.peers
+        path = f"/internal/containers/{id}/receive"
+        request = partial(peers.request, target, "POST", path, handover)
+        with self._containers.transfers.sender(id) as sender:
+            response = await run_until(request, partial(peers.wait_offline, target))
+            if response is None:
+                name = name_of(self._node.store.view(), target)
+                raise Unavailable(
+                    f"Lost contact with target member {name}. Start it or fix its network connection, then "
+                    "retry the move"
+                )
+            try:
+                response.metadata()
+            except NodeError as error:
+                if cause := await sender.failure():
+                    raise NodeError(f"On the source member: {cause}\nOn the target member: {error}") from None
+                raise
+
+    async def _send_running(
+        self,
+        id: str,
+        live: InstanceHandle,
+        target: int,
+        handover: HandoverRequest,
+        requestor: str,
+        stop: StopCallback | None,
+    ) -> None:
+        """Move a running container to another member.
+
+        Most data is sent while the container runs. For the final pass it is stopped with `stop` or, in a live move,
+        frozen until the outcome of the move is known.
+        """
+        if handover.live:
+            check_not_frozen(live)
+        try:
+            await self._begin(id, handover, requestor, is_running=True)
+            await self._precopy(id, target, handover)
+            if stop:
+                await self._precopy(id, target, handover)  # Catches up with the writes during the long first pass.
+            has_left = handover.live and await self._send_processes(id, live, target, handover, may_fail=bool(stop))
+            if stop and not has_left:
+                point_of_no_return()
+                await stop(live)
+                await self._final_pass(id, target, msgspec.structs.replace(handover, live=False))
+                self._recovery.finalize_in_background(id)  # The container stays down until this call returns.
+                return
+        except (DriverError, NodeError):
+            await self._recovery.roll_back_until_committed(id)
+            raise
+        await self._recovery.finalize_or_defer(id)
+
+    async def _send_processes(
+        self, id: str, live: InstanceHandle, target: int, handover: HandoverRequest, *, may_fail: bool
+    ) -> bool:
+        """Checkpoint a container and complete its live move. With `may_fail`, return False if CRIU cannot dump it."""
+        checkpoints = self._containers.runner.checkpoints(live.type)
+        instance = expand(self._node.store.view(), id)
+        predumps = list[int]()
+        try:
+            if await checkpoints.can_predump(instance.config):
+                try:
+                    with self._containers.transfers.checkpointing(id):
+                        predumps = await checkpoints.predump(id, live, instance.config)
+                except DriverError as error:
+                    raise CheckpointFailed(instance.name, error) from None
+                await self._precopy(id, target, handover)
+            point_of_no_return()
+            async with live_cutover(self._containers, instance, live, predumps=predumps):
+                await self._final_pass(id, target, handover)
+        except (DriverError, NodeError) as error:
+            if predumps:
+                await checkpoints.delete(id)
+                await checkpoints.clear_intent(id)
+            if not (may_fail and isinstance(error, CheckpointFailed)):
+                raise
+            logger.info("container cannot be checkpointed, stopping it to move it", container=instance.qualified_name)
+            return False
+        return True
+
+    async def _final_pass(self, id: str, target: int, handover: HandoverRequest) -> None:
+        """Have the target fetch the remaining differences and commit. A lost response after its commit is ignored."""
+        try:
+            await self._request_receive(id, target, handover)
+        except NodeError:
+            if await self._recovery.roll_back_until_committed(id):
+                raise
+
+    async def _precopy(self, id: str, target: int, handover: HandoverRequest) -> None:
+        """Copy a running container's data to the target member before the final pass of its move.
+
+        A forced stop aborts the copy, because container root can stall it.
+        """
+        with self._containers.transfers.outgoing(id) as scope, interruptible():
+            await self._request_receive(id, target, msgspec.structs.replace(handover, ahead=True))
+        if scope.cancelled_caught:
+            raise NodeError("The container was force-stopped while its files were being transferred")
+
+    def stream_volume(self, id: str, snapshot: str) -> AsyncIterator[bytes]:
+        """Return a tar stream of a moving container's root volume, or of a snapshot if `snapshot` is not empty."""
+        return self._report_failure(id, self._stream(self._get_outgoing(id), snapshot))
+
+    async def send_files(self, id: str, socket: Socket, snapshot: str, *, is_last: bool, in_place: bool) -> None:
+        """Send one rsync pass of a moving container's root volume, or of a snapshot. See `live_sync.send`."""
+        container = self._get_outgoing(id)
+        with self._containers.transfers.sending(id):
+            async with self._mounted(container, snapshot) as volume:
+                await live_sync.send(volume, socket, is_last=is_last, in_place=in_place)
+
+    def stream_optimized(self, id: str, move: str, last: str) -> AsyncIterator[bytes]:
+        """Return the btrfs or ZFS send streams of a moving container and its snapshots.
+
+        See `TransferSpec` for `move` and `last`.
+        """
+        container = self._get_outgoing(id)
+        spec = TransferSpec(
+            id, container.pool, container.qualified_name, self._root_volumes.snapshot_names(id), move, last
+        )
+        return self._report_failure(id, self._storage.streams.send(spec))
+
+    async def _report_failure(self, id: str, source: AsyncGenerator[bytes, None]) -> AsyncIterator[bytes]:
+        """Yield the blocks of a stream, and report its failure to the move that it belongs to."""
+        with self._containers.transfers.sending(id):
+            async with aclosing(source):
+                async for block in source:
+                    yield block
+
+    def _get_outgoing(self, id: str) -> Instance:
+        container = get_instance(self._node, id)
+        if container.phase != "moving" or container.member != self._node.member:
+            raise NodeError(f"Container '{container.name}' is not being moved from this member")
+        return container
+
+    def _mounted(self, container: Instance, snapshot: str) -> AbstractAsyncContextManager[Path]:
+        return self._storage.mounted(container.pool, f"{container.qualified_name}/{snapshot}".rstrip("/"))
+
+    async def _stream(self, container: Instance, snapshot: str) -> AsyncGenerator[bytes, None]:
+        async with self._mounted(container, snapshot) as volume, aclosing(tar_transfer.send(volume)) as blocks:
+            async for block in blocks:
+                yield block
+
+    async def change_pool(
+        self, id: str, pool: str, operation: str, requestor: str, *, container_only: bool = False
+    ) -> None:
+        """Move a stopped container to another pool on this member. With `container_only`, its snapshots are deleted."""
+        await self._node.wait_until_ready()
+        async with self._containers.exclusive(id, Action.MOVE):
+            check_no_pending_shift(self._node.local_state, id)
+            if self._containers.runner.live(id) is not None:  # Its start may not be recorded in the database yet.
+                raise NodeError(move_db.RUNNING_ERROR)
+            instance = expand(self._node.store.view(), id)
+            snapshots = self._root_volumes.snapshot_names(id)
+            container = instance.container
+            copied = [] if container_only else snapshots
+            await self._root_volumes.check_no_orphans(pool, container.qualified_name, copied)
+            await self._node.local_state.put(
+                MOVES, id, MoveIntent("pool", container.pool, container.qualified_name, snapshots, target=pool)
+            )
+            try:
+                await transact(self._node, requestor, lambda tx: move_db.begin(tx, id, container.name, operation))
+                with interruptible():
+                    await self._root_volumes.copy_to_pool(instance, pool, copied)
+                point_of_no_return()
+                await transact(
+                    self._node, requestor, lambda tx: move_db.change_pool(tx, id, pool, operation, container_only)
+                )
+            except Exception:  # After any failure, one of the two copies must be deleted.
+                if await self._recovery.finalize_or_defer(id):
+                    raise
+            else:
+                await self._recovery.finalize_or_defer(id)
+
+    def is_shared(self, id: str) -> bool:
+        """Return whether a container is on a shared storage pool, in which case a move copies no data."""
+        return self._storage.shared.is_shared(get_instance(self._node, id).pool)
