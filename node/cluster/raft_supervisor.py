@@ -15,7 +15,7 @@ from lxdnode.node.cluster import health
 from lxdnode.node.cluster.bootstrap import FIRST_MEMBER_ID, first_transaction, new_cluster_id
 from lxdnode.node.local_state import exchange, log_recovery_errors, swap
 from lxdnode.node.members.members import local_report
-from lxdnode.node.store.schema_version import OLDEST_SCHEMA_VERSION, check_not_too_old
+from lxdnode.node.store.schema_version import check_not_too_old
 from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.raft import recovery
 from lxdnode.raft.node import RaftNode
@@ -111,8 +111,7 @@ class RaftSupervisor:
         log = (
             self._create(self._store, own, {}) if create else RaftNode.open(self._store, self._dial, bookmark=bookmark)
         )
-        if log.state.level < OLDEST_SCHEMA_VERSION:  # That is the snapshot's version, which the log may raise.
-            check_not_too_old(recovery.read(self._store).state, f"The database in {self._store}")
+        check_not_too_old(log.logged_schema_version(), f"The database in {self._store}")
         await trio.to_thread.run_sync(self._clean_up_inactive, log.identity)
         self.current = await self._started(log)
         return log

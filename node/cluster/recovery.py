@@ -348,7 +348,7 @@ def _read(backup: bytes) -> Contents:
         contents = recovery.read_backup(backup)
     except CorruptionError as error:
         raise Invalid(str(error)) from error
-    check_not_too_old(contents.state, "The backup")
+    check_not_too_old(contents.state.level, "The backup")
     return contents
 
 

@@ -5,7 +5,6 @@ from enum import Enum
 from lxdnode.node.errors import Invalid
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.raft.fsm.state import State
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 
 OLDEST_SCHEMA_VERSION = 4
@@ -27,11 +26,11 @@ class Feature(Enum):
         self.plural = plural
 
 
-def check_not_too_old(state: State, source: str) -> None:
-    """Raise Invalid if a database is older than lxd-node can upgrade. `source` names it in the message."""
-    if state.index and state.level < OLDEST_SCHEMA_VERSION:
+def check_not_too_old(level: int, source: str) -> None:
+    """Raise Invalid if a database is too old to upgrade. `level` is 0 if it is empty, and `source` names it."""
+    if 0 < level < OLDEST_SCHEMA_VERSION:
         raise Invalid(
-            f"{source} has schema version {state.level}, but this version of lxd-node needs at least "
+            f"{source} has schema version {level}, but this version of lxd-node needs at least "
             f"{OLDEST_SCHEMA_VERSION}. Nothing was changed. First run the lxd-node of commit 124bb122 with it, on all "
             "cluster members"
         )

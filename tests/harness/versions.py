@@ -4,6 +4,7 @@ Nothing is installed: a daemon runs a tree through PYTHONPATH with the test envi
 other dependencies would need its own virtual environment.
 """
 
+import compileall
 import shutil
 import subprocess
 from pathlib import Path
@@ -36,6 +37,8 @@ def release(target: Path) -> Path:
         ("devices/proxy/relay.c", "-o", "devices/proxy/_relay"),
     ):
         subprocess.run(["gcc", "-O2", *arguments], cwd=target / "drivers", check=True)
+    for package in (target / "src/lxdnode").iterdir():  # With PYTHONDONTWRITEBYTECODE, each start would compile it all.
+        compileall.compile_dir(package, quiet=2)
     return target
 
 
