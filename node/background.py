@@ -65,7 +65,6 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         when_ready(
             "volume-backups", storage.backups.expire, tables=[VOLUME_BACKUPS.name], interval=_MINUTE, pause=lambda: 0.5
         ),
-        when_ready("move-cache", partial(storage.streams.move_cache.expire, raft)),
         when_ready("image-replication", partial(parts.image_replicator.run, raft)),
         when_ready("failover", partial(containers.failover.run, raft)),
         when_ready("recovery-files", partial(containers.recovery_writer.run, raft)),
@@ -73,4 +72,5 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         storage.scheduler.jobs.task(containers.runner.start_task),
         containers.scheduler.jobs.task(containers.runner.start_task),
         containers.refreshes.cleanup,
+        storage.streams.move_cache.task,
     )

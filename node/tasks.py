@@ -84,6 +84,14 @@ class TaskRunner:
             for task in tasks:
                 nursery.start_soon(self._repeat, raft, task, name=task.name)
 
+    async def run_once(self, name: str, work: Callable[..., Awaitable[object]], *arguments: object) -> None:
+        """Run work that must not be repeated. Its error is reported for a minute, and not raised."""
+        try:
+            await work(*arguments)
+        except Exception as error:
+            self.report(name, error)
+            await _forget_error(self.statuses[name])
+
     def report(self, name: str, error: Exception, subject: str = "") -> None:
         """Record an error of a task, and log it unless it is a repetition. A lost quorum is no fault of the task."""
         cause = first_exception(error)
@@ -95,7 +103,7 @@ class TaskRunner:
         message = f"{subject}: {message}" if subject else message
         if status.errors.get(subject) != message:
             trace = error if is_internal_error(cause) else None
-            logger.error("background task failed; will retry", task=name, error=message, exc_info=trace)
+            logger.error("background task failed", task=name, error=message, exc_info=trace)
         status.errors[subject] = message
         status.failures += 1
 

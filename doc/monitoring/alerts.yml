@@ -110,6 +110,15 @@ groups:
           summary: The daemon on {{ $labels.instance }} reacts {{ $value | humanizeDuration }} late
           description: The host is short of CPU or is swapping. This can cause elections.
 
+      - alert: LxdNodeBackgroundTaskFailing
+        expr: avg_over_time(lxd_node_task_up[15m]) < 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The task {{ $labels.task }} keeps failing on {{ $labels.instance }}
+          description: Scheduled snapshots or other background work is not being done. Run "lxd-node doctor" there.
+
       - alert: LxdNodeStoragePoolDown
         expr: lxd_node_storage_pool_up == 0
         for: 5m

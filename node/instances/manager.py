@@ -105,7 +105,7 @@ class InstanceManager:
             )
             self.boot.done.set()
             for id in interrupted:
-                nursery.start_soon(self.evacuations.finish_move, id)
+                self.runner.start_task(self.evacuations.finish_move, id)
 
     async def _recover(self, nursery: trio.Nursery) -> None:
         await drop_taken_over_intents(self._node.local_state, self._node.store.view(), self._node.member)

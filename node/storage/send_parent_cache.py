@@ -7,9 +7,6 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import structlog
-import trio
-
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Driver, StreamEndpoint, StreamingDriver
 from lxdnode.drivers.storage.registry import replicas_of
@@ -19,9 +16,8 @@ from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.pools import Pools
-from lxdnode.raft.node import RaftNode
+from lxdnode.node.tasks import Task
 
-logger = structlog.get_logger(__name__)
 _EXPIRY_KEY = "cluster.move_cache_expiry"
 _HOUR = 3600.0
 _MAX_POOL_USAGE = 0.5
@@ -38,7 +34,7 @@ class MoveCache:
         self._pools = pools
         self._containers: set[str] = set()
         """IDs of the containers that had a cached parent at the last check."""
-        self._changed = trio.Event()
+        self.task = Task("move-cache", self._remove_expired, after=node.ready, interval=_POLL_INTERVAL)
 
     def last_move(self, pool: str, container: str) -> str:
         """Return the ID of the move that cached a container's parent snapshot, or "" if none is cached."""
@@ -55,7 +51,7 @@ class MoveCache:
         if move and (replicas := replicas_of(driver)):
             async with replicas.moving(MoveParent(container, move), last) as end:
                 yield end
-            self._changed.set()
+            self.task.wakeup.set()
         else:
             yield driver
 
@@ -68,21 +64,7 @@ class MoveCache:
 
     async def _on_change(self, id: str) -> None:
         if id == _EXPIRY_KEY or id in self._containers:
-            self._changed.set()
-
-    async def expire(self, raft: RaftNode) -> None:
-        """Periodically delete expired or unneeded parent snapshots from the move cache, until cancelled."""
-        await self._node.ready.wait()
-        while True:
-            self._changed = trio.Event()
-            try:
-                await self._remove_expired()
-            except (DriverError, OSError) as error:
-                logger.warning(
-                    "failed to delete the cached parent snapshot of a moved container, will retry", error=str(error)
-                )
-            with trio.move_on_after(_POLL_INTERVAL):
-                await self._changed.wait()
+            self.task.wakeup.set()
 
     async def _remove_expired(self) -> None:
         parents = [

@@ -158,7 +158,7 @@ class Runner:
                 nursery.start_soon(self._deferred_tasks.pop(0))
             task_status.started()
             for driver in self.drivers.values():
-                nursery.start_soon(driver.maintain, self._updates.schedule)
+                self.start_task(driver.maintain, self._updates.schedule)
             await trio.sleep_forever()
 
     async def wait_until_discovered(self) -> None:
@@ -404,10 +404,11 @@ class Runner:
 
     def start_task(self, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
         """Run a background task for up to the daemon's lifetime. It starts once the running containers are known."""
+        task = partial(self._node.tasks.run_once, "instances", work, *arguments)
         if self.discovered.is_set():
-            self._nursery.start_soon(work, *arguments)
+            self._nursery.start_soon(task)
         else:
-            self._deferred_tasks.append(partial(work, *arguments))
+            self._deferred_tasks.append(task)
 
     def _supervise(self, live: InstanceHandle) -> None:
         self._live[live.id] = live
