@@ -148,7 +148,7 @@ class _Daemon:
                 )
                 parts = self._build_services(node, sessions, network)
                 server = Server(create_app(parts), http11.serve)
-                sessions.tasks = (parts.containers.runner.lease.run, partial(self._run_tasks, parts, server))
+                sessions.tasks = (parts.containers.lease.run, partial(self._run_tasks, parts, server))
                 await nursery.start(network.run, server, parts.cluster.serve_raft)
                 await nursery.start(serve_unix, server, listening)
                 nursery.start_soon(self._start_host, parts, sessions)
@@ -251,7 +251,7 @@ class _Daemon:
             for resource in (parts.storage, parts.networks):
                 await resource.start()
             garbage_collector.freeze_startup_objects()
-            serve_guest = partial(devlxd.serve, parts.node, parts.images, parts.containers.runner.reports)
+            serve_guest = partial(devlxd.serve, parts.node, parts.images, parts.containers.reports)
             await nursery.start(parts.containers.run, recorded, serve_guest)
             await parts.images.recover()
             parts.node.ready.set()

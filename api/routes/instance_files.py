@@ -202,7 +202,7 @@ async def write_file(request: ApiRequest) -> Response:
     kind, write = request.headers.get("x-lxd-type", "") or "file", request.headers.get("x-lxd-write", "") or "overwrite"
     if write not in ("overwrite", "append"):
         raise Invalid(f"Bad file write mode: {write}")
-    check_write_persists(request.node, request.services.containers.runner, container)
+    check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
     try:
         if kind == "file":
             await _write(request, container, path, attributes, write == "append")
@@ -223,7 +223,7 @@ async def write_file(request: ApiRequest) -> Response:
         raise NodeError("Path already exists as a directory") from None
     except OSError as error:
         raise NodeError(f"File '{path}' cannot be written: {error.strerror}") from None
-    check_write_persists(request.node, request.services.containers.runner, container)
+    check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
     return empty()
 
 
@@ -298,12 +298,12 @@ async def delete_file(request: ApiRequest) -> Response:
     """Delete a file, symlink or empty directory in a container."""
     container = await find_local_container(request)
     path = _path(request)
-    check_write_persists(request.node, request.services.containers.runner, container)
+    check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
     try:
         await _in_root(request, container, lambda root: root.delete(path))
     except (FileNotFoundError, NotADirectoryError):
         raise NotFound(with_remedy("Not Found", f"File '{path}' not found")) from None
-    check_write_persists(request.node, request.services.containers.runner, container)
+    check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
     return empty()
 
 
@@ -313,7 +313,8 @@ async def open_sftp(request: ApiRequest) -> Response:
     if not request.wants_sftp:
         raise Invalid("Missing or invalid upgrade header")
     container = await find_local_container(request)
-    return Upgrade(partial(serve_sftp, request.node, request.services.containers.runner, container.id))
+    manager = request.services.containers
+    return Upgrade(partial(serve_sftp, request.node, manager.runner, manager.lease, container.id))
 
 
 async def _in_root(

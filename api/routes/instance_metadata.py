@@ -129,7 +129,7 @@ def _volume(request: ApiRequest, container: Expanded) -> Path:
 
 
 async def _change(request: ApiRequest, container: Expanded, write: Callable[[], None]) -> Response:
-    check_write_persists(request.node, request.services.containers.runner, container)
+    check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
     await trio.to_thread.run_sync(write)
-    check_write_persists(request.node, request.services.containers.runner, container)
+    check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
     return empty()

@@ -557,7 +557,7 @@ async def find_local_container(request: ApiRequest) -> Expanded:
 
 
 def _live_state(request: ApiRequest, members: Iterable[int]) -> LiveState:
-    reports = request.services.containers.runner.reports
+    reports = request.services.containers.reports
     return LiveState({request.node.member, *members}, reports.pending_states(), reports.pending_stateful())
 
 

@@ -13,6 +13,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.state import Node
@@ -36,8 +37,9 @@ class Autostart:
         done: Set once every autostart has succeeded, failed or timed out.
     """
 
-    def __init__(self, node: Node, containers: Lifecycle) -> None:
+    def __init__(self, node: Node, containers: Lifecycle, reports: StatusWriter) -> None:
         self._node = node
+        self._reports = reports
         self._containers = containers
         self.may_start = trio.Event()
         self.done = trio.Event()
@@ -58,7 +60,7 @@ class Autostart:
         local = [id for id, container in view.all(CONTAINERS) if container.member == self._node.member and chosen(id)]
         due = [
             instance
-            for instance in map(lifecycle.runner.reports.expand_with_pending, local)
+            for instance in map(self._reports.expand_with_pending, local)
             if lifecycle.runner.live(instance.id) is None
             and should_autostart(instance)
             and instance.id not in self._queued
@@ -75,9 +77,7 @@ class Autostart:
 
     async def _start(self, instance: Expanded, ended: trio.Event) -> None:
         try:
-            now = self._containers.runner.reports.expand_with_pending(
-                instance.id
-            )  # It may have changed while others started.
+            now = self._reports.expand_with_pending(instance.id)  # It may have changed while others started.
             is_due = now.container.member == self._node.member and should_autostart(now)
             if is_due and not self._node.shutdown.is_set():  # `stop_all` would miss this container.
                 await self._containers.start(instance.id, stateful=now.status.stateful)
@@ -138,7 +138,7 @@ class Autostart:
         live.busy = True
         power = "FROZEN" if live.is_frozen else "RUNNING"
         event = await lifecycle.shut_down_or_kill(instance.id, live, shutdown_timeout(instance))
-        await lifecycle.runner.reports.report(instance.id, STOPPED, event, power=power)
+        await self._reports.report(instance.id, STOPPED, event, power=power)
 
 
 async def _shut_down(running: RunningInstance) -> None:

@@ -16,6 +16,7 @@ from lxdnode.drivers.linux.files import TMPFS, Root, file_system_type
 from lxdnode.drivers.storage.tar_transfer import feed
 from lxdnode.node.errors import NodeError, Unavailable, instance_busy
 from lxdnode.node.instances import intents
+from lxdnode.node.instances.availability.lease import LeaseHolder
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
@@ -83,7 +84,9 @@ async def release_at_stop(runner: Runner, id: str, live: InstanceHandle | None, 
         done.set()
 
 
-async def serve_sftp(node: Node, runner: Runner, id: str, relay: Callable[[trio.abc.Stream], Awaitable[None]]) -> None:
+async def serve_sftp(
+    node: Node, runner: Runner, lease: LeaseHolder, id: str, relay: Callable[[trio.abc.Stream], Awaitable[None]]
+) -> None:
     """Start an SFTP server for a local container, and run `relay` on the connection to it.
 
     The session ends when the container stops or starts, and before its files are moved, replaced or deleted. No
@@ -96,7 +99,7 @@ async def serve_sftp(node: Node, runner: Runner, id: str, relay: Callable[[trio.
     with node.locks.session(id, {Effect.REPLACES_FILES} if live else {Effect.REPLACES_FILES, Effect.POWER}):
         if node.locks.session_count(id) > MAX_SFTP_SESSIONS:
             raise Unavailable(f"The container already has {MAX_SFTP_SESSIONS} SFTP sessions. Close some of them")
-        if intents.readable(node, id).phase == "moving" or runner.lease.is_handing_over(id):
+        if intents.readable(node, id).phase == "moving" or lease.is_handing_over(id):
             raise instance_busy("move")
         instance = expand(node.store.view(), id)
         try:
@@ -106,7 +109,7 @@ async def serve_sftp(node: Node, runner: Runner, id: str, relay: Callable[[trio.
             raise NodeError(f"Cannot open an SFTP session to container {instance.name}: {error}") from None
 
 
-def check_write_persists(node: Node, runner: Runner, instance: Expanded) -> None:
+def check_write_persists(node: Node, runner: Runner, lease: LeaseHolder, instance: Expanded) -> None:
     """Check that a file written to a container cannot be lost to a concurrent move or deletion.
 
     Writes to a container that keeps running during a move are safe, because the differences are sent later. Call this
@@ -122,7 +125,7 @@ def check_write_persists(node: Node, runner: Runner, instance: Expanded) -> None
     if new is None or new.phase == "deleting":
         raise NodeError(f"Cannot write to container {instance.name}: it has been deleted")
     has_stayed = (new.member, new.pool) == (old.member, old.pool)
-    is_leaving = new.phase == "moving" or runner.lease.is_handing_over(instance.id)
+    is_leaving = new.phase == "moving" or lease.is_handing_over(instance.id)
     if not has_stayed or (is_leaving and (live is None or live.is_frozen)):
         raise NodeError(
             f"Cannot write to container {instance.name}: it is being moved. Retry after the move has finished"

@@ -18,18 +18,20 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import NodeError, instance_busy
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db, unsupported_keys
-from lxdnode.node.instances.availability.lease import NoLease
+from lxdnode.node.instances.availability.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.availability.policy import pools_of
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.interface import Drivers
 from lxdnode.node.instances.held_allocations import HeldAllocations
 from lxdnode.node.instances.inflight import Transfers
 from lxdnode.node.instances.intents import check_no_pending_intent
+from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.instances.renames import Renames
 from lxdnode.node.instances.root_volume import RootVolumes, root_size
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.snapshot_db import add_all, batched_deletions, batches_to_add
 from lxdnode.node.instances.source import ImageSource, InstanceSource, MigrationSource
 from lxdnode.node.locks import Action, Effect
@@ -53,14 +55,27 @@ class Lifecycle:
     Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
     """
 
-    def __init__(self, node: Node, storage: Storage, networks: Networks, images: Images, drivers: Drivers) -> None:
+    def __init__(
+        self,
+        node: Node,
+        storage: Storage,
+        networks: Networks,
+        images: Images,
+        drivers: Drivers,
+        reports: StatusWriter,
+        lease: LeaseHolder,
+        maas: Registration,
+    ) -> None:
         self._node = node
+        self._reports = reports
+        self._lease = lease
+        self._maas = maas
         self._storage = storage
         self._networks = networks
         self._images = images
-        self.runner = Runner(node, storage, networks, drivers, self._on_exit)
+        self.runner = Runner(node, storage, networks, drivers, self._on_exit, reports, lease, maas)
         self.root_volumes = RootVolumes(node, storage, self.runner)
-        self.renames = Renames(node, self.runner, self.root_volumes)
+        self.renames = Renames(node, self.runner, self.root_volumes, maas)
         self.held_allocations = HeldAllocations(node, self.runner, self.root_volumes)
         self.transfers = Transfers()
         self._exited: dict[
@@ -90,7 +105,7 @@ class Lifecycle:
         )
         async with self._node.locks.hold(id, Action.CREATE), Rollback() as undo:
             undo.add(f"delete the record of container {wanted.name}", self.delete_records, id)
-            async with self.runner.maas.changing(None, self._get(id)):
+            async with self._maas.changing(None, self._get(id)):
                 snapshots = await self.root_volumes.create(self._get(id), origin)
                 undo.add("delete the intent record", self.root_volumes.clear_intent, id)
                 snapshot_names = [snapshot.name for snapshot in snapshots]
@@ -151,7 +166,7 @@ class Lifecycle:
                 )
                 try:
                     await preflight.check_next_start(self._node, self.runner, id)
-                    async with self.runner.maas.changing(old, self._get(id)):
+                    async with self._maas.changing(old, self._get(id)):
                         await self._apply(id, old)
                 except Exception:  # After any failure, the database must not keep configuration that was not applied.
                     restore = partial(db.roll_back_update, old=old, new=new, host=self.host)
@@ -198,9 +213,9 @@ class Lifecycle:
                 raise NodeError("The container has stopped but was not deleted: it is no longer ephemeral")
             db.mark_deleting(tx, id)
 
-        request = f"delete container {self.runner.reports.name(id)}"
+        request = f"delete container {self._reports.name(id)}"
         mark_deleting(Tx(self._node.log.state))  # Dry run, to fail before MAAS releases the addresses.
-        async with self.runner.maas.changing(self._get(id), None):
+        async with self._maas.changing(self._get(id), None):
             await self._node.store.transact(mark_deleting, requestor=requestor, request=request, waits=True)
         await self.root_volumes.remove_all(id, self._get(id).container)
         await self.delete_records(id)
@@ -234,7 +249,7 @@ class Lifecycle:
         if not stateful:
             await self.runner.start(id)
             return
-        if not self.runner.reports.expand_with_pending(id).status.stateful:
+        if not self._reports.expand_with_pending(id).status.stateful:
             raise NodeError(with_remedy("Container has no existing state to restore", "Start it with --stateless"))
         self.runner.checkpoints(self._get(id).type).require("Failed to restore container state.")
         await self.runner.start(id, event="", stateful=True)
@@ -286,7 +301,7 @@ class Lifecycle:
                 and driver.checkpoints.abort_restore(id)
             ):
                 return True
-            if self.runner.discovered.is_set() and await driver.abort_start(self.runner.reports.name(id)):
+            if self.runner.discovered.is_set() and await driver.abort_start(self._reports.name(id)):
                 return True
         return False
 
@@ -308,7 +323,7 @@ class Lifecycle:
                 await self.runner.start(id, "instance-restarted")
             except Exception as error:
                 power = "RUNNING" if isinstance(error, NoLease) else ""  # It then starts later, here or elsewhere.
-                await self.runner.reports.report(id, STOPPED, "instance-stopped", power=power)
+                await self._reports.report(id, STOPPED, "instance-stopped", power=power)
                 raise
 
     @asynccontextmanager
@@ -334,7 +349,7 @@ class Lifecycle:
             try:
                 await self._start(id, stateful)
             except NoLease:
-                await self.runner.reports.report(id, STOPPED, power="RUNNING", stateful=stateful)
+                await self._reports.report(id, STOPPED, power="RUNNING", stateful=stateful)
                 raise
 
     async def stop_temporarily(self, id: str, live: InstanceHandle, timeout: int) -> None:
@@ -347,7 +362,7 @@ class Lifecycle:
             event = await self.shut_down_or_kill(id, live, timeout)
         finally:
             live.busy = live.ended.is_set()
-        await self.runner.reports.report(id, STOPPED, event, power="RUNNING")
+        await self._reports.report(id, STOPPED, event, power="RUNNING")
 
     async def shut_down_or_kill(self, id: str, live: InstanceHandle, timeout: int) -> str:
         """Shut down a container, or kill it after `timeout` seconds, and return the lifecycle event that applies."""
@@ -366,7 +381,7 @@ class Lifecycle:
             if live.is_frozen:
                 raise NodeError("The container is already frozen")
             await live.running.freeze(True)
-            await self.runner.reports.report(id, FROZEN, "instance-paused")
+            await self._reports.report(id, FROZEN, "instance-paused")
 
     async def unfreeze(self, id: str) -> None:
         """Resume a frozen container."""
@@ -379,7 +394,7 @@ class Lifecycle:
     async def _thaw(self, id: str, live: InstanceHandle) -> None:
         if live.is_frozen:
             await live.running.freeze(False)
-            await self.runner.reports.report(id, RUNNING, "instance-resumed")
+            await self._reports.report(id, RUNNING, "instance-resumed")
 
     async def _stop_running(
         self, id: str, live: InstanceHandle, timeout: int, force: bool, *, restarting: bool = False
@@ -402,9 +417,9 @@ class Lifecycle:
         finally:
             live.busy = live.ended.is_set()
         if restarting:
-            await self.runner.reports.report(id, STOPPED, power="RUNNING")
+            await self._reports.report(id, STOPPED, power="RUNNING")
         else:
-            await self.runner.reports.report(id, STOPPED, "instance-stopped" if force else "instance-shutdown")
+            await self._reports.report(id, STOPPED, "instance-stopped" if force else "instance-shutdown")
 
     async def _kill_during_operation(self, id: str, live: InstanceHandle) -> None:
         """Kill a container while a long operation holds its lock.
@@ -426,7 +441,7 @@ class Lifecycle:
                 if self.runner.live(id) is None and self._node.store.view().get(CONTAINERS, id) is not None:
                     await self._delete_ephemeral(id)
         except Exception as error:  # No client waits for this, and the next daemon process retries.
-            logger.error("failed to delete ephemeral container", container=self.runner.reports.name(id), exc_info=error)
+            logger.error("failed to delete ephemeral container", container=self._reports.name(id), exc_info=error)
         done.set()
 
     async def _stop_stateful(self, id: str, live: InstanceHandle) -> None:
@@ -439,7 +454,7 @@ class Lifecycle:
             await live.ended.wait()
         finally:
             live.busy = live.ended.is_set()
-        await self.runner.reports.report(id, STOPPED, "instance-stopped", stateful=True)
+        await self._reports.report(id, STOPPED, "instance-stopped", stateful=True)
         await self.runner.checkpoints(live.type).clear_intent(id)
 
     async def shut_down(self, id: str, live: InstanceHandle, timeout: int) -> None:
@@ -471,19 +486,19 @@ class Lifecycle:
 
     async def _handle_exit(self, id: str, live: InstanceHandle) -> None:
         name, status = live.running.name, self._node.store.view().get(STATUS, id)
-        if id in self.runner.lease.fence.fenced():
+        if id in self._lease.fence.fenced():
             logger.warning("container was fenced: this member's lease has expired, or it fails over", container=name)
-            await self.runner.reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
+            await self._reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
             return
-        if status and id in self.runner.lease.listed() and (failure := await self.pool_failure(id)):
+        if status and id in self._lease.listed() and (failure := await self.pool_failure(id)):
             logger.warning("container has stopped after its pool failed", container=name, reason=failure)
-            await self.runner.reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
+            await self._reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
             return
-        is_stopping = (status and status.stopped_for) or self.runner.lease.is_handing_over(id)
+        is_stopping = (status and status.stopped_for) or self._lease.is_handing_over(id)
         if is_stopping and live.target != "reboot":  # An earlier daemon process began the shutdown.
-            await self.runner.reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
-            if id in self.runner.lease.listed():
-                self.runner.lease.start_later(id)
+            await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
+            if id in self._lease.listed():
+                self._lease.start_later(id)
             return
         if live.target == "reboot":
             try:
@@ -492,13 +507,13 @@ class Lifecycle:
                 return
             except NoLease:
                 logger.warning("container has rebooted, and waits for this member's lease", container=name)
-                await self.runner.reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
+                await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
                 return
             except Exception as error:  # Never crash the daemon.
                 logger.error("failed to restart container after its reboot", container=name, exc_info=error)
         else:
             logger.info("container stopped by itself", container=name)
-        await self.runner.reports.report(id, STOPPED, "instance-shutdown")
+        await self._reports.report(id, STOPPED, "instance-shutdown")
         try:
             await self._delete_ephemeral(id)
         except Exception as error:  # Never crash the daemon. The next daemon process retries.
@@ -537,7 +552,7 @@ class Lifecycle:
     async def delete_records(self, id: str) -> None:
         """Delete a container's database records after its data has been removed."""
         pieces = list(batched_deletions(self._node.store.view(), id, partial(db.delete_records, id=id)))
-        await self._node.delete_records_in_batches(pieces, f"delete record of container {self.runner.reports.name(id)}")
+        await self._node.delete_records_in_batches(pieces, f"delete record of container {self._reports.name(id)}")
 
     def _get(self, id: str) -> Expanded:
         return expand(self._node.store.view(), id)
@@ -588,7 +603,7 @@ class Lifecycle:
 
     def check_not_failing_over(self, id: str) -> None:
         """Raise NodeError if a container is being handed over, because a change could miss its last replication."""
-        if self.runner.lease.is_handing_over(id):
+        if self._lease.is_handing_over(id):
             raise instance_busy("failover")
 
     def check_not_pinned(self, id: str) -> None:

@@ -9,6 +9,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db
 from lxdnode.node.instances.autostart import Autostart
+from lxdnode.node.instances.availability.lease import LeaseHolder
 from lxdnode.node.instances.backups.manager import Backups
 from lxdnode.node.instances.backups.recovery_writer import RecoveryWriter
 from lxdnode.node.instances.driver.handle import DevlxdHandler
@@ -23,6 +24,7 @@ from lxdnode.node.instances.intents import (
     drop_taken_over_intents,
 )
 from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.migrations.manager import Migrations
 from lxdnode.node.instances.moves.recovery import MoveRecovery
 from lxdnode.node.instances.moves.source import MoveSource
@@ -32,6 +34,8 @@ from lxdnode.node.instances.profile_changes import ProfileChanges
 from lxdnode.node.instances.reconcile import InstanceReconciler
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.instances.refresh import Refreshes
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.snapshots.manager import Snapshots
 from lxdnode.node.instances.snapshots.scheduler import Scheduler
 from lxdnode.node.local_state import log_recovery_errors
@@ -50,27 +54,31 @@ class InstanceManager:
 
     def __init__(self, node: Node, storage: Storage, networks: Networks, images: Images, drivers: Drivers) -> None:
         self._node = node
-        self.lifecycle = Lifecycle(node, storage, networks, images, drivers)
+        self.runner: Runner  # These three and the runner call each other.
+        self.reports = StatusWriter(node, lambda id: self.runner.state(id))
+        self.lease = LeaseHolder(node, lambda instance: self.runner.cgroup_of(instance))
+        self._maas = Registration(node, lambda *call: self.runner.start_task(*call))
+        self.lifecycle = Lifecycle(node, storage, networks, images, drivers, self.reports, self.lease, self._maas)
         self.runner = self.lifecycle.runner
         self._storage = storage
         self.launches = Launches(node)
-        self.boot = Autostart(node, self.lifecycle)
+        self.boot = Autostart(node, self.lifecycle, self.reports)
         self._changes = InstanceReconciler(node, storage, self.lifecycle)
         self.profile_changes = ProfileChanges(
-            node, self.runner, self.lifecycle.root_volumes, self.lifecycle.held_allocations
+            node, self.runner, self.lifecycle.root_volumes, self.lifecycle.held_allocations, self._maas
         )
-        self.snapshots = Snapshots(node, storage, self.lifecycle)
+        self.snapshots = Snapshots(node, storage, self.lifecycle, self.reports, self._maas)
         self.backups = Backups(node, storage, self.runner)
         self.scheduler = Scheduler(node, self.snapshots, self.backups)
         self.runner.before_start = self.scheduler.before_start
         self.recovery_writer = RecoveryWriter(node, storage)
         self._move_recovery = MoveRecovery(node, storage, self.lifecycle)
         self.move_source = MoveSource(node, storage, self.lifecycle, self._move_recovery)
-        self.move_target = MoveTarget(node, storage, self.lifecycle, self._move_recovery)
-        self.evacuations = Evacuations(node, EvacuationSteps(node, self.lifecycle, self.move_source))
-        self.refreshes = Refreshes(node, storage, self.lifecycle)
-        self.migrations = Migrations(node, storage, self.lifecycle, self.refreshes)
-        self.failover = Failover(node, storage, self.lifecycle)
+        self.move_target = MoveTarget(node, storage, self.lifecycle, self._move_recovery, self._maas)
+        self.evacuations = Evacuations(node, EvacuationSteps(node, self.lifecycle, self.move_source, self.reports))
+        self.refreshes = Refreshes(node, storage, self.lifecycle, self.reports)
+        self.migrations = Migrations(node, storage, self.lifecycle, self.refreshes, self.reports)
+        self.failover = Failover(node, storage, self.lifecycle, self.reports, self.lease, self._maas)
 
     async def run(
         self,
@@ -128,7 +136,7 @@ class InstanceManager:
             with log_recovery_errors(container=id):
                 instance = expand(self._node.store.view(), id)
                 await self.lifecycle.delete_records(id)
-                self.runner.maas.schedule_sync(instance)
+                self._maas.schedule_sync(instance)
 
     def reconcilers(self) -> list[Reconciler]:
         """Return the reconcilers that apply container and profile changes to running containers."""
@@ -165,4 +173,4 @@ class InstanceManager:
         view = self._node.store.view()
         for id, container in before.all(CONTAINERS):
             if container.member != self._node.member and view.get(CONTAINERS, id) is None:
-                self.runner.maas.schedule_sync(expand(before, id))
+                self._maas.schedule_sync(expand(before, id))

@@ -15,6 +15,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db
 from lxdnode.node.instances.held_allocations import HeldAllocations
+from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand, local_containers, profile_users
 from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight
@@ -49,9 +50,12 @@ class ProfileChanges:
     A new root disk size is applied to all containers, and other changes only to running containers.
     """
 
-    def __init__(self, node: Node, runner: Runner, data: RootVolumes, held: HeldAllocations) -> None:
+    def __init__(
+        self, node: Node, runner: Runner, data: RootVolumes, held: HeldAllocations, maas: Registration
+    ) -> None:
         self._held_allocations = held
         self._node = node
+        self._maas = maas
         self._runner = runner
         self._root_volumes = data
         self._applied: dict[str, Profile] = {}
@@ -172,7 +176,7 @@ class ProfileChanges:
     async def _apply_to(self, instance: Expanded, old: Profile | None, update: LiveUpdate | None) -> None:
         """Apply a profile change to one container and to its MAAS device. `old` is the previously applied profile."""
         await (update.wait() if update else self._runner.apply(instance.id))
-        self._runner.maas.schedule_sync(instance, replace(instance, devices=old.devices if old else {}))
+        self._maas.schedule_sync(instance, replace(instance, devices=old.devices if old else {}))
 
     async def _save_applied_size(self, profile: str, size: str) -> None:
         if size:

@@ -32,6 +32,7 @@ from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Instance, Snapshot, expand
 from lxdnode.node.instances.root_volume import root_quota, root_size, root_volume
 from lxdnode.node.instances.running.freeze import freezer_for
+from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.source import CopySource, ImageSource, InstanceSource, SnapshotSource
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
@@ -65,8 +66,9 @@ class RefreshSource(Source, Protocol):
 class Refreshes:
     """Refreshes this member's containers. Methods raise NodeError, or DriverError if a host operation fails."""
 
-    def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
+    def __init__(self, node: Node, storage: Storage, containers: Lifecycle, reports: StatusWriter) -> None:
         self._node = node
+        self._reports = reports
         self._storage = storage
         self._containers = containers
         self.cleanup = Task("refresh-cleanup", self._delete_replaced_files, after=node.ready)
@@ -74,7 +76,7 @@ class Refreshes:
     def check_stopped(self, id: str, action: str = "refresh") -> None:
         """Raise Invalid if the container to refresh or rebuild is running."""
         if self._containers.runner.live(id) is not None:
-            name = self._containers.runner.reports.name(id)
+            name = self._reports.name(id)
             raise Invalid(f'Cannot {action} running instance "{name}": stop it first')
 
     async def from_local(self, id: str, origin: CopySource | SnapshotSource, requestor: str) -> None:
@@ -253,7 +255,7 @@ class Refreshes:
         )
 
         def record_files(tx: Tx) -> None:
-            if self._containers.runner.reports.pending_report(id):  # It describes the previous files and their ID map.
+            if self._reports.pending_report(id):  # It describes the previous files and their ID map.
                 raise Unavailable("an earlier start or stop of the container has not been recorded in the database yet")
             instance_db.set_disk_idmap(tx, id, intent.disk_idmap)
             instance_db.transition(tx, id, STOPPED, stateful=False, apply_template="copy")
@@ -310,7 +312,7 @@ class Refreshes:
         return stage_for(self._storage.driver(container.pool), volume, _pending_volume(container, intent.stage))
 
     async def _transact(self, id: str, requestor: str, rule: Callable[[Tx], None]) -> None:
-        request = f"refresh container {self._containers.runner.reports.name(id)}"
+        request = f"refresh container {self._reports.name(id)}"
         await self._node.store.transact(rule, requestor=requestor, request=request, waits=True)
 
 

@@ -14,6 +14,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db, name_reservations
 from lxdnode.node.instances.intents import VOLUMES, check_name_unused
+from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Expanded, expand
 from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running.runner import Runner
@@ -29,8 +30,9 @@ class Renames:
     Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
     """
 
-    def __init__(self, node: Node, runner: Runner, data: RootVolumes) -> None:
+    def __init__(self, node: Node, runner: Runner, data: RootVolumes, maas: Registration) -> None:
         self._node = node
+        self._maas = maas
         self._runner = runner
         self._root_volumes = data
         self._in_progress: set[str] = set()
@@ -73,7 +75,7 @@ class Renames:
             renamed = replace(
                 instance, container=msgspec.structs.replace(instance.container, name=name, project=project)
             )
-            async with self._runner.maas.changing(instance, renamed):
+            async with self._maas.changing(instance, renamed):
                 await write(partial(db.rename, id=id, new=name, project=project), undo=undo)
         await self._root_volumes.clear_intent(id)
 

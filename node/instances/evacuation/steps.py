@@ -16,6 +16,7 @@ from lxdnode.node.instances.evacuation import db, policy
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves.source import MoveSource
 from lxdnode.node.instances.records import Expanded, expand
+from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.state import Node
 from lxdnode.node.storage import backup_db
@@ -54,8 +55,9 @@ class EvacuationSteps:
     Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
     """
 
-    def __init__(self, node: Node, containers: Lifecycle, moves: MoveSource) -> None:
+    def __init__(self, node: Node, containers: Lifecycle, moves: MoveSource, reports: StatusWriter) -> None:
         self._node = node
+        self._reports = reports
         self._containers = containers
         self._runner = containers.runner
         self._moves = moves
@@ -74,7 +76,7 @@ class EvacuationSteps:
             Unavailable: The database does not show the container's last start or stop yet.
         """
         async with self._node.locks.hold(id, Action.STOP):
-            if self._runner.reports.pending_report(id):
+            if self._reports.pending_report(id):
                 raise Unavailable("an earlier start or stop of the container has not been recorded in the database yet")
             if (live := self._runner.live(id)) and (member := self._get(id).status.stopped_for):
                 await self._stop(id, member, requestor, live)
@@ -155,7 +157,7 @@ class EvacuationSteps:
                 await self._runner.start(id)
 
     async def _transact(self, id: str, requestor: str, func: Callable[[Tx], None]) -> None:
-        request = f"evacuate container {self._runner.reports.name(id)}"
+        request = f"evacuate container {self._reports.name(id)}"
         await self._node.store.transact(func, requestor=requestor, request=request)
 
     def _get(self, id: str) -> Expanded:

@@ -14,6 +14,7 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.instances.autostart import shutdown_timeout
 from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.lease import LeaseHolder
 from lxdnode.node.instances.availability.records import HANDOVERS, Handover, pending_handover
 from lxdnode.node.instances.evacuation import db as evacuation_db
 from lxdnode.node.instances.failover import db
@@ -21,6 +22,7 @@ from lxdnode.node.instances.failover.replication import Replication, host_volume
 from lxdnode.node.instances.failover.targets import choose_target
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, Expanded, check_created, expand
+from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node
@@ -121,8 +123,18 @@ async def obtain_release(node: Node, id: str, handover: Handover) -> db.Release 
 class Releases:
     """The old member's side of handovers. It commits nothing that matters, so it works with a full disk too."""
 
-    def __init__(self, node: Node, storage: Storage, containers: Lifecycle, replication: Replication) -> None:
+    def __init__(
+        self,
+        node: Node,
+        storage: Storage,
+        containers: Lifecycle,
+        replication: Replication,
+        reports: StatusWriter,
+        lease: LeaseHolder,
+    ) -> None:
         self._node = node
+        self._reports = reports
+        self._lease = lease
         self._storage = storage
         self._containers = containers
         self._replication = replication
@@ -157,7 +169,7 @@ class Releases:
             await done.wait()
         if results:
             return db.Release(handover.token, results[0])
-        await runner.lease.kill(self._pending(id, handover), runner.live(id))
+        await self._lease.kill(self._pending(id, handover), runner.live(id))
         return db.Release(handover.token)
 
     def _pending(self, id: str, handover: Handover) -> Expanded:
@@ -180,10 +192,10 @@ class Releases:
             if live := runner.live(id):
                 with suppress(Unavailable):  # It tells the next daemon process that the guest did not stop by itself.
                     mark = partial(evacuation_db.set_stopped_for, id=id, member=self._node.member)
-                    await runner.reports.transact(f"release container {instance.qualified_name}", mark)
+                    await self._reports.transact(f"release container {instance.qualified_name}", mark)
                 with trio.CancelScope(shield=True):  # A guest that stops later would count as shut down from inside.
                     await self._containers.stop_temporarily(id, live, shutdown_timeout(instance))
-                    await runner.lease.kill(instance, None)  # It then starts again if the handover is aborted.
+                    await self._lease.kill(instance, None)  # It then starts again if the handover is aborted.
         return await self._flush(id, handover)
 
     async def _flush(self, id: str, handover: Handover) -> float:

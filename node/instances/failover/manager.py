@@ -11,6 +11,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import Invalid, NodeError, error_message, first_exception, is_internal_error
 from lxdnode.node.instances.autostart import int_config
 from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.lease import LeaseHolder
 from lxdnode.node.instances.availability.records import DIVERGENCES, HANDOVERS, LEASES, REPLICAS
 from lxdnode.node.instances.failover import db, status
 from lxdnode.node.instances.failover.diverged import DivergedData
@@ -19,6 +20,7 @@ from lxdnode.node.instances.failover.replication import Interrupted, Replication
 from lxdnode.node.instances.failover.standby import Standby
 from lxdnode.node.instances.failover.takeover import Takeovers
 from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import (
     CONTAINERS,
     SNAPSHOTS,
@@ -28,6 +30,7 @@ from lxdnode.node.instances.records import (
     local_containers,
     profile_users,
 )
+from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.members.members import Members
 from lxdnode.node.members.records import CLUSTERS, MEMBER_SETTINGS, MEMBERS
 from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
@@ -97,18 +100,27 @@ class _Jobs:
 
 
 class Failover:
-    """Entry point to failover on this member. The lease is in `Runner.lease`, and the leader's part in `monitor`."""
+    """Entry point to failover on this member. The leader's part is in `monitor`."""
 
-    def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
+    def __init__(
+        self,
+        node: Node,
+        storage: Storage,
+        containers: Lifecycle,
+        reports: StatusWriter,
+        lease: LeaseHolder,
+        maas: Registration,
+    ) -> None:
         self._node = node
+        self._reports = reports
         self._containers = containers
         self._runner = containers.runner
-        self.lease = containers.runner.lease
-        self.replication = Replication(node, storage, containers.runner)
+        self.lease = lease
+        self.replication = Replication(node, storage, containers.runner, reports)
         self.standby = Standby(node, storage)
-        self.releases = Releases(node, storage, containers, self.replication)
+        self.releases = Releases(node, storage, containers, self.replication, reports, lease)
         self.diverged = DivergedData(node, storage, containers.runner, self.replication)
-        self._takeovers = Takeovers(node, storage, containers, self.standby, self.diverged)
+        self._takeovers = Takeovers(node, storage, containers, self.standby, self.diverged, reports, lease, maas)
         self._limiter = trio.CapacityLimiter(_MAX_TAKEOVERS)
         self._jobs: _Jobs | None = None
         self._eligible: dict[str, object] = {}
@@ -276,7 +288,7 @@ class Failover:
             self.lease.forget(id)
             logger.warning("container may have failed over, and will not start by itself", container=local[id].name)
             if self._runner.discovered.is_set():  # A queued report may say that it should run.
-                await self._runner.reports.report(id, STOPPED)
+                await self._reports.report(id, STOPPED)
         return ids
 
     async def shut_down(self) -> None:

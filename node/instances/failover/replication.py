@@ -25,6 +25,7 @@ from lxdnode.node.instances.failover import db
 from lxdnode.node.instances.records import Expanded, check_created, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import settings_of
@@ -75,8 +76,9 @@ def all_replicas(storage: Storage) -> list[Replicas]:
 class Replication:
     """The sending side of replication. Methods take container IDs, and raise NodeError or DriverError."""
 
-    def __init__(self, node: Node, storage: Storage, runner: Runner) -> None:
+    def __init__(self, node: Node, storage: Storage, runner: Runner, reports: StatusWriter) -> None:
         self._node = node
+        self._reports = reports
         self._storage = storage
         self._runner = runner
         self._limiter = trio.CapacityLimiter(_MAX_TRANSFERS)
@@ -164,7 +166,7 @@ class Replication:
             for *_snapshots, volume in db.replicated_volumes(node.store.view(), expand(node.store.view(), id)):
                 if volume.kind is Kind.CUSTOM:
                     await stack.enter_async_context(self._storage.volumes.snapshots.locked(volume.id, Action.REPLICATE))
-            view, instance = node.store.view(), self._runner.reports.expand_with_pending(id)
+            view, instance = node.store.view(), self._reports.expand_with_pending(id)
             groups = db.replicated_volumes(view, instance)
             copies, parents = list[Copy](), dict[str, str]()
             for group in groups:
@@ -200,7 +202,7 @@ class Replication:
             await node.store.transact(
                 partial(db.assign_standby, id=id, owner=node.member, standby=standby),
                 requestor=f"member:{node.member}",
-                request=f"make {member_db.name_of(view, standby)} the standby of {self._runner.reports.name(id)}",
+                request=f"make {member_db.name_of(view, standby)} the standby of {self._reports.name(id)}",
             )
         if standby not in node.members.reachable():
             raise Unavailable(f"The standby {member_db.name_of(view, standby)} is offline")

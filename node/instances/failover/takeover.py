@@ -11,13 +11,16 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.lease import LeaseHolder
 from lxdnode.node.instances.availability.records import Divergence, Handover, pending_handover
 from lxdnode.node.instances.failover import db, handover
 from lxdnode.node.instances.failover.diverged import DivergedData
 from lxdnode.node.instances.failover.replication import host_volume
 from lxdnode.node.instances.failover.standby import Standby
 from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.records import settings_of
@@ -36,9 +39,20 @@ class Takeovers:
     """The new member's side of a failover. Methods can be repeated, and raise NodeError or DriverError."""
 
     def __init__(
-        self, node: Node, storage: Storage, containers: Lifecycle, standby: Standby, diverged: DivergedData
+        self,
+        node: Node,
+        storage: Storage,
+        containers: Lifecycle,
+        standby: Standby,
+        diverged: DivergedData,
+        reports: StatusWriter,
+        lease: LeaseHolder,
+        maas: Registration,
     ) -> None:
         self._node = node
+        self._reports = reports
+        self._lease = lease
+        self._maas = maas
         self._storage = storage
         self._containers = containers
         self._standby = standby
@@ -47,7 +61,7 @@ class Takeovers:
 
     async def take_over(self, id: str) -> bool:
         """Take over a container that has been assigned to this member. Return False if it no longer is."""
-        node, runner = self._node, self._containers.runner
+        node = self._node
         async with node.locks.hold(id, Action.MOVE):
             await node.store.confirm()
             if db.is_assigned(node.store.view(), id, node.member):
@@ -65,7 +79,7 @@ class Takeovers:
             finish = partial(db.finish, id=id, member=node.member, fetched=fetched)
             await self._transact(finish, f"finish the failover of container {instance.qualified_name}", waits=True)
             await node.watermark.advance()
-        runner.maas.schedule_sync(instance)
+        self._maas.schedule_sync(instance)
         return True
 
     async def _take_from_member(self, id: str, pending: Handover) -> None:
@@ -141,15 +155,15 @@ class Takeovers:
 
     async def _start(self, id: str) -> None:
         node, runner = self._node, self._containers.runner
-        if id in runner.lease.fence.fenced() and (live := runner.live(id)):
+        if id in self._lease.fence.fenced() and (live := runner.live(id)):
             await live.running.kill()  # A frozen container has yet to be thawed.
             await live.ended.wait()
-        await node.log.wait_until(lambda: not runner.lease.is_handing_over(id))
+        await node.log.wait_until(lambda: not self._lease.is_handing_over(id))
         async with node.locks.hold(id, Action.START):
             container = node.store.view().get(CONTAINERS, id)
             if container and (container.member, container.phase) == (node.member, "created") and not runner.live(id):
-                runner.lease.fence.disarm(id)
-                instance = runner.reports.expand_with_pending(id)
+                self._lease.fence.disarm(id)
+                instance = self._reports.expand_with_pending(id)
                 is_evacuated = instance.status.stopped_for and settings_of(node.store.view(), node.member).evacuated
                 if policy.should_run(instance) and not is_evacuated and not node.shutdown.is_set():
                     await runner.start(id)

@@ -27,6 +27,7 @@ from lxdnode.node.instances.moves.live_cutover import live_cutover
 from lxdnode.node.instances.records import STOPPED, Snapshot, expand
 from lxdnode.node.instances.refresh import Refreshes
 from lxdnode.node.instances.running.freeze import freezer_for
+from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.source import MigrationSource
 from lxdnode.node.instances.validation import find_profiles_for_create
 from lxdnode.node.locks import Action
@@ -64,8 +65,11 @@ _NO_CRIU = (
 class Migrations:
     """Migrates containers between this member and other servers. Methods raise NodeError with LXD's messages."""
 
-    def __init__(self, node: Node, storage: Storage, containers: Lifecycle, refreshes: Refreshes) -> None:
+    def __init__(
+        self, node: Node, storage: Storage, containers: Lifecycle, refreshes: Refreshes, reports: StatusWriter
+    ) -> None:
         self._node = node
+        self._reports = reports
         self._storage = storage
         self._containers = containers
         self._refreshes = refreshes
@@ -221,7 +225,7 @@ class Migrations:
         directory = self._containers.runner.paths(instance.qualified_name).devices / "leaving"
         async with live_cutover(self._containers, instance, live, directory / FINAL):
             yield directory
-        await self._containers.runner.reports.report(id, STOPPED, "instance-stopped")
+        await self._reports.report(id, STOPPED, "instance-stopped")
 
     def _header(self, view: View, id: str, snapshot: str, container_only: bool) -> Header:
         instance = expand(view, id)

@@ -20,6 +20,7 @@ from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_name_unused
 from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.moves import live_sync
 from lxdnode.node.instances.moves.recovery import MoveRecovery, get_instance, transact
@@ -68,8 +69,11 @@ class MoveTarget:
     Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
     """
 
-    def __init__(self, node: Node, storage: Storage, containers: Lifecycle, recovery: MoveRecovery) -> None:
+    def __init__(
+        self, node: Node, storage: Storage, containers: Lifecycle, recovery: MoveRecovery, maas: Registration
+    ) -> None:
         self._node = node
+        self._maas = maas
         self._storage = storage
         self._containers = containers
         self._root_volumes = containers.root_volumes
@@ -114,7 +118,7 @@ class MoveTarget:
             undo.add("finalize the move", self._recovery.finalize_in_background, id)
             yield
         await self._recovery.clear_intent(id)
-        self._containers.runner.maas.schedule_sync(expand(self._node.store.view(), id))
+        self._maas.schedule_sync(expand(self._node.store.view(), id))
 
     async def _take_shared(self, id: str, request: HandoverRequest) -> None:
         self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
@@ -143,7 +147,7 @@ class MoveTarget:
                 return
             await self._commit_and_resume(instance, request)
         await self._recovery.clear_intent(id)
-        self._containers.runner.maas.schedule_sync(instance)
+        self._maas.schedule_sync(instance)
 
     async def _fetch_pass(self, instance: Expanded, request: HandoverRequest) -> None:
         """Fetch a container's data from the source: everything on the first pass, and the differences afterwards."""

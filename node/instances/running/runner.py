@@ -121,9 +121,20 @@ class Runner:
     """
 
     def __init__(
-        self, node: Node, storage: Storage, networks: Networks, drivers: Drivers, on_end: InstanceCallback
+        self,
+        node: Node,
+        storage: Storage,
+        networks: Networks,
+        drivers: Drivers,
+        on_end: InstanceCallback,
+        reports: StatusWriter,
+        lease: LeaseHolder,
+        maas: Registration,
     ) -> None:
         self._node = node
+        self._reports = reports
+        self._lease = lease
+        self._maas = maas
         self._storage = storage
         self.drivers = drivers
         self._live: dict[str, InstanceHandle] = {}
@@ -132,17 +143,14 @@ class Runner:
         self.range = idmap.host_range()
         self.before_start: Callable[[Expanded], Awaitable[None]] | None = None
         """Hook that takes the `@startup` snapshot. It is injected because the snapshot code depends on the runner."""
-        self.reports = StatusWriter(node, self.state)
-        self.addresses = AddressGuard(node, networks, self.reports, self._live)
+        self.addresses = AddressGuard(node, networks, self._reports, self._live)
         networks.held_addresses = self.addresses.held
-        self.reattacher = Reattacher(node, self, self.reports, drivers)
+        self.reattacher = Reattacher(node, self, self._reports, drivers)
         self.discovered = trio.Event()
         self._updates = LiveUpdateQueue(self.apply, self.start_task)
         self.log_budget = LogBudget(node)
         self._nursery: trio.Nursery
         self._deferred_tasks: list[Callable[[], Awaitable[None]]] = []
-        self.maas = Registration(node, self.start_task)
-        self.lease = LeaseHolder(node, self._cgroup_of)
 
     async def run(self, devlxd: DevlxdHandler, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the instance drivers and supervise instances until cancelled. The instances keep running afterwards."""
@@ -151,7 +159,7 @@ class Runner:
             for driver in self.drivers.values():
                 await nursery.start(driver.run, devlxd)
             self._nursery = nursery
-            self.reports.start(nursery)
+            self._reports.start(nursery)
             await self._reattach_all()
             self.discovered.set()
             while self._deferred_tasks:
@@ -227,7 +235,8 @@ class Runner:
             return STOPPED
         return FROZEN if live.is_frozen else RUNNING
 
-    def _cgroup_of(self, instance: Expanded) -> str:
+    def cgroup_of(self, instance: Expanded) -> str:
+        """Return the name of the cgroup in which an instance runs or would be started, for fencing."""
         live = self._live.get(instance.id)  # An adopted container has the cgroup of its former record.
         driver = self.driver(instance.type)
         return (live and live.running.cgroup) or driver.cgroup_name(instance.id, instance.qualified_name)
@@ -273,10 +282,10 @@ class Runner:
         """
         unsupported_keys.check_start(instance := expand(self._node.store.view(), id))
         self.driver(instance.type).check_host(instance)
-        async with self.lease.permit(instance, is_arriving=held) as permit:
+        async with self._lease.permit(instance, is_arriving=held) as permit:
             await self._fill_volatile(id)
             if not stateful:  # A reboot is not recorded as a stop.
-                await self.reports.report_ready(id, False)
+                await self._reports.report_ready(id, False)
             instance = await self.addresses.allocate(id, in_use=stateful)
             async with self.addresses.starting(instance):
                 await self._start(instance, event, stateful, held, is_reboot, permit)
@@ -287,7 +296,7 @@ class Runner:
         async def before_boot() -> Expanded:
             if self.before_start and not is_reboot:
                 await self.before_start(instance)
-            return self.reports.expand_with_pending(instance.id)
+            return self._reports.expand_with_pending(instance.id)
 
         id = instance.id
         driver = self.driver(instance.type)
@@ -300,7 +309,7 @@ class Runner:
             await driver.checkpoints.delete(id)
         current_map = instance.idmap if instance.type == CONTAINER else None
         report = partial(
-            self.reports.report, id, RUNNING, event, started=True, idmap=current_map, host_names=live.host_names
+            self._reports.report, id, RUNNING, event, started=True, idmap=current_map, host_names=live.host_names
         )
         if held:
             live.held = report
@@ -319,7 +328,7 @@ class Runner:
 
     async def _prepare_host(self, instance: Expanded) -> None:
         """Prepare the host for a container start. None of this needs a rollback if the start fails."""
-        self.maas.schedule_sync(instance)  # Do not wait for MAAS: it may be running in one of the containers.
+        self._maas.schedule_sync(instance)  # Do not wait for MAAS: it may be running in one of the containers.
         await self._storage.make_ready(instance.container.pool, instance.qualified_name)
         await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
         await self._networks.write_static_leases(instance)
@@ -330,8 +339,8 @@ class Runner:
         tx = Tx(self._node.log.state)
         instance_db.fill_volatile(tx, id, self.host)
         if not tx.is_empty:
-            await self.reports.transact(
-                f"start container {self.reports.name(id)}", lambda tx: instance_db.fill_volatile(tx, id, self.host)
+            await self._reports.transact(
+                f"start container {self._reports.name(id)}", lambda tx: instance_db.fill_volatile(tx, id, self.host)
             )
 
     async def apply(self, id: str) -> None:
@@ -390,13 +399,13 @@ class Runner:
             await self._networks.write_static_leases(instance)  # Before a new NIC asks for its address.
             await self.driver(live.type).update_devices(instance, live)
         if not live.held:
-            await self.reports.report_host_names(instance, live.host_names)
+            await self._reports.report_host_names(instance, live.host_names)
 
     async def _complete_nics(self, id: str) -> Expanded:
         """Allocate missing NIC names and addresses, such as for a NIC added by a profile, and return the container."""
         instance = expand(self._node.store.view(), id)
         if volatile.has_missing_keys(instance.status.volatile, instance.devices):
-            await self.reports.transact(
+            await self._reports.transact(
                 f"attach devices to container {instance.qualified_name}",
                 lambda tx: instance_db.fill_volatile(tx, id, self.host),
             )
@@ -448,14 +457,14 @@ class Runner:
     async def reattach(self, id: str) -> None:
         """Reattach to a running container that has only now been assigned to this member in the database."""
         if id in self._live:
-            await self.reports.report(id, self.state(id))
+            await self._reports.report(id, self.state(id))
             return
         instance = expand(self._node.store.view(), id)
         running = await self.driver(instance.type).find(instance.qualified_name)
         if running is not None:
             await trio.to_thread.run_sync(self.paths(instance.qualified_name).create_directories)
             await self._reattach(instance, running)
-            self.lease.update_cgroup(instance)
+            self._lease.update_cgroup(instance)
 
     async def kill_by_name(self, name: str) -> None:
         """Kill the local processes, if any, of a container that belongs to another member, without recording the stop.

@@ -21,10 +21,12 @@ from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.intents import SHIFTS, SNAPSHOTS, SnapshotIntent, readable
 from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Instance, expand
 from lxdnode.node.instances.records import SNAPSHOTS as SNAPSHOT_RECORDS
 from lxdnode.node.instances.root_volume import root_volume
 from lxdnode.node.instances.running.freeze import freezer_for
+from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
@@ -43,8 +45,12 @@ class Snapshots:
     a host operation fails.
     """
 
-    def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
+    def __init__(
+        self, node: Node, storage: Storage, containers: Lifecycle, reports: StatusWriter, maas: Registration
+    ) -> None:
         self._node = node
+        self._reports = reports
+        self._maas = maas
         self._storage = storage
         self._volumes = storage.snapshots
         self._containers = containers
@@ -262,7 +268,7 @@ class Snapshots:
 
         def write(tx: Tx) -> None:
             # That report describes the previous files and their ID map.
-            if self._containers.runner.reports.pending_report(container):
+            if self._reports.pending_report(container):
                 raise Unavailable("an earlier start or stop of the container has not been recorded in the database yet")
             instance_db.restore_snapshot(tx, container, id, self._containers.host, stateful=stateful)
 
@@ -273,7 +279,7 @@ class Snapshots:
             await self._node.store.transact_until_committed(mark_deleting, requestor=requestor, request=request)
         await self._node.store.transact_until_committed(write, requestor=requestor, request=request)
         after = expand(self._node.store.view(), container)
-        self._containers.runner.maas.schedule_sync(after, expand(view, container))
+        self._maas.schedule_sync(after, expand(view, container))
         await self._containers.root_volumes.apply_quota(after)
         for newer, name in lost.items():
             await self._volumes.delete(owner.pool, owner.qualified_name, name)
@@ -295,7 +301,7 @@ class Snapshots:
                 except Exception as error:  # A restore intent must not survive any kind of failure.
                     if intent.work == "rename":
                         raise
-                    name = self._containers.runner.reports.name(intent.container)
+                    name = self._reports.name(intent.container)
                     logger.error(
                         "container may be partly restored: restore the snapshot again", container=name, exc_info=error
                     )

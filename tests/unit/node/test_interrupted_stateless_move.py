@@ -39,11 +39,12 @@ async def test_start_yields_to_a_later_stop(obstacle: str, autojump_clock: trio.
     node.store = SimpleNamespace(view=lambda: tx)
     node.log = SimpleNamespace(watch=lambda *_: Watch(set(), frozenset()))
     pending = {"c": StatusReport(STOPPED)} if obstacle == "stop without quorum" else {}
-    runner = Mock(live=lambda _id: None, start=AsyncMock(), reports=Mock(pending_report=pending.get))
+    runner = Mock(live=lambda _id: None, start=AsyncMock())
+    steps = EvacuationSteps(node, Mock(runner=runner), Mock(), Mock(pending_report=pending.get))
     if obstacle == "host shutdown":
         node.shutdown.set()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(Evacuations(node, EvacuationSteps(node, Mock(runner=runner), Mock())).finish_move, "c")
+        nursery.start_soon(Evacuations(node, steps).finish_move, "c")
         await trio.sleep(1)
         if pending.pop("c", None):
             instance_db.transition(tx, "c", STOPPED, last_state__power="STOPPED")

@@ -38,7 +38,7 @@ async def test_unused_profile_reads_local_state_only_if_it_has_or_had_a_size(
     async def set_size_and_restart(size: str) -> tuple[int, list[str]]:
         profile = Profile(name="p", devices={"root": {"type": "disk", "path": "/", "size": size}})
         await store.transact(lambda tx: tx.put(PROFILES, "p", profile), requestor="test", request="resize")
-        await ProfileChanges(node, runner, cast(Any, None), cast(Any, AsyncMock())).apply("p")
+        await ProfileChanges(node, runner, cast(Any, None), cast(Any, AsyncMock()), AsyncMock()).apply("p")
         return len(reads), node.local_state.names(_SIZES)
 
     assert await set_size_and_restart("") == (0, [])
