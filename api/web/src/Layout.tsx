@@ -5,6 +5,7 @@ import { Link, NavLink, Navigate, Route, Routes, useLocation, useNavigate } from
 import { call, query, session } from "./api/client";
 import { messageOf, useApi, useEventStream, useLive, useOperations } from "./api/live";
 import type { Identity, Named, Server } from "./api/types";
+import * as urls from "./api/urls";
 import { Action, Toasts } from "./components/actions";
 import { Empty, Load, Notice, Page, Select } from "./components/basics";
 import { ScopeContext, useParameter, useScope } from "./context";
@@ -74,8 +75,8 @@ export function applyTheme(theme = localStorage.getItem(THEME) ?? ""): void {
 
 export function Layout({ server }: { server: Server }) {
   useEventStream();
-  const identity = useApi<Identity>("/1.0/identity");
-  const projects = useApi<Named[]>("/1.0/projects?recursion=1");
+  const identity = useApi<Identity>(urls.server.identity);
+  const projects = useApi<Named[]>(urls.projects.expanded);
   const [chosen] = useParameter("project");
   const { pathname, search } = useLocation();
   useEffect(() => void scrollTo(0, 0), [pathname]);
@@ -132,7 +133,7 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
       ));
   const logOut = async () => {
     // Without quorum the login cannot be revoked, but this browser still forgets it.
-    await call("DELETE", "/1.0/logins/current").catch(() => undefined);
+    await call("DELETE", urls.logins.current).catch(() => undefined);
     session.clear();
     location.assign("/ui/");
   };

@@ -5,6 +5,7 @@ import { useLocation, useSearchParams } from "react-router-dom";
 import { query } from "./api/client";
 import { useApi } from "./api/live";
 import type { Member } from "./api/types";
+import * as urls from "./api/urls";
 
 export interface Scope {
   isAdmin: boolean;
@@ -45,7 +46,7 @@ export function useParameter(name: string): [string, (value: string) => void] {
 /** Return the names of the members that can take containers, or none if the user cannot choose. */
 export function useTargets(): string[] {
   const { isClustered } = useScope();
-  const members = useApi<Member[]>(isClustered ? "/1.0/cluster/members?recursion=1" : null).data ?? [];
+  const members = useApi<Member[]>(isClustered ? urls.members.expanded : null).data ?? [];
   return members
     .filter((one) => one.status === "Online" && !one.roles.includes("witness"))
     .map((one) => one.server_name);

@@ -7,6 +7,7 @@ import { Layout, applyTheme } from "./Layout";
 import { session, start } from "./api/client";
 import { cache, messageOf, useApi } from "./api/live";
 import type { Server } from "./api/types";
+import * as urls from "./api/urls";
 import { Load, Notice } from "./components/basics";
 import "./style.css";
 
@@ -17,7 +18,7 @@ async function redeemLink(): Promise<string> {
   if (token === null) return "";
   history.replaceState(null, "", location.pathname + location.search);
   try {
-    session.set((await start<{ secret: string }>("POST", "/1.0/logins/redeem", { token })).secret);
+    session.set((await start<{ secret: string }>("POST", urls.logins.redeem, { token })).secret);
     return "";
   } catch (error) {
     return messageOf(error);
@@ -40,7 +41,7 @@ function LogIn({ error }: { error: string }) {
 
 function App({ error }: { error: string }) {
   return (
-    <Load from={useApi<Server>("/1.0")}>
+    <Load from={useApi<Server>(urls.server.root)}>
       {(server) => (server.auth === "trusted" ? <Layout server={server} /> : <LogIn error={error} />)}
     </Load>
   );

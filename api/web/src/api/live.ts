@@ -4,11 +4,13 @@ import { type Query, QueryCache, QueryClient, useQuery } from "@tanstack/react-q
 import { useEffect, useSyncExternalStore } from "react";
 import { ApiError, get, query, socket } from "./client";
 import type { Health, Operation } from "./types";
+import * as urls from "./urls";
 
 export const cache = new QueryClient({
   queryCache: new QueryCache({
     // The login may have expired, which GET /1.0 then tells.
-    onError: (error, entry) => void (hasStatus(error, 403) && entry.queryKey[0] !== "/1.0" && refresh("/1.0?")),
+    onError: (error, entry) =>
+      void (hasStatus(error, 403) && entry.queryKey[0] !== urls.server.root && refresh("/1.0?")),
   }),
   defaultOptions: {
     queries: { retry: false, refetchOnWindowFocus: false, refetchOnReconnect: false, networkMode: "always" },
@@ -33,20 +35,20 @@ export interface Loaded<T> {
 }
 
 /** The objects that list their users. */
-const WITH_USERS = ["/1.0/profiles", "/1.0/projects", "/1.0/networks", "/1.0/storage-"];
+const WITH_USERS = [urls.profiles.all, urls.projects.all, urls.networks.all, "/1.0/storage-"];
 /** The URL prefixes to read again after a lifecycle event, by the start of its action. */
 const AFFECTED: Record<string, string[]> = {
-  "instance-": ["/1.0/instances", "/1.0/cluster/failover", ...WITH_USERS],
-  "image-": ["/1.0/images"],
-  "profile-": ["/1.0/instances", ...WITH_USERS],
-  "project-": ["/1.0/projects"],
-  "network-": ["/1.0/networks"],
-  "storage-": ["/1.0/storage-pools", "/1.0/storage-volumes"],
-  "certificate-": ["/1.0/certificates"],
-  "cluster-": ["/1.0/cluster", "/1.0/instances"],
+  "instance-": [urls.instances.all, urls.server.failover, ...WITH_USERS],
+  "image-": [urls.images.all],
+  "profile-": [urls.instances.all, ...WITH_USERS],
+  "project-": [urls.projects.all],
+  "network-": [urls.networks.all],
+  "storage-": [urls.pools.all, urls.volumes.all],
+  "certificate-": [urls.certificates.all],
+  "cluster-": ["/1.0/cluster", urls.instances.all],
   "config-": ["/1.0?"],
-  "login-": ["/1.0/logins"],
-  "warning-": ["/1.0/warnings"],
+  "login-": [urls.logins.all],
+  "warning-": [urls.warnings.all],
 };
 /** Events that change nothing. Some are caused by reading, which would otherwise never end. */
 const READS = /-(retrieved|exec|console)$/;
@@ -121,40 +123,43 @@ function handle(event: Event): void {
     update({ health: event.metadata });
   } else if (!READS.test(event.metadata.action)) {
     const affected = Object.entries(AFFECTED).filter(([start]) => event.metadata.action.startsWith(start));
-    refresh("/1.0/history", ...affected.flatMap(([, prefixes]) => prefixes));
+    refresh(urls.history.all, ...affected.flatMap(([, prefixes]) => prefixes));
   }
 }
 
-/** Follow the event stream while the component is mounted, and reconnect whenever it ends. */
+/** Follow the event stream while the component is mounted. */
 export function useEventStream(): void {
-  useEffect(() => {
-    let stream: WebSocket;
-    let timer: number;
-    let failures = 0;
-    const connect = () => {
-      stream = socket(query("/1.0/events", { type: "lifecycle,operation,health", "all-projects": "true" }));
-      stream.onopen = () => {
-        cache.getQueryCache().getAll().forEach(invalidate); // Anything may have happened in between.
-        failures = 0;
-        update({
-          isConnected: true,
-          operations: new Map([...live.operations].filter(([, one]) => one.status_code >= 200)),
-        });
-      };
-      stream.onmessage = (message) => handle(JSON.parse(message.data));
-      stream.onclose = () => {
-        update({ isConnected: false });
-        refresh("/1.0?"); // The login may have ended.
-        timer = setTimeout(connect, Math.min(500 * 2 ** failures++, 5000));
-      };
+  useEffect(() => followEvents(), []);
+}
+
+/** Follow the event stream, and reconnect whenever it ends, until the returned function is called. */
+export function followEvents(): () => void {
+  let stream: WebSocket;
+  let timer: ReturnType<typeof setTimeout>;
+  let failures = 0;
+  const connect = () => {
+    stream = socket(query(urls.server.events, { type: "lifecycle,operation,health", "all-projects": "true" }));
+    stream.onopen = () => {
+      cache.getQueryCache().getAll().forEach(invalidate); // Anything may have happened in between.
+      failures = 0;
+      update({
+        isConnected: true,
+        operations: new Map([...live.operations].filter(([, one]) => one.status_code >= 200)),
+      });
     };
-    connect();
-    return () => {
-      clearTimeout(timer);
-      stream.onclose = null;
-      stream.close();
+    stream.onmessage = (message) => handle(JSON.parse(message.data));
+    stream.onclose = () => {
+      update({ isConnected: false });
+      refresh("/1.0?"); // The login may have ended.
+      timer = setTimeout(connect, Math.min(500 * 2 ** failures++, 5000));
     };
-  }, []);
+  };
+  connect();
+  return () => {
+    clearTimeout(timer);
+    stream.onclose = null;
+    stream.close();
+  };
 }
 
 export function messageOf(error: unknown): string {

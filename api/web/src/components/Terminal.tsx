@@ -2,8 +2,9 @@ import { FitAddon } from "@xterm/addon-fit";
 import { Terminal as Xterm } from "@xterm/xterm";
 import "@xterm/xterm/css/xterm.css";
 import { useEffect, useRef, useState } from "react";
-import { path, query, send, socket, start } from "../api/client";
+import { query, send, socket, start } from "../api/client";
 import { messageOf } from "../api/live";
+import * as urls from "../api/urls";
 import { useScope } from "../context";
 import { Notice } from "./basics";
 
@@ -39,7 +40,7 @@ export default function Terminal({ name, kind }: { name: string; kind: "exec" | 
     setEnded("");
 
     const connect = async () => {
-      const url = query(path`/1.0/instances/${name}/${kind}`, { project });
+      const url = query(urls.instances.session(name, kind), { project });
       const size = { width: terminal.cols, height: terminal.rows };
       const shell = {
         command: SHELL,
@@ -52,7 +53,7 @@ export default function Terminal({ name, kind }: { name: string; kind: "exec" | 
       const operation = await start("POST", url, kind === "exec" ? { ...shell, ...size } : size);
       const secrets = operation.metadata!.fds as Record<string, string>;
       const [data, control] = ["0", "control"].map((fd) =>
-        socket(query(path`/1.0/operations/${operation.id}/websocket`, { secret: secrets[fd], project })),
+        socket(query(urls.operations.websocket(operation.id), { secret: secrets[fd], project })),
       );
       sockets.push(data, control);
       data.binaryType = "arraybuffer";

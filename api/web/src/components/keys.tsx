@@ -3,12 +3,13 @@
 import { type KeyboardEvent, useId, useState } from "react";
 import { useApi } from "../api/live";
 import type { Config, Devices, KeyHelp, Metadata } from "../api/types";
+import * as urls from "../api/urls";
 import { Input, Select, TextArea } from "./basics";
 
 export const PASSWORD = "core.trust_password";
 
 function useMetadata(): Metadata["configs"] {
-  return useApi<Metadata>("/1.0/metadata/configuration").data?.configs ?? {};
+  return useApi<Metadata>(urls.server.configurationKeys).data?.configs ?? {};
 }
 
 /** Return the documented keys of an entity, such as "instance" or "device-disk". Names may have a wildcard. */

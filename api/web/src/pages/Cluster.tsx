@@ -3,6 +3,7 @@ import { Link } from "react-router-dom";
 import { call, path, query, start } from "../api/client";
 import { useApi, useLive } from "../api/live";
 import type { FailoverStatus, Member, MemberState, Operation, Warning } from "../api/types";
+import * as urls from "../api/urls";
 import { Editor } from "../components/Editor";
 import { Table } from "../components/Table";
 import { Action, DialogAction } from "../components/actions";
@@ -17,7 +18,7 @@ const USAGE_SECONDS = 10;
 export function Cluster() {
   const { isClustered } = useScope();
   const health = useLive((live) => live.health);
-  const members = useApi<Member[]>("/1.0/cluster/members?recursion=1");
+  const members = useApi<Member[]>(urls.members.expanded);
   const online = members.data?.filter(
     (member) => member.status !== "Offline" && !health?.offline.includes(member.server_name),
   );
@@ -69,7 +70,7 @@ function AddMember() {
       submit="Create token"
       kind="primary"
       title="Add a cluster member"
-      run={({ text }) => start("POST", "/1.0/cluster/members", { server_name: text("name") })}
+      run={({ text }) => start("POST", urls.members.all, { server_name: text("name") })}
       result={show}
     >
       <Input label="Name of the new member" name="name" required />
@@ -80,10 +81,7 @@ function AddMember() {
 function MemberCard({ member, isOnline }: { member: Member; isOnline: boolean }) {
   const { isClustered } = useScope();
   const name = member.server_name;
-  const { data: state, error } = useApi<MemberState>(
-    isOnline ? path`/1.0/cluster/members/${name}/state` : null,
-    USAGE_SECONDS,
-  );
+  const { data: state, error } = useApi<MemberState>(isOnline ? urls.members.state(name) : null, USAGE_SECONDS);
   const roles = [member.role, ...member.roles.filter((role) => !role.startsWith("database"))];
   return (
     <article className="card stack member" aria-label={name}>
@@ -129,7 +127,7 @@ function Usage({ state: { sysinfo, storage_pools } }: { state: MemberState }) {
 
 function Maintenance({ member, isOnline }: { member: Member; isOnline: boolean }) {
   const name = member.server_name;
-  const url = path`/1.0/cluster/members/${name}/state`;
+  const url = urls.members.state(name);
   return (
     <div className="row">
       <DialogAction
@@ -174,7 +172,7 @@ function Warnings() {
   const { isClustered } = useScope();
   return (
     <Section title="Warnings">
-      <Load from={useApi<Warning[]>("/1.0/warnings?recursion=1")}>
+      <Load from={useApi<Warning[]>(urls.warnings.expanded)}>
         {(warnings) => (
           <Table
             label="warnings"
@@ -202,7 +200,7 @@ function Warnings() {
               row.status === "new" && (
                 <Action
                   label="Acknowledge"
-                  run={() => call("PUT", path`/1.0/warnings/${row.uuid}`, { status: "acknowledged" })}
+                  run={() => call("PUT", urls.warnings.one(row.uuid), { status: "acknowledged" })}
                 />
               )
             }
@@ -242,7 +240,7 @@ function ForceFailover({ status }: { status: FailoverStatus }) {
       title={`Fail over ${name} now?`}
       done={`Failed over ${name}`}
       run={({ text }) =>
-        call("POST", query(path`/1.0/instances/${name}/failover`, { project }), { accept_loss: text("loss") !== "" })
+        call("POST", query(urls.instances.failover(name), { project }), { accept_loss: text("loss") !== "" })
       }
     >
       <p>It starts on another member as soon as it has certainly stopped on {location}.</p>
@@ -266,7 +264,7 @@ function ForceFailover({ status }: { status: FailoverStatus }) {
 function Failover() {
   return (
     <Section title="Failover">
-      <Load from={useApi<FailoverStatus[]>("/1.0/cluster/failover", USAGE_SECONDS)}>
+      <Load from={useApi<FailoverStatus[]>(urls.server.failover, USAGE_SECONDS)}>
         {(statuses) => (
           <Table
             label="protected instances"
@@ -311,7 +309,7 @@ export function MemberSettings() {
   return (
     <Page title={name} parent={["Cluster", "/cluster"]}>
       <Editor
-        url={path`/1.0/cluster/members/${name}`}
+        url={urls.members.one(name)}
         entity="cluster"
         fields={["description", "config", "groups", "failure_domain", "roles"]}
       >

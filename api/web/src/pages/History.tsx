@@ -1,7 +1,8 @@
 import { type FormEvent, useState } from "react";
-import { call, path, query } from "../api/client";
+import { call, query } from "../api/client";
 import { useApi } from "../api/live";
 import type { HistoryEntry } from "../api/types";
+import * as urls from "../api/urls";
 import { Diff, toYaml } from "../components/Diff";
 import { DialogAction } from "../components/actions";
 import { Check, Empty, Input, Load, Page } from "../components/basics";
@@ -37,7 +38,7 @@ export function HistoryList({ object, author }: { object?: string; author?: stri
   const [showsAll, setShowsAll] = useState(false);
   const isShown = (entry: HistoryEntry) => showsAll || entry.events.length > 0 || !entry.author.startsWith("member:");
   return (
-    <Load from={useApi<{ entries: HistoryEntry[] }>(query("/1.0/history", { object, author, until, limit: PAGE }))}>
+    <Load from={useApi<{ entries: HistoryEntry[] }>(query(urls.history.all, { object, author, until, limit: PAGE }))}>
       {({ entries }) => (
         <>
           {entries.some(isShown) ? (
@@ -103,7 +104,7 @@ function Entry({ entry }: { entry: HistoryEntry }) {
                   kind="danger"
                   title={`Revert "${entry.request}"?`}
                   done="Reverted the change"
-                  run={() => call("POST", path`/1.0/history/${entry.id}/revert`)}
+                  run={() => call("POST", urls.history.revert(entry.id))}
                 >
                   <p>This is validated and recorded as a new change:</p>
                   <Changes entry={entry} isReversed />

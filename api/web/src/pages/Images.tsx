@@ -1,6 +1,7 @@
 import { call, path } from "../api/client";
 import { useApi } from "../api/live";
 import type { Config, Image } from "../api/types";
+import * as urls from "../api/urls";
 import { Delete, DialogAction, type Values } from "../components/actions";
 import { Check, Facts, Input, Section, Select } from "../components/basics";
 import { Table } from "../components/Table";
@@ -45,15 +46,15 @@ export function remoteSource(text: (name: string) => string) {
 export function Images() {
   const { api } = useScope();
   const add = async (body: unknown, { text }: Values) => {
-    const { metadata } = await call("POST", api("/1.0/images"), body);
+    const { metadata } = await call("POST", api(urls.images.all), body);
     if (text("alias"))
-      await call("POST", api("/1.0/images/aliases"), { name: text("alias"), target: metadata!.fingerprint });
+      await call("POST", api(urls.imageAliases.all), { name: text("alias"), target: metadata!.fingerprint });
   };
   const alias = <Input label="Alias" name="alias" help="A name by which to launch it" />;
   return (
     <ListPage<Image>
       title="Images"
-      url="/1.0/images"
+      url={urls.images.all}
       name={imageLabel}
       to={(row) => path`/images/${row.fingerprint}`}
       purpose="Instances are created from images. Download one from an image server, or upload a tarball."
@@ -115,7 +116,7 @@ export function Images() {
 export function ImageDetail() {
   const [fingerprint] = useNames();
   const { api } = useScope();
-  const url = api(path`/1.0/images/${fingerprint}`);
+  const url = api(urls.images.one(fingerprint));
   const image = useApi<Image>(url).data;
   return (
     <DetailPage
@@ -172,7 +173,7 @@ function Aliases({ image }: { image: Image }) {
     <DialogAction
       label="Add alias"
       title="Add an alias"
-      run={({ text }) => call("POST", api("/1.0/images/aliases"), { name: text("name"), target: image.fingerprint })}
+      run={({ text }) => call("POST", api(urls.imageAliases.all), { name: text("name"), target: image.fingerprint })}
     >
       <Input label="Name" name="name" required />
     </DialogAction>
@@ -186,7 +187,7 @@ function Aliases({ image }: { image: Image }) {
         empty={<p className="muted">It has none.</p>}
         columns={[{ title: "Name", text: (row) => row.name }]}
         actions={({ name }) => (
-          <Delete noun="alias" name={name} run={async () => call("DELETE", api(path`/1.0/images/aliases/${name}`))} />
+          <Delete noun="alias" name={name} run={async () => call("DELETE", api(urls.imageAliases.one(name)))} />
         )}
       />
     </Section>

@@ -4,6 +4,7 @@ import { Link, Route, Routes, useNavigate } from "react-router-dom";
 import { call, download, path, send } from "../api/client";
 import { useApi } from "../api/live";
 import type { Instance as InstanceType, InstanceState } from "../api/types";
+import * as urls from "../api/urls";
 import { Editor } from "../components/Editor";
 import { Table } from "../components/Table";
 import { DialogAction } from "../components/actions";
@@ -31,7 +32,7 @@ export function Instance() {
   const [name] = useNames();
   const { api, link, isAdmin } = useScope();
   const navigate = useNavigate();
-  const url = path`/1.0/instances/${name}`;
+  const url = urls.instances.one(name);
   const loaded = useApi<InstanceType>(api(url));
   const tabs = [
     "Terminal",
@@ -67,7 +68,7 @@ export function Instance() {
             />
             <Suspense>
               <Routes>
-                <Route index element={<Overview key={url} instance={instance} url={url} />} />
+                <Route index element={<Overview key={url} instance={instance} />} />
                 <Route path="terminal" element={<WhileRunning instance={instance} kind="exec" />} />
                 <Route path="console" element={<WhileRunning instance={instance} kind="console" />} />
                 <Route path="logs" element={<Logs url={url} />} />
@@ -93,11 +94,11 @@ function WhileRunning({ instance, kind }: { instance: InstanceType; kind: "exec"
 const percent = (value: number) => `${value.toFixed(value < 10 ? 1 : 0)} %`;
 const byteRate = (value: number) => `${format.bytes(value)}/s`;
 
-function Overview({ instance, url }: Props) {
+function Overview({ instance }: Pick<Props, "instance">) {
   const { api, link, isClustered } = useScope();
   // Usage causes no events, so it is sampled while the page is visible.
   const state = useApi<InstanceState>(
-    instance.status === "Error" ? null : api(`${url}/state`),
+    instance.status === "Error" ? null : api(urls.instances.state(instance.name)),
     isActive(instance) ? SAMPLE_SECONDS : undefined,
   ).data;
   const interfaces = Object.entries(state?.network ?? {}).filter(([name]) => name !== "lo");
@@ -201,12 +202,12 @@ const MAX_LOG_LENGTH = 500_000;
 
 function Logs({ url }: { url: string }) {
   const { api } = useScope();
-  const files = (useApi<string[]>(api(`${url}/logs`)).data ?? []).map((file) =>
+  const files = (useApi<string[]>(api(urls.logs(url).all)).data ?? []).map((file) =>
     decodeURIComponent(file.split("?")[0].split("/").at(-1)!),
   );
   const [chosen, choose] = useParameter("file");
   const file = chosen || CONSOLE;
-  const source = api(file === CONSOLE ? `${url}/console` : url + path`/logs/${file}`);
+  const source = api(file === CONSOLE ? urls.logs(url).console : urls.logs(url).one(file));
   const log = useQuery({ queryKey: [source, "text"], queryFn: async () => (await send("GET", source)).text() });
   return (
     <div className="stack">
@@ -327,17 +328,17 @@ function Export({ instance, url }: Props) {
   const { api } = useScope();
   const save = async (file: string, withSnapshots: boolean) => {
     const name = `export-${Date.now()}`;
-    const backup = api(url + path`/backups/${name}`);
+    const backup = api(urls.backups(url).one(name));
     // It expires by itself if this page is closed first.
     const expires_at = new Date(Date.now() + 86_400_000).toISOString();
-    await call("POST", api(`${url}/backups`), {
+    await call("POST", api(urls.backups(url).all), {
       name,
       expires_at,
       instance_only: !withSnapshots,
       compression_algorithm: "gzip",
     });
     try {
-      await download(api(url + path`/backups/${name}/export`), file);
+      await download(api(urls.backups(url).export(name)), file);
     } finally {
       await call("DELETE", backup);
     }

@@ -3,6 +3,7 @@ import { Link, useNavigate } from "react-router-dom";
 import { call, path } from "../api/client";
 import { messageOf, useApi } from "../api/live";
 import type { Image, Instance, Named } from "../api/types";
+import * as urls from "../api/urls";
 import { Table } from "../components/Table";
 import { Action, DialogAction, useRequest } from "../components/actions";
 import { Badge, Check, Empty, Input, Load, Notice, Page, Select, TextArea } from "../components/basics";
@@ -42,10 +43,10 @@ export function PowerActions({ instances, onDeleted }: { instances: Instance[]; 
   const names = (some: Instance[]) =>
     some.length > 1 && <p className="names">{some.map((one) => one.name).join(", ")}</p>;
   const change = ({ name }: Instance, action: string, force = false) =>
-    call("PUT", api(path`/1.0/instances/${name}/state`), { action, force, timeout: SHUTDOWN_SECONDS });
+    call("PUT", api(urls.instances.state(name)), { action, force, timeout: SHUTDOWN_SECONDS });
   const remove = async (instance: Instance) => {
     if (isActive(instance)) await change(instance, "stop", true);
-    if (!(isActive(instance) && instance.ephemeral)) await call("DELETE", api(path`/1.0/instances/${instance.name}`));
+    if (!(isActive(instance) && instance.ephemeral)) await call("DELETE", api(urls.instances.one(instance.name)));
   };
   return (
     <>
@@ -92,7 +93,7 @@ export function Instances() {
   );
   return (
     <Page title="Instances" actions={launch}>
-      <Load from={useApi<Instance[]>(api("/1.0/instances", { recursion: 1 }))}>
+      <Load from={useApi<Instance[]>(api(urls.instances.all, { recursion: 1 }))}>
         {(instances) => (
           <Table
             label="instances"
@@ -128,8 +129,8 @@ export function Launch() {
   const request = useRequest();
   const keys = useKeys("instance");
   const targets = useTargets();
-  const images = useApi<Image[]>(api("/1.0/images", { recursion: 1 }));
-  const profiles = useApi<Named[]>(api("/1.0/profiles", { recursion: 1 })).data ?? [];
+  const images = useApi<Image[]>(api(urls.images.all, { recursion: 1 }));
+  const profiles = useApi<Named[]>(api(urls.profiles.all, { recursion: 1 })).data ?? [];
   const [chosenImage, setImage] = useState("");
   // In the order in which they were chosen, which is the order in which they apply.
   const [chosenProfiles, setProfiles] = useState(["default"]);
@@ -142,7 +143,7 @@ export function Launch() {
     const name = text("name");
     const configured = ["limits.cpu", "limits.memory", "cloud-init.user-data"].filter((key) => text(key).trim());
     void request.run(async () => {
-      await call("POST", api("/1.0/instances", { target: text("target") }), {
+      await call("POST", api(urls.instances.all, { target: text("target") }), {
         name,
         source: image === REMOTE ? remoteSource(text) : { type: "image", fingerprint: image },
         profiles: chosenProfiles,

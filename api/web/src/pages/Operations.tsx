@@ -1,6 +1,7 @@
-import { call, errorText, path } from "../api/client";
+import { call, errorText } from "../api/client";
 import { useApi, useOperations } from "../api/live";
 import type { Operation } from "../api/types";
+import * as urls from "../api/urls";
 import { Table } from "../components/Table";
 import { DialogAction } from "../components/actions";
 import { Badge, Empty, Load, Page } from "../components/basics";
@@ -47,7 +48,7 @@ export function Operations() {
   const seen = useOperations(project);
   return (
     <Page title="Operations">
-      <Load from={useApi<Record<string, Operation[]>>(api("/1.0/operations", { recursion: 1 }))}>
+      <Load from={useApi<Record<string, Operation[]>>(api(urls.operations.all, { recursion: 1 }))}>
         {(byStatus) => {
           // The server forgets finished operations after a few seconds. Those seen in events are kept here.
           const all = new Map([...Object.values(byStatus ?? {}).flat(), ...seen].map((one) => [one.id, one]));
@@ -80,7 +81,7 @@ export function Operations() {
                     submit="Cancel operation"
                     kind="danger"
                     title={`Cancel "${`${row.description} ${subjectOf(row)}`.trim()}"?`}
-                    run={() => call("DELETE", api(path`/1.0/operations/${row.id}`))}
+                    run={() => call("DELETE", api(urls.operations.one(row.id)))}
                   >
                     <p>
                       {row.class === "token"

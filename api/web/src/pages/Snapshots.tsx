@@ -1,6 +1,7 @@
-import { call, path } from "../api/client";
+import { call } from "../api/client";
 import { useApi } from "../api/live";
 import type { Snapshot } from "../api/types";
+import * as urls from "../api/urls";
 import { Table } from "../components/Table";
 import { Delete, DialogAction } from "../components/actions";
 import { Empty, Input, Load, Section } from "../components/basics";
@@ -18,14 +19,14 @@ export function Snapshots({ url, noun, name, target }: { url: string; noun: stri
       kind="primary"
       title={`Create a snapshot of ${name}`}
       done="Created the snapshot"
-      run={({ text }) => call("POST", api(`${url}/snapshots`, { target }), { name: text("name") })}
+      run={({ text }) => call("POST", api(urls.snapshots(url).all, { target }), { name: text("name") })}
     >
       <Input label="Name" name="name" help="If empty, it follows snapshots.pattern" />
     </DialogAction>
   );
   return (
     <Section title="Snapshots" actions={create}>
-      <Load from={useApi<Snapshot[]>(api(`${url}/snapshots`, { recursion: 1, target }))}>
+      <Load from={useApi<Snapshot[]>(api(urls.snapshots(url).all, { recursion: 1, target }))}>
         {(snapshots) => (
           <Table
             label="snapshots"
@@ -55,7 +56,7 @@ export function Snapshots({ url, noun, name, target }: { url: string; noun: stri
                 <Delete
                   noun="snapshot"
                   name={short(row)}
-                  run={() => call("DELETE", api(url + path`/snapshots/${short(row)}`, { target }))}
+                  run={() => call("DELETE", api(urls.snapshots(url).one(short(row)), { target }))}
                 />
               </>
             )}

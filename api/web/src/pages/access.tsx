@@ -3,6 +3,7 @@
 import { call, path, start } from "../api/client";
 import { useApi } from "../api/live";
 import type { Certificate, Login, Operation } from "../api/types";
+import * as urls from "../api/urls";
 import { Table } from "../components/Table";
 import { DialogAction, type Values } from "../components/actions";
 import { Check, Copyable, Empty, Input, ListInput, Load, Section, TextArea } from "../components/basics";
@@ -14,7 +15,7 @@ export function Certificates() {
   return (
     <ListPage<Certificate>
       title="Certificates"
-      url="/1.0/certificates"
+      url={urls.certificates.all}
       name={(row) => row.name || row.fingerprint.slice(0, 12)}
       to={(row) => path`/certificates/${row.fingerprint}`}
       columns={[
@@ -42,7 +43,7 @@ function AddClient() {
       .filter(Boolean);
     const certificate = text("certificate").replace(/-----[^-]*-----|\s/g, "");
     const body = { name: text("name"), type: "client", restricted: projects.length > 0, projects };
-    return start("POST", "/1.0/certificates", certificate ? { ...body, certificate } : { ...body, token: true });
+    return start("POST", urls.certificates.all, certificate ? { ...body, certificate } : { ...body, token: true });
   };
   const show = (operation: Operation | null) => {
     if (!operation?.metadata) return <p>The certificate is trusted.</p>;
@@ -77,7 +78,7 @@ function AddClient() {
 function Logins() {
   return (
     <Section title="Browser logins">
-      <Load from={useApi<Login[]>("/1.0/logins?recursion=1")}>
+      <Load from={useApi<Login[]>(urls.logins.expanded)}>
         {(logins) => (
           <Table
             label="logins"
@@ -99,7 +100,7 @@ function Logins() {
                 kind="danger"
                 title={`Revoke the login of ${format.shorten(row.author)} from ${format.time(row.created_at)}?`}
                 done="Revoked the login"
-                run={() => call("DELETE", path`/1.0/logins/${row.id}`)}
+                run={() => call("DELETE", urls.logins.one(row.id))}
               >
                 <p>That browser is logged out, and its terminals are closed.</p>
               </DialogAction>
@@ -113,7 +114,7 @@ function Logins() {
 
 export function CertificateDetail() {
   const [fingerprint] = useNames();
-  const url = path`/1.0/certificates/${fingerprint}`;
+  const url = urls.certificates.one(fingerprint);
   return (
     <DetailPage
       noun="certificate"

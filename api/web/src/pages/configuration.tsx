@@ -4,6 +4,7 @@ import { useState } from "react";
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
 import type { Named, Network, ProjectState } from "../api/types";
+import * as urls from "../api/urls";
 import { Editor } from "../components/Editor";
 import { Badge, Meter, Page, Select } from "../components/basics";
 import { useNames, useParameter, useScope, useTargets } from "../context";
@@ -15,12 +16,12 @@ export function Profiles() {
   return (
     <ListPage<Named>
       title="Profiles"
-      url="/1.0/profiles"
+      url={urls.profiles.all}
       name={(row) => row.name}
       to={(row) => path`/profiles/${row.name}`}
       columns={[DESCRIPTION, USED_BY]}
       purpose="A profile holds configuration and devices that several instances share."
-      actions={<Create noun="profile" entity="instance" run={(body) => call("POST", api("/1.0/profiles"), body)} />}
+      actions={<Create noun="profile" entity="instance" run={(body) => call("POST", api(urls.profiles.all), body)} />}
     />
   );
 }
@@ -33,7 +34,7 @@ export function ProfileDetail() {
       name={name}
       parent={["Profiles", "/profiles"]}
       base={path`/profiles/${name}`}
-      url={useScope().api(path`/1.0/profiles/${name}`)}
+      url={useScope().api(urls.profiles.one(name))}
       entity="instance"
       fields={["description", "config", "devices"]}
     />
@@ -46,7 +47,7 @@ export function Networks() {
   return (
     <ListPage<Network>
       title="Networks"
-      url="/1.0/networks"
+      url={urls.networks.all}
       filter={(row) => row.managed}
       name={(row) => row.name}
       to={(row) => path`/networks/${row.name}`}
@@ -64,7 +65,7 @@ export function Networks() {
           <Create
             noun="network"
             entity={`network-${type}`}
-            run={(body) => call("POST", "/1.0/networks", { ...body, type })}
+            run={(body) => call("POST", urls.networks.all, { ...body, type })}
           >
             <Select
               label="Type"
@@ -99,7 +100,7 @@ export function useMemberChoice() {
 
 export function NetworkDetail() {
   const [name] = useNames();
-  const url = useScope().api(path`/1.0/networks/${name}`);
+  const url = useScope().api(urls.networks.one(name));
   const [target, control] = useMemberChoice();
   return (
     <DetailPage
@@ -121,7 +122,7 @@ export function Projects() {
   return (
     <ListPage<Named>
       title="Projects"
-      url="/1.0/projects"
+      url={urls.projects.all}
       name={(row) => row.name}
       to={(row) => path`/projects/${row.name}`}
       columns={[
@@ -132,7 +133,7 @@ export function Projects() {
       purpose="A project separates instances, and can limit them."
       actions={
         useScope().isAdmin && (
-          <Create noun="project" entity="project" run={(body) => call("POST", "/1.0/projects", body)} />
+          <Create noun="project" entity="project" run={(body) => call("POST", urls.projects.all, body)} />
         )
       }
     />
@@ -148,7 +149,7 @@ export function ProjectDetail() {
       name={name}
       parent={["Projects", "/projects"]}
       base={path`/projects/${name}`}
-      url={path`/1.0/projects/${name}`}
+      url={urls.projects.one(name)}
       entity="project"
       fields={["description", "config"]}
       above={<ProjectUsage name={name} />}
@@ -158,7 +159,7 @@ export function ProjectDetail() {
 
 /** How much of each limit a project has used. Logs cause no events, so it is sampled while the page is visible. */
 function ProjectUsage({ name }: { name: string }) {
-  const state = useApi<ProjectState>(path`/1.0/projects/${name}/state`, 30);
+  const state = useApi<ProjectState>(urls.projects.state(name), 30);
   const limited = Object.entries(state.data?.resources ?? {}).filter(([, { Limit }]) => Limit >= 0);
   if (!limited.length) return null;
   return (
@@ -178,7 +179,7 @@ export function Settings() {
     <Page title="Settings">
       <div className="stack">
         {control}
-        <Editor url={query("/1.0", { target })} entity="server" fields={["config"]} />
+        <Editor url={query(urls.server.root, { target })} entity="server" fields={["config"]} />
       </div>
     </Page>
   );

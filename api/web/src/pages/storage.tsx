@@ -3,6 +3,7 @@
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
 import type { Pool, Server, Volume } from "../api/types";
+import * as urls from "../api/urls";
 import { Badge, Facts, Select } from "../components/basics";
 import { useNames, useScope, useTargets } from "../context";
 import { Snapshots } from "./Snapshots";
@@ -10,13 +11,13 @@ import { useMemberChoice } from "./configuration";
 import { Create, DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
 
 export function Pools() {
-  const drivers = useApi<Server>("/1.0").data?.environment?.storage_supported_drivers?.map((driver) => driver.Name) ?? [
-    "dir",
-  ];
+  const drivers = useApi<Server>(urls.server.root).data?.environment?.storage_supported_drivers?.map(
+    (driver) => driver.Name,
+  ) ?? ["dir"];
   return (
     <ListPage<Pool>
       title="Pools"
-      url="/1.0/storage-pools"
+      url={urls.pools.all}
       name={(row) => row.name}
       to={(row) => path`/pools/${row.name}`}
       columns={[
@@ -31,7 +32,7 @@ export function Pools() {
           <Create
             noun="pool"
             entity="storage-pool"
-            run={(body, { text }) => call("POST", "/1.0/storage-pools", { ...body, driver: text("driver") })}
+            run={(body, { text }) => call("POST", urls.pools.all, { ...body, driver: text("driver") })}
           >
             <Select label="Driver" name="driver" options={drivers} />
           </Create>
@@ -43,7 +44,7 @@ export function Pools() {
 
 export function PoolDetail() {
   const [name] = useNames();
-  const url = useScope().api(path`/1.0/storage-pools/${name}`);
+  const url = useScope().api(urls.pools.one(name));
   const pool = useApi<Pool>(url).data;
   const [target, control] = useMemberChoice();
   return (
@@ -78,12 +79,12 @@ const NO_MEMBER = "none";
 
 export function Volumes() {
   const { api, isClustered } = useScope();
-  const pools = useApi<Pool[]>(api("/1.0/storage-pools", { recursion: 1 })).data ?? [];
+  const pools = useApi<Pool[]>(api(urls.pools.all, { recursion: 1 })).data ?? [];
   const targets = useTargets();
   return (
     <ListPage<Volume>
       title="Volumes"
-      url="/1.0/storage-volumes"
+      url={urls.volumes.all}
       filter={(row) => row.type === "custom" && !row.name.includes("/")}
       name={(row) => row.name}
       to={(row) => path`/volumes/${row.pool}/${row.location || NO_MEMBER}/${row.name}`}
@@ -100,7 +101,7 @@ export function Volumes() {
           noun="volume"
           entity="storage-volume"
           run={(body, { text }) =>
-            call("POST", api(path`/1.0/storage-pools/${text("pool")}/volumes/custom`, { target: text("target") }), body)
+            call("POST", api(urls.volumes.inPool(text("pool")), { target: text("target") }), body)
           }
         >
           <Select label="Pool" name="pool" required options={pools.map((pool) => pool.name)} />
@@ -113,7 +114,7 @@ export function Volumes() {
 
 export function VolumeDetail() {
   const [pool, member, name] = useNames();
-  const url = path`/1.0/storage-pools/${pool}/volumes/custom/${name}`;
+  const url = urls.volumes.one(pool, name);
   const target = member === NO_MEMBER ? undefined : member;
   return (
     <DetailPage

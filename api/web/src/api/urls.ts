@@ -1,0 +1,44 @@
+/** The URLs of the REST API, by resource. The caller adds the project and the target member. */
+
+import { path } from "./client";
+
+/** Return the URLs of a collection. Each of `parts` becomes a function for that path below an object. */
+function collection<Part extends string = never>(all: string, ...parts: Part[]) {
+  const one = (name: string) => all + path`/${name}`;
+  const below = Object.fromEntries(parts.map((part) => [part, (name: string) => `${one(name)}/${part}`]));
+  return { all, expanded: `${all}?recursion=1`, one, ...(below as Record<Part, typeof one>) };
+}
+
+export const server = {
+  root: "/1.0",
+  identity: "/1.0/identity",
+  events: "/1.0/events",
+  configurationKeys: "/1.0/metadata/configuration",
+  failover: "/1.0/cluster/failover",
+};
+export const instances = {
+  ...collection("/1.0/instances", "failover", "state"),
+  session: (name: string, kind: string) => path`/1.0/instances/${name}/${kind}`,
+};
+export const images = collection("/1.0/images");
+export const imageAliases = collection("/1.0/images/aliases");
+export const profiles = collection("/1.0/profiles");
+export const projects = collection("/1.0/projects", "state");
+export const networks = collection("/1.0/networks");
+export const pools = collection("/1.0/storage-pools");
+export const certificates = collection("/1.0/certificates");
+export const logins = { ...collection("/1.0/logins"), redeem: "/1.0/logins/redeem", current: "/1.0/logins/current" };
+export const members = collection("/1.0/cluster/members", "state");
+export const operations = collection("/1.0/operations", "websocket");
+export const warnings = collection("/1.0/warnings");
+export const history = collection("/1.0/history", "revert");
+export const volumes = {
+  all: "/1.0/storage-volumes",
+  inPool: (pool: string) => path`/1.0/storage-pools/${pool}/volumes/custom`,
+  one: (pool: string, name: string) => path`/1.0/storage-pools/${pool}/volumes/custom/${name}`,
+};
+
+// These take the URL of their instance or volume.
+export const snapshots = (parent: string) => collection(`${parent}/snapshots`);
+export const backups = (parent: string) => collection(`${parent}/backups`, "export");
+export const logs = (parent: string) => ({ ...collection(`${parent}/logs`), console: `${parent}/console` });
