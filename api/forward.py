@@ -11,10 +11,11 @@ from quart_trio.wrappers import TrioResponse
 
 from lxdnode.api import responses
 from lxdnode.api.auth import IDENTITY_HEADERS, identify, identity_headers
-from lxdnode.api.member_connections import WINDOW, ConnectionBroken, ConnectionPool, MemberConnection
+from lxdnode.api.member_connections import WINDOW, ConnectionPool, MemberConnection
 from lxdnode.api.request import ApiRequest, Body
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.errors import Unavailable
+from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.members.records import is_witness
 from lxdnode.node.state import Node
 from lxdnode.node.trio_util import run_until
@@ -154,14 +155,14 @@ async def _send_request(link: MemberConnection, head: h11.Request, body: Body) -
     if body.buffered is not None or body.is_empty:
         kept = [h11.Data(data=body.buffered)] if body.buffered else []
         await link.send(head, *kept, h11.EndOfMessage())
-        return await _response(link)
+        return await link.response()
     await link.send(head)
     if isinstance(first := await link.next(), h11.Response):
         return first
     received: list[h11.Response] = []
 
     async def listen() -> None:
-        received.append(await _response(link))
+        received.append(await link.response())
 
     async def send_body() -> None:
         async for chunk in body:
@@ -170,13 +171,7 @@ async def _send_request(link: MemberConnection, head: h11.Request, body: Body) -
 
     # The member may respond early and stop reading the body.
     await run_until(send_body, listen)
-    return received[0] if received else await _response(link)
-
-
-async def _response(link: MemberConnection) -> h11.Response:
-    while not isinstance(event := await link.next(), h11.Response):
-        pass
-    return event
+    return received[0] if received else await link.response()
 
 
 async def _relay_response(link: MemberConnection, head: h11.Response, send: Any) -> None:

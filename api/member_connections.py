@@ -12,7 +12,7 @@ import trio
 from lxdnode.api.auth import RequestLimiter
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.errors import Unavailable
-from lxdnode.node.http import h11_limits
+from lxdnode.node.http.connection import ClientConnection
 from lxdnode.node.members.db import find_member
 from lxdnode.node.state import Node
 
@@ -23,51 +23,18 @@ _Key = tuple[int, str, str, str]
 """Pool key: the member's ID, address and key fingerprint, and this member's own key fingerprint."""
 
 
-class ConnectionBroken(Exception):
-    """The connection to a member was lost before its response was complete."""
-
-
-class MemberConnection:
+class MemberConnection(ClientConnection):
     """HTTP connection to another cluster member, used for one forwarded request.
 
     `reused` means that it came from the pool of idle connections, so the member may have just closed it.
     """
 
     def __init__(self, stream: trio.abc.Stream, name: str, reused: bool) -> None:
-        self.stream = stream
+        super().__init__(stream)
         self.name = name
         self.reused = reused
-        self.connection = h11_limits.Connection(h11.CLIENT)
         self.is_last = False
         """Whether the member will close the connection after this request without announcing it."""
-
-    async def send(self, *events: Any) -> None:
-        """Send h11 request events to the member.
-
-        Raises:
-            ConnectionBroken: The connection is closed.
-        """
-        data = b"".join(self.connection.send(event) or b"" for event in events)
-        try:
-            if data:
-                await self.stream.send_all(data)
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise ConnectionBroken(str(error)) from error
-
-    async def next(self) -> Any:
-        """Return the next h11 event of the member's response.
-
-        Raises:
-            ConnectionBroken: The connection closed, or the response is malformed.
-        """
-        try:
-            while (event := self.connection.next_event()) is h11.NEED_DATA:
-                self.connection.receive_data(bytes(await self.stream.receive_some(WINDOW)))
-        except (h11.RemoteProtocolError, trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise ConnectionBroken(str(error)) from error
-        if isinstance(event, h11.ConnectionClosed):
-            raise ConnectionBroken("closed")
-        return event
 
     @property
     def is_done(self) -> bool:

@@ -63,12 +63,49 @@ class StreamedResponse(Protocol):
     def chunks(self) -> AsyncIterator[bytes]: ...
 
 
+class ConnectionBroken(NodeError):
+    """The connection was lost before the response was complete, or the response is malformed."""
+
+
+class ClientConnection:
+    """The client side of HTTP/1.1 on a stream, in h11's events. Methods raise ConnectionBroken."""
+
+    def __init__(self, stream: trio.abc.Stream) -> None:
+        self.stream = stream
+        self.connection = h11_limits.Connection(h11.CLIENT)
+
+    async def send(self, *events: h11.Event) -> None:
+        """Send events of the request in one write."""
+        try:
+            if data := b"".join(self.connection.send(event) or b"" for event in events):
+                await self.stream.send_all(data)
+        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            raise ConnectionBroken(f"the connection to the server broke: {error}") from error
+
+    async def next(self) -> Any:
+        """Return the next event of the response."""
+        await trio.lowlevel.checkpoint()  # One read may contain thousands of events.
+        try:
+            while (event := self.connection.next_event()) is h11.NEED_DATA:
+                self.connection.receive_data(bytes(await self.stream.receive_some(_READ_SIZE)))
+        except (h11.RemoteProtocolError, trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            raise ConnectionBroken(f"the connection to the server broke: {error}") from error
+        if isinstance(event, h11.ConnectionClosed):
+            raise ConnectionBroken("the server closed the connection before its response was complete")
+        return event
+
+    async def response(self) -> h11.Response:
+        """Return the status and headers of the response, skipping informational ones."""
+        while not isinstance(event := await self.next(), h11.Response):
+            pass
+        return event
+
+
 class Exchange:
     """One HTTP request on a stream, whose response body is read in chunks."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
-        self._stream = stream
-        self._connection = h11_limits.Connection(h11.CLIENT)
+        self._connection = ClientConnection(stream)
         self.status = 0
         self.headers: dict[str, str] = {}
 
@@ -76,13 +113,8 @@ class Exchange:
         """Send the request, and read the response's status line and headers into `status` and `headers`."""
         fields = {"host": "lxd-node", "content-length": str(len(body)), **headers}
         head = h11.Request(method=method, target=path, headers=list(fields.items()))
-        events = (head, h11.Data(data=body), h11.EndOfMessage())
-        try:
-            await self._stream.send_all(b"".join(self._connection.send(event) or b"" for event in events))
-        except trio.BrokenResourceError as error:
-            raise NodeError(f"the connection to the server broke: {error}") from error
-        while not isinstance(event := await self._next(), h11.Response):
-            pass
+        await self._connection.send(head, h11.Data(data=body), h11.EndOfMessage())
+        event = await self._connection.response()
         self.status = event.status_code
         self.headers = {name.decode(): value.decode("latin-1") for name, value in event.headers}
 
@@ -92,21 +124,7 @@ class Exchange:
         Raises:
             NodeError: The connection broke before the end of the body.
         """
-        return _Chunks(self._next)
-
-    async def _next(self) -> Any:
-        while True:
-            await trio.lowlevel.checkpoint()  # One read may contain thousands of events.
-            try:
-                event = self._connection.next_event()
-                if event is h11.NEED_DATA:
-                    self._connection.receive_data(bytes(await self._stream.receive_some(_READ_SIZE)))
-                    continue
-            except (h11.RemoteProtocolError, trio.BrokenResourceError) as error:
-                raise NodeError(f"the connection to the server broke: {error}") from error
-            if isinstance(event, h11.ConnectionClosed):
-                raise NodeError("the server closed the connection before its response was complete")
-            return event
+        return _Chunks(self._connection.next)
 
 
 class _Chunks(AsyncIterator[bytes]):

@@ -10,8 +10,9 @@ import pytest
 import trio
 
 from lxdnode.api import forward
-from lxdnode.api.member_connections import ConnectionBroken, MemberConnection
+from lxdnode.api.member_connections import MemberConnection
 from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.members import db as member_db
 from tests.harness.inprocess_api import ApiMember, cluster
 
