@@ -90,13 +90,18 @@ def format_table(header: Sequence[str], rows: Iterable[Sequence[str]], text_colu
     return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, alignment, *rows))
 
 
+def print_comparison(ours: Iterable[Path], baseline: Iterable[Path]) -> None:
+    """Print the comparison of two sets of result files as a Markdown table."""
+    rows = ([name, *format_cells(row)] for name, row in compare(ours, baseline).items())
+    print(format_table(["Measurement", "Ours", "Baseline", "Ratio"], rows))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("files", nargs="+", type=Path)
     parser.add_argument("--versus", nargs="+", type=Path, required=True, help="result files of the baseline")
     options = parser.parse_args()
-    rows = ([name, *format_cells(row)] for name, row in compare(options.files, options.versus).items())
-    print(format_table(["Measurement", "Ours", "Baseline", "Ratio"], rows))
+    print_comparison(options.files, options.versus)
 
 
 if __name__ == "__main__":

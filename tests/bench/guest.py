@@ -1,0 +1,187 @@
+"""`scripts/bench guest`: time `lxc` commands on a Debian guest with systemd and a PostgreSQL database.
+
+Each program and storage driver gets two servers in namespaces of their own. The guest is set up once, and only the
+transfers are repeated. Every round is saved when it ends, as `node-DRIVER-ROUND.json` or `baseline-DRIVER-ROUND.json`.
+"""
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from itertools import pairwise, product
+from pathlib import Path
+
+import psutil
+
+from scripts.busybox import assemble, find_busybox, unified
+from tests.bench.api.measure import Results
+from tests.bench.api.report import print_comparison
+from tests.harness.debian import debian
+
+_PROGRAMS = {"node": (str(Path(sys.executable).with_name("lxd-node")), "daemon"), "baseline": ("lxd", "--group=root")}
+_PORTS = {"local": 8443, "other": 8444}
+_TICK = 0.05
+_TICKER = f"while :; do echo $$EPOCHREALTIME >> /run/ticks; sleep {_TICK}; done"
+_WAIT_UNTIL_READY = "until lxc exec db -- pg_isready -q; do sleep 0.1; done"
+
+
+class Benchmark:
+    """The measurements of one program on one storage driver, with all state in `directory`."""
+
+    def __init__(self, side: str, driver: str, directory: Path) -> None:
+        self._daemon = _PROGRAMS[side]
+        self._driver = driver
+        self._directory = directory
+        self.results = Results(lambda: 0.0)
+
+    def start_servers(self) -> None:
+        """Start the two servers. They end with the PID namespace at the latest."""
+        for server, port in _PORTS.items():
+            with (self._directory / f"{server}.log").open("w") as log:
+                subprocess.Popen(self._daemon, env=self._environment(server), stdout=log, stderr=log)
+            self._run(
+                f"""{self._daemon[0]} waitready --timeout 120
+                lxc storage create default {self._driver} {"" if self._driver == "dir" else "size=12GiB"}
+                lxc profile device add default root disk path=/ pool=default
+                lxc config set core.https_address=127.0.0.1:{port} core.trust_password=bench""",
+                server,
+            )
+        self._run(f"lxc remote add other 127.0.0.1:{_PORTS['other']} --accept-certificate --password bench")
+
+    def stop_servers(self) -> None:
+        self._run("lxc stop --force db")
+        for server in _PORTS:
+            self._run(f"{self._daemon[0]} shutdown", server)
+
+    def create_guests(self, scale: int) -> None:
+        """Create the database guest `db` with pgbench's `scale`, and `history`: 200 MiB in five unchanged snapshots."""
+        self._time("image_import", f"lxc image import {debian()} --alias debian")
+        self._time("first_create", "lxc init debian first")
+        self._time("launch_until_ready", f"lxc launch debian db; {_WAIT_UNTIL_READY}")
+        self._pgbench(f"-q -i -s {scale}")
+        self._run(f"lxc exec db -- systemd-run bash -c '{_TICKER}'")
+        self._time_with_pause("snapshot", "lxc snapshot db s")
+        self._time_with_pause("copy", "lxc copy db twin --instance-only")
+        self._time("delete", "lxc delete twin")
+        (self._directory / "busybox.tar.gz").write_bytes(unified(assemble(find_busybox())))
+        self._run(
+            """lxc image import busybox.tar.gz --alias busybox
+            lxc launch busybox history
+            lxc exec history -- dd if=/dev/urandom of=/root/data bs=1M count=200
+            lxc stop --force history
+            for _ in 1 2 3 4 5; do lxc snapshot history; done"""
+        )
+
+    def measure_transfers(self) -> None:
+        """Run one round, and delete what it has created."""
+        self._time_with_pause("export", "lxc export db db.tar.gz --instance-only")
+        self._add("export_MiB", (self._directory / "db.tar.gz").stat().st_size / 2**20)
+        self._time("import", "lxc import db.tar.gz back")
+        self._time("publish", "lxc publish db/s --alias golden")
+        self._time_with_pause("remote_copy", "lxc copy db other:db --stateless")
+        self._pgbench("-t 200")
+        self._time_with_pause("remote_refresh", "lxc copy db other:db --stateless --refresh")
+        self._time("exec_in", "head -c 500M /dev/zero | lxc exec db -- sh -c 'cat > /dev/null'")
+        self._time("exec_out", "lxc exec db -- head -c 500M /dev/zero > /dev/null")
+        self._copy_snapshots()
+        self._run("rm db.tar.gz; lxc delete back other:db; lxc image delete golden")
+
+    def measure_restore(self) -> None:
+        self._time("restore_until_ready", f"lxc restore db s; {_WAIT_UNTIL_READY}")
+
+    def _copy_snapshots(self) -> None:
+        self._run("lxc storage create other:empty btrfs size=4GiB")
+        used = self._used_bytes()
+        sent = psutil.net_io_counters().bytes_sent
+        self._time("snapshots_copy", "lxc copy history other:history --storage empty")
+        self._add("snapshots_sent_MiB", (psutil.net_io_counters().bytes_sent - sent) / 2**20)
+        self._add("snapshots_occupied_MiB", (self._used_bytes() - used) / 2**20)
+        self._run("lxc delete other:history; lxc storage delete other:empty")
+
+    def _used_bytes(self) -> int:
+        os.sync()
+        return int(json.loads(self._run("lxc query other:/1.0/storage-pools/empty/resources"))["space"]["used"])
+
+    def _pgbench(self, options: str) -> None:
+        self._run(f"lxc exec db -- su postgres -c 'cd; pgbench {options} && psql -c checkpoint'")
+
+    def _time(self, row: str, script: str) -> None:
+        os.sync()
+        started = time.monotonic()
+        self._run(script)
+        self._add(f"{row}_s", time.monotonic() - started)
+
+    def _time_with_pause(self, row: str, script: str) -> None:
+        """Also record the longest time for which the guest did not run."""
+        os.sync()
+        self._run("lxc exec db -- sh -c ': > /run/ticks; sleep 0.2'")
+        self._time(row, script)
+        ticks = map(float, self._run("lxc exec db -- sh -c 'sleep 0.2; cat /run/ticks'").split())
+        self._add(f"{row}_pause_s", max(later - earlier for earlier, later in pairwise(ticks)) - _TICK)
+
+    def _add(self, row: str, value: float) -> None:
+        self.results.add(f"{self._driver}.{row}", round(value, 3))
+
+    def _environment(self, server: str) -> dict[str, str]:
+        return os.environ | {"LXD_DIR": str(self._directory / server), "LXD_CONF": str(self._directory / "client")}
+
+    def _run(self, script: str, server: str = "local") -> str:
+        done = subprocess.run(
+            ["bash", "-ec", script],
+            cwd=self._directory,
+            env=self._environment(server),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=900,
+        )
+        if done.returncode:
+            raise RuntimeError(f"{script} failed: {done.stderr}")
+        return done.stdout
+
+
+def _measure(side: str, driver: str, directory: Path, options: argparse.Namespace) -> None:
+    benchmark = Benchmark(side, driver, directory)
+    benchmark.start_servers()
+    benchmark.create_guests(options.scale)
+    for earlier in options.out.glob(f"{side}-{driver}-*.json"):
+        earlier.unlink()
+    for number in range(1, options.rounds + 1):
+        benchmark.measure_transfers()
+        if number == options.rounds:
+            benchmark.measure_restore()
+        benchmark.results.save(options.out / f"{side}-{driver}-{number}.json", directory)
+        benchmark.results.values.clear()
+    benchmark.stop_servers()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="scripts/bench guest")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--drivers", nargs="+", default=["btrfs", "dir"])
+    parser.add_argument("--sides", nargs="+", choices=_PROGRAMS, default=list(_PROGRAMS), help="the baseline is LXD")
+    parser.add_argument("--scale", type=int, default=20, help="size of the database, about 28 MB each with its log")
+    parser.add_argument("--out", type=Path, help="replaces earlier results of the same side and driver there")
+    parser.add_argument("--inside", nargs=3, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.inside:
+        side, driver, directory = options.inside
+        _measure(side, driver, Path(directory), options)
+        return
+    debian()  # Building the image needs the network.
+    with tempfile.TemporaryDirectory() as scratch:
+        out = options.out or Path(scratch)
+        out.mkdir(parents=True, exist_ok=True)
+        command = ["scripts/isolate", sys.executable, "-m", "tests.bench.guest", *sys.argv[1:], f"--out={out}"]
+        for driver, side in product(options.drivers, options.sides):
+            with tempfile.TemporaryDirectory(prefix="lxd-node-bench.", dir="/tmp") as directory:
+                Path(directory).chmod(0o711)  # Unprivileged containers must be able to traverse it.
+                subprocess.run([*command, "--inside", side, driver, directory], check=True)
+        print_comparison(out.glob("node-*.json"), out.glob("baseline-*.json"))
+
+
+if __name__ == "__main__":
+    main()
