@@ -1,14 +1,35 @@
-"""Validate compression settings for images and backups, and build the compressor commands.
+"""Validate compression settings for images and backups, and run the compressors.
 
 A setting is an algorithm with optional flags, such as `zstd`, `xz -9` or `none`.
 """
 
+import os
 import re
 import shutil
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import IO
+
+import trio
+import zlib_ng
 
 from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
 
+Transform = Callable[[IO[bytes]], Iterable[bytes]]
+"""Reads a tar stream, and yields the blocks to compress instead. It runs in a thread."""
+GZIP = (os.path.realpath(sys.executable), "-S", "/gzip/parallel_gzip.py")
+"""The command that replaces `gzip` in a sandbox that mounts `GZIP_FILES`."""
+GZIP_FILES = {
+    GZIP[-1]: Path(__file__).resolve().with_name("parallel_gzip.py"),
+    "/gzip/zlib_ng": Path(zlib_ng.__file__).resolve().parent,
+    **{prefix: Path(prefix) for prefix in {os.path.realpath(sys.base_prefix)} - {"/usr"}},
+}
 PROGRAMS = ("bzip2", "gzip", "lzma", "pigz", "pzstd", "xz", "zstd")
 """Compressors whose output can be unpacked again."""
 SQUASHFS = "squashfs"
@@ -53,7 +74,7 @@ def is_cheap(name: str) -> bool:
 
 
 def _are_options(program: str, words: list[str]) -> bool:
-    """Return whether all words are options or their values. tar passes them to a shell, so none needs quoting."""
+    """Return whether all words are options or their values."""
     remaining = iter(words)
     for word in remaining:
         if not _OPTION.fullmatch(word):
@@ -63,8 +84,8 @@ def _are_options(program: str, words: list[str]) -> bool:
     return True
 
 
-def command(name: str) -> tuple[str, ...]:
-    """Return the command that compresses stdin to stdout, or () for `none`. squashfs needs a file as stdout.
+def _command(name: str) -> tuple[str, ...]:
+    """Return the command that compresses stdin to stdout. squashfs needs a file as stdout.
 
     Raises:
         DriverError: The algorithm is unknown or not installed.
@@ -75,7 +96,9 @@ def command(name: str) -> tuple[str, ...]:
         raise DriverError(str(error)) from None
     program, *options = name.split()
     if program == "none":
-        return ()
+        return ("cat",)
+    if program == "gzip" and not options:
+        return GZIP
     if program == SQUASHFS:
         return _TAR2SQFS
     if program in ("gzip", "pigz"):
@@ -87,7 +110,45 @@ def command(name: str) -> tuple[str, ...]:
     return (program, "-c", *options)
 
 
-def for_tar(name: str) -> tuple[str, ...]:
-    """Return the tar options that select a compression algorithm."""
-    argv = command(name)
-    return ("-I", " ".join(argv)) if argv else ()
+@asynccontextmanager
+async def compressing(
+    tar: trio.Process, name: str, stdout: int, transform: Transform | None = None
+) -> AsyncIterator[trio.Process]:
+    """Compress the piped output of `tar` in the sandbox, bypassing the event loop, and yield the compressor.
+
+    Args:
+        name: Compression algorithm with its options.
+        stdout: The compressor's output: a descriptor, or `subprocess.PIPE`.
+
+    Raises:
+        DriverError: The algorithm is unknown, or the compressor failed.
+    """
+    argv = _command(name)
+    program = "gzip" if argv == GZIP else argv[0]
+    run = partial(sandbox.running, *argv, name=program, reads=GZIP_FILES if argv == GZIP else {}, stdout=stdout)
+    if transform is None:
+        with _detach(tar.stdout, "rb") as source:
+            async with run(stdin=source.fileno()) as compressor:
+                yield compressor
+        return
+    async with run(stdin=subprocess.PIPE) as compressor:
+        # The thread needs no cancellation: it owns its pipes, and ends with the two processes.
+        thread = ThreadPoolExecutor(1)
+        copied = thread.submit(_copy, _detach(tar.stdout, "rb"), _detach(compressor.stdin, "wb"), transform)
+        thread.shutdown(wait=False)
+        yield compressor
+    await trio.to_thread.run_sync(copied.result, abandon_on_cancel=True)
+
+
+def _detach(pipe: object, mode: str) -> IO[bytes]:
+    """Take a process's pipe away from trio, and return it as a blocking file."""
+    assert isinstance(pipe, trio.lowlevel.FdStream)
+    descriptor = os.dup(pipe.fileno())
+    pipe.close()
+    os.set_blocking(descriptor, True)
+    return open(descriptor, mode)
+
+
+def _copy(source: IO[bytes], target: IO[bytes], transform: Transform) -> None:
+    with suppress(BrokenPipeError), source, target:  # The compressor's exit status reports why it stopped reading.
+        target.writelines(transform(source))

@@ -4,7 +4,7 @@ import os
 import subprocess
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import asynccontextmanager
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -17,7 +17,6 @@ from lxdnode.drivers.images.metadata import NAME
 from lxdnode.drivers.images.tar_unshift import unshift
 from lxdnode.drivers.linux.idmap import IdMap, to_container
 from lxdnode.drivers.linux.walk import walk_bottom_up
-from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.base import is_directory
 
 _BLOCK = 1 << 20
@@ -79,23 +78,14 @@ async def _packing(
     arguments: Sequence[str], reads: sandbox.Mounts, compressor: str, shifted: IdMap, stdout: int
 ) -> AsyncIterator[trio.Process]:
     """Run tar and the compressor, and yield the process that writes the image to `stdout`."""
-    run_tar = partial(sandbox.running, "tar", name=f"packing {reads['/volume']}", reads=reads)
-    if not shifted:
-        async with run_tar(*compressors.for_tar(compressor), *arguments, stdout=stdout) as tar:
-            yield tar
-        return
-    compress = compressors.command(compressor) or ("cat",)
+    transform = partial(unshift, shifted=shifted) if shifted else None
     async with (
-        run_tar(*arguments, stdout=subprocess.PIPE) as tar,
-        sandbox.running(*compress, name=compress[0], stdin=subprocess.PIPE, stdout=stdout) as writer,
-        aclosing(unshift(tar_transfer.blocks(tar), shifted)) as blocks,
+        sandbox.running(
+            "tar", *arguments, name=f"packing {reads['/volume']}", reads=reads, stdout=subprocess.PIPE
+        ) as tar,
+        compressors.compressing(tar, compressor, stdout, transform) as writer,
     ):
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(tar_transfer.feed, writer, blocks)
-                yield writer
-        except ExceptionGroup as group:
-            raise group.exceptions[0] from None
+        yield writer
 
 
 def _owner_maps(root: Path, entries: IdMap, scratch: Path, sandbox_path: str) -> list[str]:

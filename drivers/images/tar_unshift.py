@@ -5,14 +5,14 @@ modifies snapshots. Python's `tarfile` cannot write sparse files.
 """
 
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from collections.abc import Iterator
+from typing import IO
 
-from lxdnode.drivers.chunk_reader import ChunkReader
 from lxdnode.drivers.linux.idmap import IdMap, Translate, translator
 from lxdnode.drivers.linux.idmap_shift import translate_xattr
 
 _BLOCK = 512
-_READ_SIZE = 1 << 16
+_READ_SIZE = 256 << 10
 _SIZE = slice(124, 136)
 _CHECKSUM = slice(148, 156)
 _TYPE = slice(156, 157)
@@ -20,16 +20,15 @@ _XATTR = b"SCHILY.xattr."
 _ACL_ENTRY = re.compile(rb"\b(user|group):(\d+):")
 
 
-async def unshift(stream: AsyncIterator[bytes | bytearray], shifted: IdMap) -> AsyncGenerator[bytes, None]:
+def unshift(reader: IO[bytes], shifted: IdMap) -> Iterator[bytes]:
     """Yield the output of `tar --format=posix` with its extended headers translated. A truncated stream stays so."""
-    reader = ChunkReader(stream)
     translate = translator(shifted, ())
     large_size = 0
-    while len(header := await reader.read(_BLOCK)) == _BLOCK:
+    while len(header := reader.read(_BLOCK)) == _BLOCK:
         size = large_size or int(header[_SIZE].strip(b"\0 ") or b"0", 8)
         padded = size + -size % _BLOCK
         if header[_TYPE] == b"x":
-            if len(body := await reader.read(padded)) < padded:
+            if len(body := reader.read(padded)) < padded:
                 return
             records = list(_records(body[:size]))
             large_size = int(dict(records).get(b"size", 0))  # From 8 GiB, it replaces that of the next header.
@@ -38,7 +37,7 @@ async def unshift(stream: AsyncIterator[bytes | bytearray], shifted: IdMap) -> A
             continue
         large_size = 0
         yield header
-        while data := await reader.read(min(padded, _READ_SIZE)):
+        while data := reader.read(min(padded, _READ_SIZE)):
             padded -= len(data)
             yield data
 

@@ -5,17 +5,17 @@ image is often used repeatedly. File ownership is not shifted.
 """
 
 import errno
-import gzip
 import os
 import shutil
-import zlib
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 
 import trio
+from zlib_ng import gzip_ng, zlib_ng
 
 from lxdnode.drivers import sandbox
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import BACKUP_YAML, STATE, is_directory
@@ -28,6 +28,8 @@ MAX_CACHED_SIZE = 32 << 20
 """Maximum decompressed size in bytes to cache. Above it, writing the files costs more than decompression."""
 _BLOCK = 1 << 20
 _HEAD = 512
+_SMALL_SIZE = 4 << 20
+"""Decompressed size in bytes up to which reading a tarball takes less time than starting a sandbox."""
 _NO_TRAILING_DATA = r"""test "$(
     { tar "$0" -tf /image --ignore-zeros --block-number 2>&1 || echo failed; } | sed -nE '
         /: trailing garbage after EOF|^failed$/ { p; q }
@@ -143,6 +145,8 @@ async def check_complete(archive: Path) -> None:
         if (await trio.Path(archive).stat()).st_size < max(size, _SQUASHFS_SIZE.stop):
             raise DriverError(message)
         return
+    if kind.extension == ".tar.gz" and await compute(_is_small_and_complete, archive):
+        return
     # tar accepts a file that is cut between two members, which only a decompressor would notice.
     endings = "Block of NULs" if kind.extension == ".tar" else "Block of NULs|End of File"
     try:
@@ -158,6 +162,23 @@ async def check_complete(archive: Path) -> None:
             )
     except DriverError as error:
         raise DriverError(message) from error
+
+
+def _is_small_and_complete(archive: Path) -> bool:
+    """Return whether a gzip tarball is small, intact and has an end marker. If not, tar must judge it. Blocks."""
+    if archive.stat().st_size > _SMALL_SIZE:
+        return False
+    try:
+        with gzip_ng.open(archive) as file:
+            while (header := file.read(_HEAD)) != bytes(_HEAD):
+                size = int(header[124:136].strip(b"\0 "), 8)
+                checksum = int(header[148:156].strip(b"\0 "), 8)
+                if checksum != sum(header[:148] + b" " * 8 + header[156:]) or not 0 <= size < _SMALL_SIZE - file.tell():
+                    return False
+                file.seek(size + -size % _HEAD, os.SEEK_CUR)
+            return len(file.read(_BLOCK)) < _BLOCK  # gzip's checksum is verified at the end.
+    except (OSError, EOFError, ValueError, zlib_ng.error):
+        return False
 
 
 async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> None:
@@ -265,7 +286,7 @@ def inflate(archive: Path) -> MemoryFile | None:
     Returns None if the file is too large or corrupt. tar then handles it and reports any error.
     """
     stat_result = archive.stat()
-    # Python skips trailing zero padding byte by byte, and it does not count towards the output.
+    # Trailing zero padding takes time, but does not count towards the output.
     if stat_result.st_size > MAX_CACHED_SIZE:
         return None
     return _inflate(archive, stat_result.st_ino, stat_result.st_size, stat_result.st_mtime_ns)
@@ -275,11 +296,11 @@ def inflate(archive: Path) -> MemoryFile | None:
 def _inflate(archive: Path, *_identity: int) -> MemoryFile | None:
     memory = MemoryFile()
     try:
-        with gzip.open(archive) as file:
+        with gzip_ng.open(archive) as file:
             while data := file.read(_BLOCK):
                 memory.write(data)
                 if memory.size > MAX_CACHED_SIZE:
                     return None
-    except (OSError, EOFError, zlib.error):
+    except (OSError, EOFError, zlib_ng.error):
         return None
     return memory

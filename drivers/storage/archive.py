@@ -3,14 +3,16 @@
 tar runs in the sandbox, so nothing is extracted outside the target volume.
 """
 
-import fcntl
 import hmac
 import os
+import shlex
 import subprocess
 import tempfile
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
+from typing import IO
 
 import trio
 
@@ -29,7 +31,9 @@ CONTAINER, SNAPSHOTS = "backup/container", "backup/snapshots"
 _ATTRIBUTES = ("--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
 _LITERAL_NAMES = ("--no-wildcards", "--no-unquote")
 """Makes tar take the following names literally. A snapshot name may contain `*` or a backslash."""
-_DECOMPRESSORS = {"--xz": "xz", "--lzma": "xz", "--gzip": "gzip", "--bzip2": "bzip2", "--zstd": "zstd"}
+_DECOMPRESSORS = {"--gzip": compressors.GZIP, "--lzma": ("xz",)} | {
+    f"--{name}": (name,) for name in ("xz", "bzip2", "zstd")
+}
 _TEXT_LIMIT = 4 << 20
 """Maximum size in bytes of a metadata file in an untrusted tarball, since it is read into memory."""
 _SIGNATURE_PREFIX = b"lxd-node backup hmac-sha256 "
@@ -37,9 +41,9 @@ _SIGNATURE_SIZE = 512
 """The signature is one tar block after the end-of-archive marker, where tar and LXD ignore it."""
 _FILES_CHANGED = 1
 """tar's exit code when a file changed or vanished while it was read."""
-_READ_SIZE = 1 << 20
+_READ_SIZE = 256 << 10
 _LARGE_RECORDS = "--record-size=128K"
-"""Each write by tar wakes the event loop, and its default record size is only 10 KiB."""
+"""The most that tar reads or writes at once. The default is only 10 KiB."""
 
 
 async def pack(
@@ -134,31 +138,24 @@ async def _write_tarball(
     allowed: Sequence[int] = (0,),
 ) -> None:
     """Run the tar command `argv`, sign its output if there is a `key`, and compress the result into `target`."""
-    compress = compressors.command(compressor) or ("cat",)
+    sign = None if key is None else partial(_signed, key=key)
     with open_private(target) as descriptor:
         async with (
             sandbox.running(
                 *argv, _LARGE_RECORDS, name="tar", reads=reads, stdout=subprocess.PIPE, allowed=allowed
             ) as tar,
-            sandbox.running(*compress, name=compress[0], stdin=subprocess.PIPE, stdout=descriptor) as writer,
+            compressors.compressing(tar, compressor, descriptor, sign),
         ):
-            assert isinstance(tar.stdout, trio.lowlevel.FdStream) and isinstance(writer.stdin, trio.lowlevel.FdStream)
-            for pipe in (tar.stdout, writer.stdin):
-                with suppress(PermissionError):  # The host limits the size of pipes.
-                    fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, _READ_SIZE)
-            async with aclosing(_signed(tar.stdout, key)) as signed:
-                await tar_transfer.feed(writer, signed)
+            pass
         await trio.to_thread.run_sync(os.fdatasync, descriptor)
 
 
-async def _signed(source: trio.abc.ReceiveStream, key: bytes | None) -> AsyncGenerator[bytes, None]:
-    mac = None if key is None else hmac.new(key, digestmod="sha256")
-    while chunk := await source.receive_some(_READ_SIZE):
-        if mac:
-            await trio.to_thread.run_sync(mac.update, chunk)
-        yield bytes(chunk)
-    if mac:
-        yield _signature(mac)
+def _signed(source: IO[bytes], key: bytes) -> Iterator[bytes]:
+    mac = hmac.new(key, digestmod="sha256")
+    while chunk := source.read(_READ_SIZE):
+        mac.update(chunk)
+        yield chunk
+    yield _signature(mac)
 
 
 def _signature(mac: hmac.HMAC) -> bytes:
@@ -240,7 +237,7 @@ async def decompress(archive: Path, target: Path, count: Count | None = None) ->
     option = detect(archive).tar
     if option not in _DECOMPRESSORS:
         return archive
-    await _convert(archive, target, count, _DECOMPRESSORS[option], "--stdout", "--decompress", "--force")
+    await _convert(archive, target, count, "decompressing the backup", *_DECOMPRESSORS[option], "-c", "-d", "-f")
     return target
 
 
@@ -254,24 +251,24 @@ async def convert_squashfs(archive: Path, count: Count | None = None) -> None:
         return
     plain = archive.with_name(f"{archive.name}.tar")
     try:
-        await _convert(archive, plain, count, "sqfs2tar")
+        await _convert(archive, plain, count, "sqfs2tar", "sqfs2tar")
         await trio.Path(plain).replace(archive)
     finally:
         large_files.unlink(plain)
 
 
-async def _convert(archive: Path, target: Path, count: Count | None, *command: str) -> None:
-    reads = {"/archive": archive}
+async def _convert(archive: Path, target: Path, count: Count | None, name: str, *command: str) -> None:
+    run = partial(sandbox.running, name=name, reads={"/archive": archive, **compressors.GZIP_FILES})
     with open_private(target) as descriptor:
         if count is None:
             space = os.statvfs(target.parent)
             max_size = space.f_bavail * space.f_frsize * 9 // 10  # Guard against decompression bombs.
-            await sandbox.run("prlimit", f"--fsize={max_size}", *command, "/archive", reads=reads, stdout=descriptor)
-            return
+            async with run("prlimit", f"--fsize={max_size}", *command, "/archive", stdout=descriptor):
+                return
         async with (
             sandbox.reader_slot(),
             await trio.open_file(descriptor, "wb", closefd=False) as file,
-            sandbox.running(*command, "/archive", name=command[0], reads=reads, stdout=subprocess.PIPE) as process,
+            run(*command, "/archive", stdout=subprocess.PIPE) as process,
         ):
             async for block in tar_transfer.blocks(process):
                 count(len(block))
@@ -299,8 +296,8 @@ async def stream_member(plain: Path, member: str) -> AsyncGenerator[bytes, None]
             yield bytes(block)
 
 
-async def unpack(plain: Path, member: str, volume: Path, *, with_top: bool = False) -> None:
-    """Extract the directory `member` of an uncompressed tarball into an existing volume directory.
+async def unpack(archive: Path, member: str, volume: Path, *, with_top: bool = False) -> None:
+    """Extract the directory `member` of a tarball into an existing volume directory.
 
     Args:
         with_top: Also give `volume` the owner, mode and attributes of `member`. The top directory of a custom volume
@@ -309,7 +306,9 @@ async def unpack(plain: Path, member: str, volume: Path, *, with_top: bool = Fal
     depth = member.count("/") + 1
     # tar skips a member whose whole name is stripped. The flag S leaves the targets of symlinks alone.
     rename = f"--transform=s,^{'/'.join(['[^/]*'] * depth)},.,S" if with_top else f"--strip-components={depth}"
-    options = ("-p", *_ATTRIBUTES, rename, *_LITERAL_NAMES, "-C", "/volume")
+    option = detect(archive).tar
+    decompress = ("-I", shlex.join(compressors.GZIP)) if option == "--gzip" else (option,)
+    options = (*decompress, _LARGE_RECORDS, "-p", *_ATTRIBUTES, rename, *_LITERAL_NAMES, "-C", "/volume")
     async with sandbox.reader_slot():
         await sandbox.run(
             "tar",
@@ -317,7 +316,7 @@ async def unpack(plain: Path, member: str, volume: Path, *, with_top: bool = Fal
             "-xf",
             "/archive",
             member,
-            reads={"/archive": plain},
+            reads={"/archive": archive, **compressors.GZIP_FILES},
             writes={"/volume": volume},
             memory=sandbox.TAR_MEMORY,
         )

@@ -131,13 +131,13 @@ class Images:
         async with incoming.finishing() as files:
             incoming.check(options.expected)
             fingerprint, image = incoming.fingerprint, await describe(files)
-        # The uploader may have split it differently than its author, and all projects share the files of a fingerprint.
-        if options.expected or files.rootfs or not options.is_trusted:
-            with interruptible():
-                await check_file_boundary(files)
-        if not options.is_published:
-            with interruptible():
-                await check_not_truncated(files)
+            # The uploader may have split it unlike its author, and all projects share the files of a fingerprint.
+            if options.expected or files.rootfs or not options.is_trusted:
+                with interruptible():
+                    await check_file_boundary(files)
+            if not options.is_published:
+                with interruptible():
+                    await check_not_truncated(files)
         point_of_no_return()
         created_at, expires_at = options.times or (image.created_at, image.expires_at)
         image = msgspec.structs.replace(

@@ -77,6 +77,8 @@ class Tarball:
 
     async def decompress(self) -> Path:
         """Return the path of the uncompressed tarball, decompressing it first if necessary."""
+        if await trio.Path(self.decompressed_path).exists():
+            return self.decompressed_path
         with interruptible():
             return await archive.decompress(self.path, self.decompressed_path, self.limit.add if self.limit else None)
 
@@ -162,9 +164,10 @@ async def restore(
         view, index = node.store.view(), tarball.index
         inner = await _read_nested_subvolumes(tarball) if index.optimized else ()
         description, saved, snapshots = await _read_metadata(tarball)
-        plain = await tarball.decompress()
+        # A single volume is unpacked straight from the upload, unless its decompressed size must be counted first.
+        path = await tarball.decompress() if snapshots or index.optimized or tarball.limit else tarball.path
         if not options.trusted:
-            await _check_privileges(view, options.project, tarball, [saved, *snapshots], plain)
+            await _check_privileges(view, options.project, tarball, [saved, *snapshots])
         pool = (
             view.get_by_name(POOLS, options.pool)[1].name
             if options.pool
@@ -180,23 +183,21 @@ async def restore(
         entries = (_with_volume(snapshot_from_backup(view, options.project, one), description) for one in snapshots)
         records = await compute(lambda: tuple(snapshot_db.within_bounds(view, entry) for entry in entries))
         origin = BackupSource(
-            path=plain, snapshots=records, backend=index.backend if index.optimized else "", inner=inner
+            path=path, snapshots=records, backend=index.backend if index.optimized else "", inner=inner
         )
         await containers.create(str(uuid.uuid4()), container, origin, operation, requestor)
     finally:
         tarball.discard()
 
 
-async def _check_privileges(
-    view: View, project: str, tarball: Tarball, saved: list[BackupInstance], plain: Path
-) -> None:
+async def _check_privileges(view: View, project: str, tarball: Tarball, saved: list[BackupInstance]) -> None:
     """Refuse a backup that grants privileges or evades a limit, unless it is an unmodified export of this cluster."""
     try:
         await compute(import_policy.check_backup, view, project, tarball.index, saved)
         tarball.check_unsigned()
     except NodeError:  # Only now is it worth reading the whole file to verify the signature.
         key = signing.get_key(view)
-        if key is None or not await trio.to_thread.run_sync(archive.is_signed, plain, key):
+        if key is None or not await trio.to_thread.run_sync(archive.is_signed, await tarball.decompress(), key):
             raise
 
 
