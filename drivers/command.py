@@ -22,6 +22,7 @@ from typing import Self, TypeVar
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import bulk_pipes
 from lxdnode.drivers.linux.process import Process, pids, read_strings, start_time
 
 T = TypeVar("T")
@@ -158,6 +159,9 @@ async def running(
         try:
             if stdin is None and process.stdin is not None:
                 await process.stdin.aclose()
+            for pipe in (process.stdin, process.stdout):
+                if isinstance(pipe, trio.lowlevel.FdStream) and pipe.fileno() >= 0:
+                    bulk_pipes.enlarge(pipe.fileno())
             yield process
             if await process.wait() not in allowed:
                 text = _error_message(stderr_capture.output())

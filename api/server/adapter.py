@@ -216,6 +216,11 @@ class _WebsocketProtocol(H11Protocol):
             stream.connection = cast(Any, MessageSplitter(stream.connection, cast(dict[str, Any], stream.scope)))
         try:
             await super()._handle_events()
+            while (
+                cast(Any, stream.connection).has_more and not stream.closed and stream.buffer.length <= _MESSAGE_LIMIT
+            ):
+                await trio.lowlevel.checkpoint()
+                await stream._handle_events()
         except wsproto.utilities.RemoteProtocolError as error:
             address = self._client.peer.address
             logger.info("client sent an invalid websocket message", address=address, reason=str(error))

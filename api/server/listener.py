@@ -33,8 +33,7 @@ _ACCEPT_BACKOFF = 0.1
 """Seconds to pause accepting when out of descriptors or memory. The kernel queues new connections meanwhile."""
 READ_SIZE = 256 * 2**10
 _MESSAGES_SIZE = 16 * 2**10
-"""Bytes per websocket read, equal to one TLS record. Frames can be six bytes, and parsing them blocks the event loop.
-"""
+"""Bytes per read from a restricted or unknown client's websocket, which bounds the size of its queued messages."""
 KEEP_ALIVE = 120.0
 """Seconds that a connection may be idle, including the time to send the next request's headers."""
 _CATCH_UP_TIMEOUT = 3.0
@@ -91,9 +90,12 @@ class Connection:
         """Return the next data from the client, or b"" on EOF, idle timeout or when the connection is closing."""
         if self.closing:
             return b""
+        size = READ_SIZE
+        if self.is_websocket and (not self.callers or any(caller.account() for caller in self.callers)):
+            size = _MESSAGES_SIZE
         with trio.CancelScope(deadline=self._deadline) as self._reading:
             try:
-                return bytes(await self.stream.receive_some(_MESSAGES_SIZE if self.is_websocket else READ_SIZE))
+                return bytes(await self.stream.receive_some(size))
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 return b""
         return b""

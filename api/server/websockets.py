@@ -2,15 +2,17 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any
+from itertools import groupby, islice
+from typing import Any, cast
 
 import trio
 from wsproto.connection import Connection, ConnectionState
-from wsproto.events import Event, Message
+from wsproto.events import BytesMessage, Event, Message
 
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.budgets import Charge
 from lxdnode.node.errors import OverBudget
+from lxdnode.node.http import websocket_frames
 
 ABNORMAL_CLOSURE = 1006
 """Websocket close code for a connection lost without a close frame (RFC 6455, 7.4.1)."""
@@ -18,6 +20,9 @@ ABNORMAL_CLOSURE = 1006
 
 SPLIT_SIZE = 64 * 2**10
 """Size in bytes at which an incomplete websocket message is delivered as a separate part."""
+_EVENTS_PER_STEP = 256
+"""Frames can be six bytes, and parsing them blocks the event loop."""
+_MIN_JOINED_SIZE = 1024
 _WHOLE = "lxdnode.whole"
 _CHARGE = "lxdnode.charge"
 
@@ -29,7 +34,12 @@ class MessageSplitter:
     """
 
     def __init__(self, connection: Connection, scope: Mapping[str, Any]) -> None:
-        self.receive_data, self.send = connection.receive_data, connection.send
+        websocket_frames.use_native_masking()
+        websocket_frames.join_fragments(connection)
+        self.receive_data = connection.receive_data
+        self.send = connection.send
+        self.has_more = False
+        """Whether `events` must be called again for the data that has been received."""
         self._connection = connection
         self._scope = scope
         self._length = 0
@@ -42,7 +52,9 @@ class MessageSplitter:
 
     def events(self) -> Iterator[Event]:
         """Yield the received websocket events, splitting long messages unless that is disabled."""
-        for event in self._connection.events():
+        events = list(islice(self._connection.events(), _EVENTS_PER_STEP))
+        self.has_more = len(events) == _EVENTS_PER_STEP
+        for event in events if self._scope.get(_WHOLE) else _join_bulk_data(events):
             if isinstance(event, Message) and (charge := self._scope.get(_CHARGE)):
                 _count(charge, len(event.data))
             part = self._cut(event) if isinstance(event, Message) and not self._scope.get(_WHOLE) else event
@@ -59,6 +71,18 @@ class MessageSplitter:
             return event
         self._length, self._is_split = 0, True
         return replace(event, message_finished=True)
+
+
+def _join_bulk_data(events: list[Event]) -> Iterator[Event]:
+    """Join consecutive large parts of a byte stream, because each message takes several steps of the event loop."""
+    for is_bulk, group in groupby(
+        events, lambda one: isinstance(one, BytesMessage) and len(one.data) >= _MIN_JOINED_SIZE
+    ):
+        if is_bulk:
+            parts = cast(list[BytesMessage], list(group))
+            yield replace(parts[-1], data=b"".join(part.data for part in parts))
+        else:
+            yield from group
 
 
 def _count(charge: Charge, size: int) -> None:

@@ -118,8 +118,8 @@ def _read(descriptor: int, max_bytes: int) -> bytes:
 
     A PTY returns 4 KiB per read, less than a thread hop is worth.
     """
-    data = os.read(descriptor, max_bytes)
+    parts = [os.read(descriptor, max_bytes)]
     with suppress(OSError):  # No more data, or EOF. The next read reports which.
-        while len(data) < max_bytes and (more := os.read(descriptor, max_bytes - len(data))):
-            data += more
-    return data
+        while (max_bytes := max_bytes - len(parts[-1])) and (more := os.read(descriptor, max_bytes)):
+            parts.append(more)
+    return b"".join(parts)

@@ -15,8 +15,8 @@ from typing import Protocol
 import trio
 
 from lxdnode.drivers import sandbox
+from lxdnode.drivers.linux import bulk_pipes
 
-_BLOCK = 128 * 1024
 _SENDER = ("-ar", "--devices", "--numeric-ids", "--partial", "--sparse")
 _RECEIVER = ("--server", "-vlogDtpre.iLsfx", "--numeric-ids", "--devices", "--partial", "--sparse")
 EXACT_TIMES = "--modify-window=-1"
@@ -25,6 +25,7 @@ EXACT_TIMES = "--modify-window=-1"
 IN_PLACE = ("--inplace", "--delete-before")
 """Options that need no space for two versions. The destination must have no hard links (`prepare_for_rsync`)."""
 _FEATURES = {
+    "xxhash": ("--checksum-choice=xxh128",),  # LXD's options select MD5, which takes most of the time.
     "xattrs": ("--xattrs", "--filter=-x security.selinux"),
     "delete": ("--delete",),
     "compress": ("--compress", "--compress-level=2"),
@@ -34,8 +35,8 @@ _FEATURES = {
     "in_place": IN_PLACE,
 }
 FEATURES = frozenset(_FEATURES)
-"""Optional rsync features, on which both sides must agree. LXD knows only the first three. `checksum` compares all file
-contents when times are unreliable.
+"""Optional rsync features, on which both sides must agree. LXD knows only `xattrs`, `delete` and `compress`.
+`checksum` compares all file contents when times are unreliable.
 """
 _NO_PATH_CHECKS = "--insecure-links"
 """Stops rsync 3.5 from checking each component of each path for symlinks, which triples the time of `--link-dest`. The
@@ -93,7 +94,9 @@ async def send(volume: Path, connection: Duplex, *, features: Collection[str] = 
     Raises:
         DriverError: rsync failed.
     """
-    inside, outside = os.pipe(), os.pipe()
+    inside = os.pipe()
+    outside = os.pipe()
+    bulk_pipes.enlarge(outside[0])
     # rsync's "remote shell" connects it to our two pipes (bash, because dash has no two-digit descriptors). The shell
     # exits at the peer's EOF, since rsync waits for it before closing its own output.
     joined = f"bash -c 'cat <&0 >&{outside[1]} {inside[0]}<&- & exec cat <&{inside[0]} {outside[1]}>&-'"
@@ -195,7 +198,7 @@ async def _relay(
     """Relay data between rsync and the connection until both directions are closed and rsync has exited."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_feed, connection.receive, to_rsync)
-        while data := await from_rsync.receive_some(_BLOCK):
+        async for data in bulk_pipes.Blocks(from_rsync):
             await connection.send(bytes(data))
         # Sending EOF would make the sender fail, and its error would hide the real cause.
         if from_rsync is process.stdout and await process.wait() == _WRITE_ERROR:

@@ -7,6 +7,7 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers import sandbox
+from lxdnode.drivers.linux.bulk_pipes import Blocks
 
 _ATTRIBUTES = ("--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
 
@@ -41,7 +42,7 @@ async def receive(chunks: AsyncIterator[bytes], volume: Path) -> None:
 def blocks(process: trio.Process) -> AsyncIterator[bytes | bytearray]:
     """Return an async iterator over a process's stdout. It is not a generator, which would need closing on abort."""
     assert process.stdout is not None
-    return process.stdout
+    return Blocks(process.stdout)
 
 
 async def feed(process: trio.Process, chunks: AsyncIterator[bytes]) -> None:

@@ -18,10 +18,12 @@ from lxdnode.node.http.keepalive import enable_tcp_keepalive
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.tls.fingerprint import fingerprint_of, fingerprint_of_pem
 from lxdnode.node.tls.stream import RecordLimitedStream
+from lxdnode.node.trio_util import StreamWrapper
 
 _CONNECT_TIMEOUT = 10.0
 _READ_TIMEOUT = 60.0
 """Seconds without data from a server after which a request fails."""
+_TLS_RECORD = 16 << 10
 _HANDSHAKE_BYTES = 24 * 2**10
 """Maximum bytes that a server may send in a TLS handshake; 3 to 8 KiB is normal.
 
@@ -66,9 +68,7 @@ def pin(certificate: str) -> str:
         raise NodeError("Invalid certificate") from None
 
 
-async def connect_tls(
-    host: str, port: int, pin: str, destinations: DestinationFilter | None = None
-) -> trio.SSLStream[RecordLimitedStream]:
+async def connect_tls(host: str, port: int, pin: str, destinations: DestinationFilter | None = None) -> trio.abc.Stream:
     """Open a TLS connection, verifying the server by the fingerprint `pin` or, if that is empty, by the system CAs.
 
     Raises:
@@ -76,7 +76,26 @@ async def connect_tls(
         OSError: The server is unreachable.
         trio.BrokenResourceError: The handshake or certificate verification failed.
     """
-    return await _start_tls(await _connect_tcp(host, port, destinations), host, pin)
+    return _BulkReader(await _start_tls(await _connect_tcp(host, port, destinations), host, pin))
+
+
+class _BulkReader(StreamWrapper):
+    """TLS stream that returns all records that have arrived. trio takes a step of the event loop for every 16 KiB."""
+
+    def __init__(self, stream: trio.SSLStream[RecordLimitedStream]) -> None:
+        super().__init__(stream)
+        self._tls = stream._ssl_object
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        parts = [await self._stream.receive_some(max_bytes)]
+        try:
+            while max_bytes and parts[-1] and (max_bytes := max_bytes - len(parts[-1])):
+                parts.append(self._tls.read(min(max_bytes, _TLS_RECORD)))
+        except (ssl.SSLWantReadError, ssl.SSLZeroReturnError):
+            pass
+        except ssl.SSLError as error:
+            raise trio.BrokenResourceError(f"TLS failed: {error}") from error
+        return b"".join(parts)
 
 
 async def _connect_tcp(host: str, port: int, destinations: DestinationFilter | None = None) -> trio.SocketStream:

@@ -15,7 +15,7 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import NodeError
 
 CHUNK = 64 * 2**10
-"""Maximum size in bytes of an outgoing binary message."""
+"""Default maximum size in bytes of an outgoing binary message."""
 CONTROL = "control"
 """Name of an operation's control websocket, which carries protocol messages. The others carry byte streams."""
 NO_SECRET = "missing secret"
@@ -132,7 +132,7 @@ async def receive_into(socket: Socket, write: Callable[[bytes], Awaitable[None]]
         return
 
 
-async def send_from(read: Callable[[int], Awaitable[bytes | bytearray]], socket: Socket) -> None:
+async def send_from(read: Callable[[int], Awaitable[bytes | bytearray]], socket: Socket, size: int = CHUNK) -> None:
     """Copy data from `read` to a websocket client, then send the end-of-stream message.
 
     A broken source counts as EOF, because that is how a PTY reports that its last user has closed it.
@@ -142,7 +142,7 @@ async def send_from(read: Callable[[int], Awaitable[bytes | bytearray]], socket:
     """
     while True:
         try:
-            data = await read(CHUNK)
+            data = await read(size)
         except trio.BrokenResourceError:
             data = b""
         if not data:

@@ -11,7 +11,7 @@ from wsproto.connection import ConnectionState
 from wsproto.events import BytesMessage, CloseConnection, Ping, Pong, RejectData, TextMessage
 from wsproto.utilities import LocalProtocolError
 
-from lxdnode.node.http import h11_limits
+from lxdnode.node.http import h11_limits, websocket_frames
 
 _MAX_MESSAGE_BYTES = 16 << 20
 """Maximum message size in bytes. LXD sends messages of up to 4 MiB."""
@@ -74,6 +74,7 @@ async def upgrade(nursery: trio.Nursery, stream: Any, host: str, resource: str) 
 
     If the handshake fails, HandshakeError is raised from the nursery.
     """
+    websocket_frames.use_native_masking()
     client = WSConnection(ConnectionType.CLIENT)
     client.handshake._h11_connection = h11_limits.Connection(h11.CLIENT)
     connection = _Connection(

@@ -40,7 +40,7 @@ _FIELDS = {
     "7 predump bool, 8 rsyncFeatures RsyncFeatures, 9 refresh bool, 12 btrfsFeatures BtrfsFeatures, "
     "1001 volumeConfig Config*",
     "RsyncFeatures": "1 xattrs bool, 2 delete bool, 3 compress bool, 1001 links bool, 1002 acls bool, "
-    "1003 checksum bool, 1004 first_pass_checksum bool, 1005 in_place bool",
+    "1003 checksum bool, 1004 first_pass_checksum bool, 1005 in_place bool, 1006 xxhash bool",
     "BtrfsFeatures": "1 migration_header bool, 2 header_subvolumes bool",
     "IDMapType": "1 isuid bool!, 2 isgid bool!, 3 hostid int32!, 4 nsid int32!, 5 maprange int32!",
     "Config": "1 key string!, 2 value string!",

@@ -62,7 +62,7 @@ _FIRST_PASS_CHECKSUM = frozenset({"first_pass_checksum"})
 time. The second pass over a running source does not, because that source is frozen meanwhile.
 """
 _IN_PLACE = frozenset({"in_place"})
-_OFFERED_FEATURES = frozenset({"xattrs", "delete", "links", "acls"}) | _FIRST_PASS_CHECKSUM | _IN_PLACE
+_OFFERED_FEATURES = frozenset({"xattrs", "delete", "links", "acls", "xxhash"}) | _FIRST_PASS_CHECKSUM | _IN_PLACE
 """Features that the source always offers. LXD knows only the first two."""
 _COMPRESS = frozenset({"compress"})
 _HEADER_TIMEOUT = 30.0

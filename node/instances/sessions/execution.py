@@ -17,11 +17,13 @@ import trio
 
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.linux.blocking_io import close, open_files, run_blocking
+from lxdnode.drivers.linux.bulk_pipes import BULK_SIZE, enlarge
 from lxdnode.drivers.linux.pipes import HostEnd
 from lxdnode.drivers.linux.terminal import resize
-from lxdnode.node.budgets import LOGS
+from lxdnode.node.budgets import LOGS, current_account
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.operation_websockets import (
+    CHUNK,
     CONTROL,
     MALFORMED_MESSAGE_ERRORS,
     OperationWebsockets,
@@ -235,6 +237,9 @@ def _pipes(owner: tuple[int, int]) -> tuple[tuple[int, int, int], tuple[int, int
     read_error, stderr = os.pipe()
     for descriptor in (stdin, stdout, stderr):
         os.fchown(descriptor, *owner)
+    if not current_account():  # The budgets of restricted clients allow for small buffers only.
+        enlarge(stdin)
+        enlarge(stdout)
     return (stdin, stdout, stderr), (ours, read_out, read_error)
 
 
@@ -246,7 +251,7 @@ async def _forward_input(socket: Socket, stdin: HostEnd) -> None:
 async def _forward_output(output: HostEnd, socket: Socket) -> None:
     """Forward a command's output to a websocket. After the client disconnects, the output is discarded."""
     try:
-        await send_from(output.receive_some, socket)
+        await send_from(output.receive_some, socket, CHUNK if current_account() else BULK_SIZE)
     except trio.BrokenResourceError:
         while await output.receive_some():
             continue
