@@ -37,5 +37,5 @@ def _decompress() -> None:
 if __name__ == "__main__":
     try:
         (_decompress if "-d" in sys.argv else _compress)()
-    except (OSError, EOFError, zlib_ng.error) as error:
+    except (OSError, EOFError, zlib_ng.error) as error:  # type: ignore[misc]  # Its stub is wrong.
         sys.exit(f"gzip: {error}")

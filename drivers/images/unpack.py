@@ -177,7 +177,7 @@ def _is_small_and_complete(archive: Path) -> bool:
                     return False
                 file.seek(size + -size % _HEAD, os.SEEK_CUR)
             return len(file.read(_BLOCK)) < _BLOCK  # gzip's checksum is verified at the end.
-    except (OSError, EOFError, ValueError, zlib_ng.error):
+    except (OSError, EOFError, ValueError, zlib_ng.error):  # type: ignore[misc]  # Its stub is wrong.
         return False
 
 
@@ -301,6 +301,6 @@ def _inflate(archive: Path, *_identity: int) -> MemoryFile | None:
                 memory.write(data)
                 if memory.size > MAX_CACHED_SIZE:
                     return None
-    except (OSError, EOFError, zlib_ng.error):
+    except (OSError, EOFError, zlib_ng.error):  # type: ignore[misc]  # Its stub is wrong.
         return None
     return memory

@@ -254,6 +254,19 @@ async def _scratch_volume(driver: Driver, like: Volume) -> AsyncIterator[Volume]
             await driver.delete_volume(scratch)
 
 
+@asynccontextmanager
+async def temporary_clone(driver: Driver, volume: Volume, freezer: Freezer | None) -> AsyncIterator[Path]:
+    """Yield the path of a copy of a volume in its pool, for which `freezer` stops the container's writes."""
+    clone = Volume(Kind.IMAGE, f"{_OWN_SCRATCH}{uuid.uuid4().hex}")
+    try:
+        await driver.copy_volume(volume, clone, freezer=freezer)
+        async with driver.mounted(clone) as path:
+            yield path
+    finally:
+        with trio.CancelScope(shield=True):
+            await driver.delete_volume(clone)
+
+
 async def delete_stale(driver: Driver) -> None:
     """Delete the temporary volumes that a previous daemon process has left in a pool."""
     for path in await trio.Path(driver.path(Volume(Kind.IMAGE, ""))).glob(f"{_SCRATCH}*"):

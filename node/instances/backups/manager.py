@@ -6,14 +6,16 @@ Leftovers from a daemon crash are cleaned up at startup. The snapshot scheduler 
 
 import uuid
 from collections.abc import Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 import trio
 
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import archive, fsutil
+from lxdnode.drivers.storage.base import Freezer
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.backup_paths import backup_path
@@ -21,6 +23,7 @@ from lxdnode.node.instances.backups import format as backup_format
 from lxdnode.node.instances.backups import signing
 from lxdnode.node.instances.intents import readable
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Backup, Expanded, Snapshot, expand
+from lxdnode.node.instances.root_volume import root_volume
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.local_state import log_recovery_errors
@@ -31,6 +34,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage import backup_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import POOLS
+from lxdnode.node.storage.transfer import temporary_clone
 from lxdnode.node.store.tables import Tx, View
 
 _STAGING_PREFIX = ".stage-"
@@ -95,17 +99,27 @@ class Backups:
         return backup.optimized_storage and self._storage.streams.supports_backup(pool)
 
     async def _pack_files(self, container: str, id: str, stage: Path, container_only: bool, compressor: str) -> None:
-        async with self._node.locks.hold(container, Action.BACKUP):
-            readable(self._node, container)
-            instance, live = expand(self._node.store.view(), container), self._runner.live(container)
-            volume = self._storage.container_path(instance.container.pool, instance.qualified_name)
-            if live:
-                await trio.Path(stage).mkdir(mode=0o700)
-                await fsutil.copy_into_empty(volume, stage, freezer=freezer_for(live))
-            else:
-                await self._pack(id, instance, volume, container_only, compressor)
-        if live:
-            await self._pack(id, instance, stage, container_only, compressor)
+        async with AsyncExitStack() as stack:
+            async with self._node.locks.hold(container, Action.BACKUP):
+                readable(self._node, container)
+                instance = expand(self._node.store.view(), container)
+                volume = self._storage.container_path(instance.container.pool, instance.qualified_name)
+                if (live := self._runner.live(container)) is None:
+                    await self._pack(id, instance, volume, container_only, compressor)
+                    return
+                copy = await self._capture(stack, instance, stage, freezer_for(live))
+            await self._pack(id, instance, copy, container_only, compressor)
+
+    async def _capture(self, stack: AsyncExitStack, instance: Expanded, stage: Path, freezer: Freezer | None) -> Path:
+        """Return a consistent copy of a running container: a clone that lasts as long as `stack`, or `stage`."""
+        driver = self._storage.driver(instance.container.pool)
+        volume = root_volume(instance.container)
+        if driver.capabilities.subvolumes:
+            with suppress(DriverError):  # A full pool must not prevent a backup.
+                return await stack.enter_async_context(temporary_clone(driver, volume, freezer))
+        await trio.Path(stage).mkdir(mode=0o700)
+        await fsutil.copy_into_empty(driver.path(volume), stage, freezer=freezer)
+        return stage
 
     async def _pack(self, id: str, instance: Expanded, volume: Path, container_only: bool, compressor: str) -> None:
         snapshots = self._snapshots(instance, container_only)
