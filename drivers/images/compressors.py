@@ -125,13 +125,13 @@ async def compressing(
     """
     argv = _command(name)
     program = "gzip" if argv == GZIP else argv[0]
-    run = partial(sandbox.running, *argv, name=program, reads=GZIP_FILES if argv == GZIP else {}, stdout=stdout)
+    sandboxed = partial(sandbox.running, *argv, name=program, reads=GZIP_FILES if argv == GZIP else {}, stdout=stdout)
     if transform is None:
         with _detach(tar.stdout, "rb") as source:
-            async with run(stdin=source.fileno()) as compressor:
+            async with sandboxed(stdin=source.fileno()) as compressor:
                 yield compressor
         return
-    async with run(stdin=subprocess.PIPE) as compressor:
+    async with sandboxed(stdin=subprocess.PIPE) as compressor:
         # The thread needs no cancellation: it owns its pipes, and ends with the two processes.
         thread = ThreadPoolExecutor(1)
         copied = thread.submit(_copy, _detach(tar.stdout, "rb"), _detach(compressor.stdin, "wb"), transform)

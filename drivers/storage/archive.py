@@ -258,17 +258,17 @@ async def convert_squashfs(archive: Path, count: Count | None = None) -> None:
 
 
 async def _convert(archive: Path, target: Path, count: Count | None, name: str, *command: str) -> None:
-    run = partial(sandbox.running, name=name, reads={"/archive": archive, **compressors.GZIP_FILES})
+    sandboxed = partial(sandbox.running, name=name, reads={"/archive": archive, **compressors.GZIP_FILES})
     with open_private(target) as descriptor:
         if count is None:
             space = os.statvfs(target.parent)
             max_size = space.f_bavail * space.f_frsize * 9 // 10  # Guard against decompression bombs.
-            async with run("prlimit", f"--fsize={max_size}", *command, "/archive", stdout=descriptor):
+            async with sandboxed("prlimit", f"--fsize={max_size}", *command, "/archive", stdout=descriptor):
                 return
         async with (
             sandbox.reader_slot(),
             await trio.open_file(descriptor, "wb", closefd=False) as file,
-            run(*command, "/archive", stdout=subprocess.PIPE) as process,
+            sandboxed(*command, "/archive", stdout=subprocess.PIPE) as process,
         ):
             async for block in tar_transfer.blocks(process):
                 count(len(block))

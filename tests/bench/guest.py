@@ -16,7 +16,7 @@ from pathlib import Path
 
 import psutil
 
-from scripts.busybox import assemble, find_busybox, unified
+from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.bench.api.measure import Results
 from tests.bench.api.report import print_comparison
 from tests.harness.debian import debian
@@ -175,7 +175,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         out = options.out or Path(scratch)
         out.mkdir(parents=True, exist_ok=True)
-        command = ["scripts/isolate", sys.executable, "-m", "tests.bench.guest", *sys.argv[1:], f"--out={out}"]
+        command = ["scripts/lib/isolate", sys.executable, "-m", "tests.bench.guest", *sys.argv[1:], f"--out={out}"]
         for driver, side in product(options.drivers, options.sides):
             with tempfile.TemporaryDirectory(prefix="lxd-node-bench.", dir="/tmp") as directory:
                 Path(directory).chmod(0o711)  # Unprivileged containers must be able to traverse it.

@@ -89,7 +89,8 @@ def test_interrupted_publish_leaves_no_file(server: Daemon, body: dict[str, obje
     images, known = server.directory / "images", server.get("/1.0/images")
     files = set(images.iterdir())
     wanted = {"source": {"type": "container", "name": "c1"}, "properties": {"cut": "short"}}
-    assert server.request("POST", "/1.0/images", wanted)[0] == 202
+    slow = wanted | {"compression_algorithm": "gzip -9"}
+    assert server.request("POST", "/1.0/images", slow)[0] == 202
     within(10, "packing", lambda: set(images.iterdir()) - files)
     restart(server)
     within(5, "the partial image file is deleted", lambda: set(images.iterdir()) == files)

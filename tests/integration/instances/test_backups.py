@@ -1,5 +1,6 @@
 """Creating, exporting and importing container backups, including after a daemon crash."""
 
+import gzip
 import io
 import tarfile
 from collections.abc import Iterator
@@ -298,7 +299,8 @@ def large(server: Daemon) -> Iterator[str]:
 @pytest.mark.slow
 def test_interrupted_backup_is_deleted_at_restart(server: Daemon, large: str) -> None:
     server.put(f"/1.0/containers/{large}/state", {"action": "start"})
-    assert server.request("POST", f"/1.0/containers/{large}/backups", {"name": "cut"})[0] == 202
+    slow = {"name": "cut", "compression_algorithm": "xz"}
+    assert server.request("POST", f"/1.0/containers/{large}/backups", slow)[0] == 202
     directory = server.directory / "backups"
     within(10, "packing", lambda: list(directory.iterdir()))
     server.kill()
@@ -315,7 +317,8 @@ def test_interrupted_import_is_rolled_back_at_restart(server: Daemon, large: str
     content = export(server, large)
     server.delete(f"/1.0/containers/{large}")
     volumes = [server.directory / f"storage-pools/default/{kind}/{large}" for kind in ("containers", "snapshots")]
-    assert server.request("POST", "/1.0/containers", content, HEADERS)[0] == 202
+    slow = tarfile.TarInfo("backup/container/rootfs/rewritten").tobuf() * 100_000 + gzip.decompress(content)
+    assert server.request("POST", "/1.0/containers", slow, HEADERS)[0] == 202
     within(scaled_timeout(10), "unpacking", lambda: (volumes[0] / "rootfs").exists())
     server.kill()
     server.start().wait_ready()

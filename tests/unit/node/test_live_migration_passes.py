@@ -83,7 +83,7 @@ async def test_container_resumes_if_sink_goes_silent(tmp_path: Path, monkeypatch
 
 
 class SlowSink:
-    """A live migration sink that reads one message per 50 ms from `socket` once the container is frozen.
+    """A live migration sink that reads 64 KiB per 50 ms from `socket` once the container is frozen.
 
     `stood` records when the container is frozen and resumed.
     """
@@ -101,8 +101,9 @@ class SlowSink:
         receive = wire.receive
 
         async def slowly() -> Any:
-            await trio.sleep(0.05 if self.stood and name == self._socket else 0)
-            return await receive()
+            message = await receive()
+            await trio.sleep(0.05 * len(message) / 65536 if self.stood and name == self._socket else 0)
+            return message
 
         wire.receive = slowly
         return wire
@@ -177,7 +178,7 @@ async def test_final_pass_includes_concurrent_renames_and_mmap_writes(tmp_path: 
     async def send_and_rename(message: str | bytes) -> None:
         nonlocal messages
         messages += 1
-        if messages == 20:  # While the large file is being sent.
+        if messages == 10:  # While the large file is being sent.
             (source / "current").rename(source / "old")
             (source / "release/one").rename(source / "current")
         await send_message(message)
