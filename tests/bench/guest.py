@@ -143,7 +143,18 @@ class Benchmark:
         return done.stdout
 
 
+def _mount_new_file_system(directory: Path) -> None:
+    """Put ext4 on a loop file, as a btrfs pool is. On the host's, a program would pay for the other's deleted files."""
+    script = """truncate --size 24G "$0/disk"
+        mkfs.ext4 -q -E lazy_itable_init=1,lazy_journal_init=1 "$0/disk"
+        mount -o loop,noinit_itable "$0/disk" "$0"
+        losetup --direct-io=on "$(findmnt -no SOURCE "$0")" || true"""
+    subprocess.run(["sh", "-ec", script, directory], check=True)
+
+
 def _measure(side: str, driver: str, directory: Path, options: argparse.Namespace) -> None:
+    if driver == "dir":
+        _mount_new_file_system(directory)
     benchmark = Benchmark(side, driver, directory)
     benchmark.start_servers()
     benchmark.create_guests(options.scale)

@@ -13,9 +13,9 @@ _MET, _MISSED = "tab:blue", "tab:orange"
 
 
 def _ratios() -> Any:
-    figure = Figure(figsize=(8, 4.5), layout="constrained")
-    axes = figure.subplots()
     shown = [target for target in reversed(targets()) if not target.absolute]
+    figure = Figure(figsize=(8, 1 + len(shown) / 4), layout="constrained")
+    axes = figure.subplots()
     titles = [target.title for target in shown]
     colors = [_MET if target.is_met else _MISSED for target in shown]
     axes.barh(titles, [target.row.ratio or 0 for target in shown], color=colors)

@@ -10,8 +10,19 @@ from tests.bench.api.report import Comparison, compare
 
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "tests/bench/results/current"
-MODES = ("density", "load", "cluster")
+MODES = ("density", "load", "cluster", "guest")
 """The modes of scripts/bench that compare with LXD. Each has a directory in `RESULTS`."""
+_GUEST_TARGETS = {
+    "export_s": ("export", 0.4),
+    "publish_s": ("publish", 0.4),
+    "import_s": ("import", 0.8),
+    "remote_copy_s": ("copy to another server", 0.8),
+    "remote_refresh_s": ("refresh that copy", 0.5),
+    "exec_in_s": ("500 MB into exec", 1.0),
+    "exec_out_s": ("500 MB out of exec", 1.0),
+    "export_MiB": ("size of the export", 1.1),
+}
+_SNAPSHOTS_LIMIT_MIB = 240
 
 
 @dataclass(frozen=True)
@@ -55,7 +66,7 @@ def commit_comparison(through: str, clients: str) -> Comparison:
 
 def targets() -> list[Target]:
     """Return the measurements that have a target."""
-    density, server, cluster = map(comparisons, MODES)
+    density, server, cluster, guest = map(comparisons, MODES)
     return [
         Target("Full host: list with state", density["list_with_state"], 0.25),
         Target("Full host: launch", density["launch_last"], 0.25),
@@ -73,4 +84,16 @@ def targets() -> list[Target]:
         Target("GET /1.0 over TLS, 32 clients", server["a.get_https.conc32"], 1),
         Target("Profile write through a follower", cluster["profile_post.nonleader.seq"], 0.4),
         Target("One durable commit (against etcd)", commit_comparison("leader", "seq"), 1.1),
+        *filter(None, map(_guest_target, guest.values())),
     ]
+
+
+def _guest_target(row: Comparison) -> Target | None:
+    driver, _, name = row.name.partition(".")
+    if name in _GUEST_TARGETS:
+        title, limit = _GUEST_TARGETS[name]
+        return Target(f"Debian on {driver}: {title}", row, limit)
+    if name in ("snapshots_sent_MiB", "snapshots_occupied_MiB"):
+        title = f"200 MiB, five snapshots, {driver} to btrfs: {name.split('_')[1]}"
+        return Target(title, row, _SNAPSHOTS_LIMIT_MIB, absolute=True)
+    return None

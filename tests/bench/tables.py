@@ -48,7 +48,9 @@ def _machine() -> str:
 def _runs() -> str:
     files = {mode: sorted((RESULTS / mode).glob("node-*.json")) for mode in MODES}
     files |= {mode: [RESULTS / f"{mode}.json"] for mode in ("store", "scale", "soak")}
-    rows = ([f"`{mode}`", (run := load(str(paths[0])))["date"], run["commit"]] for mode, paths in files.items())
+    rows = (
+        [f"`{mode}`", (run := load(str(paths[0])))["date"], run["commit"]] for mode, paths in files.items() if paths
+    )
     return format_table(["Benchmark", "Date", "Commit"], rows, text_columns=3)
 
 
