@@ -241,6 +241,10 @@ class Driver(ABC):
         """
         raise self._no_block_volumes()
 
+    async def copy_disk(self, volume: Volume, disk: Path) -> None:
+        """Like `write_disk`, but from the `disk` of another volume, whatever its size."""
+        raise self._no_block_volumes()
+
     def _no_block_volumes(self) -> DriverError:
         return DriverError(f'Storage pool "{self.pool}" does not support block volumes')
 

@@ -3,6 +3,7 @@
 Containers cannot reach the file. The functions take the volume's path and raise `DriverError` on failure.
 """
 
+import errno
 import os
 import stat
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
@@ -69,6 +70,32 @@ async def write(volume: Path, pieces: AsyncIterator[bytes], *, max_size: int) ->
         await trio.to_thread.run_sync(os.ftruncate, file, end)
 
 
+async def copy(volume: Path, disk: Path) -> None:
+    """Replace a block volume's contents with those of another disk image. The caller must sync the volume."""
+    async with _opened(disk.parent, os.O_RDONLY, disk.name) as source, _opened(volume, os.O_RDWR | os.O_CREAT) as file:
+        await trio.to_thread.run_sync(_copy_changes, source, file)
+
+
+def _copy_changes(source: int, file: int) -> None:
+    """Make two files equal, without reading the holes that they have in common."""
+    size = os.fstat(source).st_size
+    os.ftruncate(file, size)
+    offset = 0
+    while (offset := min(_next_data(one, offset, size) for one in (source, file))) < size:
+        trio.from_thread.check_cancelled()
+        _update(file, offset, os.pread(source, _CHUNK_SIZE, offset))
+        offset += _CHUNK_SIZE
+
+
+def _next_data(file: int, offset: int, size: int) -> int:
+    try:
+        return os.lseek(file, offset, os.SEEK_DATA)
+    except OSError as error:
+        if error.errno != errno.ENXIO:
+            raise
+        return size
+
+
 def _update(file: int, offset: int, piece: bytes) -> None:
     """Write a chunk only if it differs, which preserves holes and extents shared with snapshots."""
     if os.pread(file, len(piece), offset).ljust(len(piece), b"\0") != piece:
@@ -78,15 +105,15 @@ def _update(file: int, offset: int, piece: bytes) -> None:
 
 
 @asynccontextmanager
-async def _opened(volume: Path, flags: int) -> AsyncIterator[int]:
+async def _opened(volume: Path, flags: int, name: str = FILE) -> AsyncIterator[int]:
     try:
-        file = await trio.to_thread.run_sync(_open, volume / FILE, flags)
+        file = await trio.to_thread.run_sync(_open, volume / name, flags)
         try:
             yield file
         finally:
             os.close(file)
     except OSError as error:
-        raise DriverError(f"Failed to access disk image {volume / FILE}: {error.strerror}") from None
+        raise DriverError(f"Failed to access disk image {volume / name}: {error.strerror}") from None
 
 
 def _open(image: Path, flags: int) -> int:

@@ -31,13 +31,13 @@ class Stage:
     """
 
     def __init__(self, driver: Driver, container: Volume, volume: Volume) -> None:
-        self._driver = driver
+        self.driver = driver
         self._container = container
         self.volume = volume
 
     async def create(self) -> None:
         """Create the stage's volume."""
-        await self._driver.copy_volume(self._container, self.volume)
+        await self.driver.copy_volume(self._container, self.volume)
 
     async def update(self, transfer: Transfer, *, is_repeated: bool = False) -> None:
         """Update the staged files.
@@ -45,14 +45,14 @@ class Stage:
         Args:
             is_repeated: This is the second pass over a running source, which is frozen and waiting.
         """
-        async with self._driver.mounted(self.volume) as path:
+        async with self.driver.mounted(self.volume) as path:
             if not is_repeated:
                 await fsutil.prepare_for_rsync(path)
             await transfer(rsync.Destination(path))
 
     async def commit(self) -> None:
         """Replace the container's files with the staged ones. This can be repeated after a crash."""
-        await self._driver.restore_volume(self.volume, self._container)
+        await self.driver.restore_volume(self.volume, self._container)
 
     async def clean_up(self) -> None:
         """Delete temporary data other than the stage's volume."""
@@ -67,18 +67,18 @@ class _HardLinkStage(Stage):
 
     @property
     def _work(self) -> Path:
-        return self._driver.path(self._container) / _WORK
+        return self.driver.path(self._container) / _WORK
 
     @property
     def _replaced(self) -> Path:
         """Where the container's previous files are after the commit."""
-        return self._driver.path(Volume(self.volume.kind, f"{self.volume.name}.old"))
+        return self.driver.path(Volume(self.volume.kind, f"{self.volume.name}.old"))
 
     async def create(self) -> None:
-        await self._driver.create_volume(self.volume)
+        await self.driver.create_volume(self.volume)
 
     async def update(self, transfer: Transfer, *, is_repeated: bool = False) -> None:
-        stage, work = self._driver.path(self.volume), self._work
+        stage, work = self.driver.path(self.volume), self._work
         await fsutil.remove(work)
         await trio.Path(work).mkdir(mode=0o700)
         is_first = not await trio.Path(stage / "rootfs").exists()
@@ -94,7 +94,7 @@ class _HardLinkStage(Stage):
         await trio.to_thread.run_sync(_rename, work / "next", stage)
 
     async def commit(self) -> None:
-        stage, container = self._driver.path(self.volume), self._driver.path(self._container)
+        stage, container = self.driver.path(self.volume), self.driver.path(self._container)
         await trio.to_thread.run_sync(_replace, container, stage, self._replaced)
         await fsutil.sync_directories(container.parent, stage.parent)
 
@@ -102,7 +102,7 @@ class _HardLinkStage(Stage):
         await fsutil.remove(self._work)
         if await trio.Path(self._replaced).exists():
             await trio.to_thread.run_sync(
-                _rename, self._replaced, self._driver.mount_point / f"{_REPLACED}{uuid.uuid4()}"
+                _rename, self._replaced, self.driver.mount_point / f"{_REPLACED}{uuid.uuid4()}"
             )
 
 

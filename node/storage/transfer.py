@@ -131,7 +131,7 @@ class _EmptyStage(Stage):
         self._basis = basis
 
     async def update(self, transfer: Transfer, *, is_repeated: bool = False) -> None:
-        mounted = self._driver.mounted
+        mounted = self.driver.mounted
         async with mounted(self.volume) as path, mounted(self._basis) if self._basis else nullcontext() as basis:
             await transfer(Destination(path, basis=basis))
 
@@ -153,6 +153,10 @@ class LocalSource:
     is_incremental = True
 
     async def transfer(self, stage: Stage, snapshot: str) -> None:
+        if stage.volume.is_block:
+            async with self.driver.disk(self.parts[snapshot]) as disk:
+                await stage.driver.copy_disk(stage.volume, disk)
+            return
         freezer = None if snapshot else self.freezer
         limit = self.driver.config.get("rsync.bwlimit", "")
         async with self.driver.mounted(self.parts[snapshot]) as path:

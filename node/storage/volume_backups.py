@@ -215,7 +215,7 @@ class VolumeBackups:
                     if index.optimized:
                         await self._streams.unpack_volumes(driver.pool, plain, index.backend, parts)
                         return
-                    source = _DiskImages(driver, plain) if target.volume.is_block else TarballSource(unpack)
+                    source = _DiskImages(plain) if target.volume.is_block else TarballSource(unpack)
                     sizes = {name: size_of(part) for name, part in parts.items() if is_limited}
                     await Receiver(driver, source, sizes=sizes).receive(parts)
 
@@ -224,12 +224,11 @@ class VolumeBackups:
 
 @dataclass(frozen=True)
 class _DiskImages:
-    """The disk images in an uncompressed tarball, as the source of a block volume in the pool `driver`."""
+    """The disk images in an uncompressed tarball, as the source of a block volume."""
 
-    driver: Driver
     plain: Path
     is_incremental = True
 
     async def transfer(self, stage: Stage, snapshot: str) -> None:
         async with aclosing(archive.stream_member(self.plain, f"{archive.volume_member(snapshot)}.img")) as chunks:
-            await self.driver.write_disk(stage.volume, chunks)
+            await stage.driver.write_disk(stage.volume, chunks)

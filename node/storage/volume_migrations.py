@@ -137,18 +137,17 @@ async def _fill(
     await sink.send_header(
         driver.config, is_block=requested.is_block, only=snapshots if old else None, in_place=updates_in_place(driver)
     )
-    source = _MigrationSource(sink, requested, driver, bool(old) or requested.is_block or sink.compares_contents)
+    source = _MigrationSource(sink, requested, bool(old) or requested.is_block or sink.compares_contents)
     with interruptible():
         await Receiver(driver, source, sizes=quotas if is_limited else {}).receive(parts, old)
 
 
 @dataclass(frozen=True)
 class _MigrationSource:
-    """The passes of an incoming migration of the volume `requested` into the pool `driver`."""
+    """The passes of an incoming migration of the volume `requested`."""
 
     sink: Sink
     requested: Volume
-    driver: Driver
     is_incremental: bool
 
     async def transfer(self, stage: Stage, snapshot: str) -> None:
@@ -156,7 +155,7 @@ class _MigrationSource:
         if self.requested.is_block:
             # In a refresh, the disk may have grown beyond the size of the existing volume.
             volume = replace(stage.volume, config=self.requested.config)
-            await self.sink.receive_stream(label, partial(self.driver.write_disk, volume))
+            await self.sink.receive_stream(label, partial(stage.driver.write_disk, volume))
         else:
             await stage.update(partial(self.sink.receive_files, name=label))
 

@@ -20,6 +20,7 @@ from lxdnode.node.storage import transfer
 from lxdnode.node.storage.import_checks import validate_volume
 from lxdnode.node.storage.instance_snapshots import container_volumes
 from tests.harness.fakes.websocket_pair import websocket_pair
+from tests.harness.snapshot_history import occupied
 
 pytestmark = pytest.mark.skipif(os.getuid() != 0, reason="needs root")
 
@@ -100,6 +101,28 @@ async def test_copy_from_another_driver_has_the_files_of_the_frozen_source(pool:
     assert (pool.path(volumes[-1]) / "two").read_text() == "new"
     for volume in volumes:
         assert await rsync.is_identical(origin.path(volume), pool.path(volume))
+
+
+async def test_disks_share_unchanged_blocks_and_holes_are_not_read(pool: Driver, tmp_path: Path) -> None:
+    """Reading the terabyte would exceed the test's time limit."""
+    origin = find("dir")(tmp_path, "plain", {})
+    await origin.create()
+    data = os.urandom(4 * MIB)
+    volumes = [Volume(kind, "v", {"size": "1TiB"}, "block") for kind in (Kind.CUSTOM_SNAPSHOT, Kind.CUSTOM)]
+    marks = dict(zip(volumes, (1 << 30, 1 << 35), strict=True))
+    for volume, mark in marks.items():
+        await origin.create_volume(volume)
+        await origin.grow_disk(volume)
+        async with origin.disk(volume) as disk, await trio.open_file(disk, "r+b") as file:
+            os.pwrite(file.fileno(), data, 0)
+            os.pwrite(file.fileno(), b"x", mark)
+    await transfer.copy(pool, origin, volumes, volumes)
+    for volume, expected in zip(volumes, (b"x\0", b"\0x"), strict=True):
+        assert await pool.disk_size(volume) == 1 << 40
+        async with pool.disk(volume) as disk, await trio.open_file(disk, "rb") as copied:
+            assert await copied.read(len(data)) == data
+            assert b"".join(os.pread(copied.fileno(), 1, mark) for mark in marks.values()) == expected
+    assert occupied(pool.mount_point) < 1.2 * len(data)
 
 
 @pytest.mark.parametrize("hostile", [*PARTS, None])

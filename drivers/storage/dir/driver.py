@@ -266,6 +266,9 @@ class Dir(Driver):
     async def write_disk(self, volume: Volume, chunks: AsyncIterator[bytes]) -> None:
         await block_volume_files.write(self.path(volume), chunks, max_size=block_volume_files.size_of(volume.config))
 
+    async def copy_disk(self, volume: Volume, disk: Path) -> None:
+        await block_volume_files.copy(self.path(volume), disk)
+
     async def configure_volume(self, volume: Volume) -> None:
         """Do nothing: volumes of this driver have no settings other than their size."""
 
