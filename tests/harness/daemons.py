@@ -392,11 +392,19 @@ class Cluster:
         return self
 
     def form(self, **preseed: Any) -> "Cluster":
-        """Bootstrap the cluster on the first member and join the others one at a time."""
+        """Bootstrap the cluster on the first member and join the others one at a time.
+
+        With three or more members, wait for the voters, which the leader promotes in the background.
+        """
         self.members[0].bootstrap(**preseed)
         for member in self.members[1:]:
             self.join(member)
+        if len(self.members) >= 3:
+            within(30, "every member knows three voters", self._has_three_voters)
         return self
+
+    def _has_three_voters(self) -> bool:
+        return all(len(member.get("/internal/cluster/status")["raft"]["voters"]) >= 3 for member in self.members)
 
     def join(self, member: Daemon, through: Daemon | None = None) -> None:
         """Join a new member through `through`, by default the first member."""

@@ -27,13 +27,14 @@ with socket.create_connection(("10.95.0.1", 53)) as own:
 @pytest.mark.parametrize("has_died", [False, True])
 def test_open_dns_connection_does_not_block_dnsmasq_restart(guest: Guest, has_died: bool) -> None:
     """A child of dnsmasq serves the connection and inherits all of its parent's sockets."""
+    note = settled_dnsmasq(guest.server)
     guest.power("start")
     within(20, "the container has a default route", lambda: "default" in guest.run("ip route")[1])
     with subprocess.Popen([*inside(guest), _HOLD], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline()
         if has_died:
-            os.kill(int((guest.server.directory / "networks/lxdbr0/dnsmasq.pid").read_text()), signal.SIGKILL)
+            os.kill(int(note.read_text()), signal.SIGKILL)
         guest.server.lxc("network", "set", "lxdbr0", "dns.domain", f"other{has_died:d}")
         assert guest.run("udhcpc -n -q -t 3 -T 1 -i eth0 -s /bin/true")[0] == 0
 

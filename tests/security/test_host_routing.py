@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.harness.attacks.guest import Guest, inside
+from tests.harness.daemons import within
 from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
@@ -49,6 +50,13 @@ with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as sende
 """Script that sends an ICMP redirect as the gateway 192.0.2.254: route 198.51.100.1 via 192.0.2.253."""
 
 
+def _bring_up(guest: Guest) -> None:
+    """Bring eth0 up, and wait for duplicate address detection at both of its ends."""
+    assert guest.run("ip link set eth0 up; sleep 3")[0] == 0
+    usable = [*inside(guest)[:-2], "ip", "-6", "address", "show", "dev", "eth0", "-tentative"]
+    within(20, "the container has a link-local address", lambda: "fe80:" in run(*usable))
+
+
 @pytest.mark.parametrize("nic", [{"nictype": "bridged", "parent": "lxdbr0"}, {"nictype": "p2p"}])
 @pytest.mark.parametrize("moment", ["from the start", "plugged"])
 def test_host_ignores_router_advertisements_from_container(guest: Guest, nic: dict[str, str], moment: str) -> None:
@@ -57,7 +65,7 @@ def test_host_ignores_router_advertisements_from_container(guest: Guest, nic: di
     guest.add_devices(**(wanted if moment == "from the start" else {"eth0": {"type": "none"}}))
     guest.power("start")
     guest.add_devices(**wanted)
-    assert guest.run("ip link set eth0 up; sleep 3")[0] == 0  # Wait for duplicate address detection.
+    _bring_up(guest)
     run(*inside(guest), _ADVERTISE)
     run(*inside(guest), _PAST_THE_BRIDGE)
     assert run(*guest.server.host.enter, "ip", "-6", "route", "show", "default") == ""
@@ -104,7 +112,7 @@ def test_host_ignores_router_advertisements_after_mtu_increase(guest: Guest) -> 
         guest.server.lxc("network", "unset", "small", "bridge.mtu")
         guest.add_devices(eth0={"type": "nic", "name": "eth0", "network": "small"})
         guest.power("start")
-        assert guest.run("ip link set eth0 up; sleep 3")[0] == 0  # Wait for duplicate address detection.
+        _bring_up(guest)
         run(*inside(guest), _ADVERTISE)
         assert run(*guest.server.host.enter, "ip", "-6", "route", "show", "default") == ""
     finally:

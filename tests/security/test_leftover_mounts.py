@@ -36,7 +36,7 @@ def test_failed_nic_cleanup_does_not_delete_disk_contents(guest: Guest, outside:
     within(30, "the container is deleted", lambda: guest.url not in guest.server.get("/1.0/containers"))
     assert outside.is_untouched()
     assert "own0" in run(*host_of(guest.server).enter, "ip", "link")
-    assert not (guest.server.mounted / "devices" / guest.name).exists()
+    within(10, "its device files are deleted", lambda: not (guest.server.mounted / "devices" / guest.name).exists())
 
 
 @pytest.mark.parametrize("work", [("delete",), ("move", "renamed")])

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.attacks.guest import Guest, Outside
-from tests.harness.daemons import ApiError, Daemon
+from tests.harness.daemons import ApiError, Daemon, within
 
 pytestmark = pytest.mark.slow
 
@@ -84,6 +84,7 @@ def test_snapshot_does_not_follow_swapped_symlink(server: Daemon, box: str, outs
     command = [*server.host.enter, "lxc", "exec", "-T", box, "--", "sh", "-c", _SWAP, str(outside.path)]
     with subprocess.Popen(command, env=server.environment) as swapping:
         try:
+            within(20, "the script runs", (server.directory / f"containers/{box}/rootfs/root/real").exists)
             for number in range(6):
                 server.post(f"/1.0/containers/{box}/snapshots", {"name": f"s{number}"})
         finally:

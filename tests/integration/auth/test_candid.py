@@ -144,7 +144,8 @@ def test_undischarged_or_forged_macaroon_is_rejected(cluster: Cluster, candid: F
 def test_domains_and_expiry_are_enforced(cluster: Cluster, candid: FakeCandid) -> None:
     configure(cluster[1], **{"candid.domains": "example, other", "candid.expiry": "6"})
     assert ask(cluster[1], "/1.0", log_in(cluster[1], candid, "eve@elsewhere"))[0] == 401
-    login, started = log_in(cluster[2], candid, "alice@example"), time.monotonic()
+    started = time.monotonic()
+    login = log_in(cluster[2], candid, "alice@example")
     assert ask(cluster[2], "/1.0", login)[0] == 200
     within(9, "the login expires", lambda: ask(cluster[2], "/1.0", login)[0] == 401)
     assert time.monotonic() - started > 4

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPException
 from pathlib import Path
 
 import pytest
@@ -93,7 +94,9 @@ def test_cluster_certificate_is_replaced_while_leader_is_offline(three: Cluster,
     here = [member for member in three.members if member is not away]
     away.kill()
     pair = generate()
-    within(10, "a new leader is elected", lambda: here[0].get("/internal/cluster/status")["leader"] != away.name)
+    within(
+        10, "a new leader is elected", lambda: here[0].get("/internal/cluster/status")["leader"] not in ("", away.name)
+    )
     here[0].lxc("cluster", "update-certificate", *save_pair(tmp_path, pair))
     within(5, "the other member presents the certificate", lambda: presented_fingerprint(here[1]) == pair.fingerprint)
     assert here[1].get(f"/1.0/cluster/members/{here[0].name}")["status"] == "Online"
@@ -140,7 +143,7 @@ def kill_during(member: Daemon, path: str, body: object, delay: float) -> None:
     def ask() -> None:
         try:
             member.put(path, body)
-        except (ApiError, OSError, ValueError):
+        except (ApiError, HTTPException, OSError, ValueError):
             return
 
     thread = threading.Thread(target=ask)

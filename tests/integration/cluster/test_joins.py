@@ -5,6 +5,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
+from http.client import HTTPException
 from pathlib import Path
 
 import pytest
@@ -118,7 +119,7 @@ def attempt(joiner: Daemon, wanted: dict[str, object]) -> None:
     """Try to join, ignoring failure."""
     try:
         joiner.put("/1.0/cluster", wanted)
-    except (ApiError, OSError, ValueError):
+    except (ApiError, HTTPException, OSError, ValueError):
         return
 
 

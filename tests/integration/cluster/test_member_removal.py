@@ -339,6 +339,7 @@ def test_removed_member_records_are_deleted_without_remover(three: Cluster) -> N
     within(25, "the removed member's container is deleted", lambda: url not in leader.get("/1.0/containers"))
 
 
+@pytest.mark.timeout(600)  # Each of its 500 snapshots waits for the disk.
 def test_restarted_leader_finishes_removal_and_frees_maas_addresses(three: Cluster) -> None:
     """Regression: the cleanup may run while the daemon is still mounting its pools."""
     three[1].patch("/1.0", {"config": {"cluster.max_voters": "1"}})

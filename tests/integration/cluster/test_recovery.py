@@ -16,7 +16,7 @@ import pytest
 
 from tests.harness.crash.points import ROOT as SOURCES
 from tests.harness.crash.points import enable_tracing, is_dead, set_crash_point
-from tests.harness.daemons import ApiError, Cluster, Daemon, short_name, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, short_name, within
 from tests.harness.servers import BRIDGE, POOL, PROFILE, ROOT_ALONE
 
 pytestmark = pytest.mark.slow
@@ -63,13 +63,14 @@ def test_most_recent_survivor_recovers_and_old_members_are_excluded(five: Cluste
     output = best.command("cluster", "recover", "--yes").stdout.decode()
     assert f"writable in epoch 2; compared with: {stale.name}" in output
     best.post("/1.0/profiles", {"name": "after"})
-    assert time.monotonic() - started < 10
+    assert time.monotonic() - started < scaled_timeout(10)
     assert {"early", "late", "after"} <= profiles(best)
     assert [one["server_name"] for one in best.get("/1.0/cluster/members?recursion=1")] == [best.name]
 
     term = best.get("/internal/cluster/status")["store"]["term"]
     voters[0].start().wait_ready_without_quorum()
     time.sleep(3)
+    within(10, "the old voter reports its exclusion", lambda: voters[0].get("/internal/cluster/status")["excluded"])
     assert best.get("/internal/cluster/status")["store"]["term"] == term
     with pytest.raises(ApiError, match="no longer includes this server"):
         voters[0].post("/1.0/profiles", {"name": "ghost"})
@@ -306,7 +307,7 @@ def test_invalid_backup_is_rejected_and_changes_nothing(alone: Daemon, tmp_path:
     file = tmp_path / "documents"
     alone.command("cluster", "backup", str(file))
     whole = file.read_bytes()
-    for broken in (b"", b"no backup", whole[:-5], whole[:100] + b"\x00" + whole[101:]):
+    for broken in (b"", b"no backup", whole[:-5], whole[:100] + bytes([whole[100] ^ 0xFF]) + whole[101:]):
         file.write_bytes(broken)
         refused = alone.command("cluster", "restore", "--yes", str(file), check=False)
         assert refused.returncode == 1

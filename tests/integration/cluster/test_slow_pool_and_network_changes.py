@@ -1,14 +1,13 @@
 """Slow and retried pool and network changes, which race with the leader's cleanup of abandoned ones."""
 
 import os
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
-from tests.harness.programs import clustering, patched_daemon
+from tests.harness.programs import clustering, faults, patched_daemon
 from tests.harness.servers import BRIDGE, POOL, PREFIX
 
 pytestmark = pytest.mark.slow
@@ -103,15 +102,19 @@ def test_unfinished_update_is_reported_as_begun(directory: Path) -> None:
     """Regression: the error must not claim that nothing changed, nor suggest a retry that applies it twice."""
     cluster, path = Cluster(directory / "end", 3, PREFIX + "e"), "/1.0/networks/lxdbr0"
     cluster[1].program = patched_daemon(clustering.apply_networks_slowly)
+    cluster[3].program = patched_daemon(faults.hold_transactions)
+    flag = Path(f"{cluster[3].directory}.hold")
     try:
         cluster.start().form(networks=[BRIDGE])
         within(
             15, "there are three voters", lambda: len(cluster[1].get("/internal/cluster/status")["raft"]["voters"]) == 3
         )
         with ThreadPoolExecutor() as threads:
+            flag.write_text("change network")
             response = threads.submit(cluster[3].patch, path, {"config": {"dns.domain": "slow"}})
-            time.sleep(4.7)  # The request waits five seconds for the first member.
+            within(20, "the request reaches its last transaction", lambda: flag.read_text() == "held")
             cluster.switch.cut(3)
+            flag.unlink()
             with pytest.raises(ApiError) as reported:
                 response.result()
         assert cluster[2].get(path)["config"]["dns.domain"] == "slow"

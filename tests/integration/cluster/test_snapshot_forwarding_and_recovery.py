@@ -15,7 +15,7 @@ from lxdnode.node.local_state import LocalState
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
-from tests.harness.daemons import ApiError, Cluster, Daemon
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow
 
@@ -94,10 +94,17 @@ def test_backups_through_any_member(cluster: Cluster, name: str) -> None:
     assert third.request("GET", f"/1.0/containers/{name}/files?path=/big")[2] == big
 
 
+def _kill_once_persisted(member: Daemon) -> None:
+    """Kill a member once its log is on disk. It may apply what the other members have committed before that."""
+    last = member.get("/internal/cluster/standing")["index"]
+    within(10, "the log is on disk", lambda: recovery.read(member.directory / "raft").position.index >= last)
+    member.kill()
+
+
 def _die_in_a_restore(member: Daemon, name: str) -> None:
     """Kill a member and write the intent record of a restore of the container's only snapshot."""
     member.get(f"/1.0/containers/{name}")
-    member.kill()
+    _kill_once_persisted(member)
     view = View(recovery.read(member.directory / "raft").state)
     container = view.get_by_name(records.CONTAINERS, name)[0]
     [(id, _snapshot)] = view.all(records.SNAPSHOTS, container)
@@ -157,7 +164,7 @@ def test_failed_rename_recovery_does_not_defer_restore(cluster: Cluster, name: s
     member, names = cluster[2], (name, f"{name}-copy")
     member.lxc("snapshot", name, "before")
     member.lxc("copy", *names)
-    member.kill()
+    _kill_once_persisted(member)
     view, notes = View(recovery.read(member.directory / "raft").state), LocalState(member.directory / "notes")
     owners = {view.get_by_name(records.CONTAINERS, one)[0]: one for one in names}
     first, second = sorted((id, owner) for owner in owners for id, _ in view.all(records.SNAPSHOTS, owner))
@@ -177,7 +184,7 @@ def test_shift_record_of_other_members_container_is_dropped(cluster: Cluster, na
     """Otherwise it would shift the ownership when the container moves back."""
     former = cluster[3]
     former.get(f"/1.0/containers/{name}")
-    former.kill()
+    _kill_once_persisted(former)
     id = View(recovery.read(former.directory / "raft").state).get_by_name(records.CONTAINERS, name)[0]
     notes = LocalState(former.directory / "notes")
     trio.run(notes.put, SHIFTS, id, ShiftIntent("[]", encode((Entry(True, True, 100000, 0, 65536),))))

@@ -288,7 +288,7 @@ def test_schema_version_rises_when_all_upgrade_and_blocks_older_member(four: Clu
 
     change_to(coming, four[3])
     assert "later" in profiles(four[3]) and "never" not in profiles(four[3])
-    assert shown(four[1])["m3"]["status"] == "Online"
+    within(5, "m3 is Online", lambda: shown(four[1])["m3"]["status"] == "Online")
 
 
 def keep_writing(member: Daemon, seconds: float) -> None:
@@ -298,9 +298,10 @@ def keep_writing(member: Daemon, seconds: float) -> None:
 
 
 FAST_CLOCK = """
+import os
 import time
 now = time.time
-time.time = lambda: now() + 60
+time.time = lambda: now() + 60 * os.path.exists(__file__ + ".fast")
 """
 
 
@@ -312,6 +313,8 @@ def test_clock_skew_is_reported(four: Cluster, directory: Path) -> None:
     end(wrong)
     wrong.extra["PYTHONPATH"] += f":{directory / 'clock'}"
     wrong.start().wait_ready(30)
+    # Only the first measurement is logged, and the slow replies of a starting daemon would distort it.
+    (directory / "clock" / "sitecustomize.py.fast").touch()
     for member in four.members[:3]:
         within(
             10,
@@ -319,4 +322,5 @@ def test_clock_skew_is_reported(four: Cluster, directory: Path) -> None:
             lambda member=member: abs((shown(member)[wrong.name]["clock_skew"] or 0) - 60) < 1,
         )
     within(5, "the leader logs a warning", lambda: "60.0 s ahead of the leader's" in leader.output())
-    assert f"the clock of {wrong.name} is 60" in four[1].command("cluster", "status").stdout.decode()
+    advice = f"the clock of {wrong.name} is 60"
+    within(10, "the status shows the skew", lambda: advice in four[1].command("cluster", "status").stdout.decode())

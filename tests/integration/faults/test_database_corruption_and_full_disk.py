@@ -75,7 +75,7 @@ def small(directory: Path) -> Iterator[Daemon]:
         yield daemon.start().wait_ready()
     finally:
         daemon.stop()
-        run("umount", str(daemon.directory))
+        run("umount", "--lazy", str(daemon.directory))
 
 
 def test_server_is_read_only_while_disk_is_full(small: Daemon) -> None:
@@ -125,6 +125,7 @@ def test_container_exit_on_full_disk_does_not_crash_daemon(small: Daemon, image:
     time.sleep(1)  # Both the state report and its local state file fail meanwhile.
     assert small.process is not None and small.process.poll() is None
     ballast.unlink()
+    within(10, "writes succeed again", lambda: small.post("/1.0/profiles", {"name": "room"}) is None)
     within(10, "the stop is recorded", lambda: small.get("/1.0/containers/c1")["status"] == "Stopped")
     small.delete("/1.0/containers/c1")
 

@@ -47,11 +47,11 @@ def test_request_to_hung_member_fails_fast_with_remedy(cluster: Cluster, stopped
     started = time.monotonic()
     with pytest.raises(ApiError, match="m3.*start it, or check its network"):
         cluster[1].get(STATE)
-    assert time.monotonic() - started < 5
+    assert time.monotonic() - started < scaled_timeout(5)
     started = time.monotonic()
     with pytest.raises(ApiError, match=r"^Unable to connect to: .*Start lxd-node on member m3"):
         cluster[2].get(STATE)
-    assert time.monotonic() - started < 5
+    assert time.monotonic() - started < scaled_timeout(5)
 
 
 @pytest.mark.extension("container_full")

@@ -1,11 +1,13 @@
 """Container operations are completed or rolled back after a daemon crash."""
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import ApiError, Daemon, within
+from tests.harness.programs import faults, patched_daemon
 
 pytestmark = pytest.mark.slow
 
@@ -32,11 +34,21 @@ def restart(server: Daemon) -> None:
     server.start().wait_ready()
 
 
+def interrupt_creation(server: Daemon, body: object, seen: Path) -> None:
+    """Restart the daemon once a new container has a path. The creation cannot commit, however late the kill is."""
+    program = server.program
+    server.program = patched_daemon(faults.hold_transactions)
+    restart(server)
+    server.program = program
+    Path(f"{server.directory}.hold").write_text("create container\ncreate container")
+    assert server.request("POST", "/1.0/containers", body)[0] == 202
+    within(10, f"{seen} exists", seen.exists)
+    restart(server)
+
+
 def test_interrupted_create_is_rolled_back(server: Daemon, body: dict[str, object]) -> None:
     volume = server.directory / "storage-pools/default/containers/c1"
-    assert server.request("POST", "/1.0/containers", body)[0] == 202
-    within(10, "unpacking", lambda: (volume / "rootfs").exists())
-    restart(server)
+    interrupt_creation(server, body, volume / "rootfs")
     within(5, "the container is deleted", lambda: server.request("GET", "/1.0/containers/c1")[0] == 404)
     assert not volume.exists()
     server.post("/1.0/containers", body)
@@ -74,9 +86,7 @@ def test_interrupted_copy_is_rolled_back(server: Daemon, body: dict[str, object]
     pool = server.directory / "storage-pools/default"
     copy = {"name": "c2", "source": {"type": "copy", "source": "c1"}}
     for seen in (pool / "containers/c2/rootfs", pool / "snapshots/c2/before/rootfs"):
-        assert server.request("POST", "/1.0/containers", copy)[0] == 202
-        within(10, f"copying {seen}", seen.exists)
-        restart(server)
+        interrupt_creation(server, copy, seen)
         within(5, "the copy is deleted", lambda: server.request("GET", "/1.0/containers/c2")[0] == 404)
         assert not (pool / "containers/c2").exists() and not (pool / "snapshots/c2").exists()
     server.post("/1.0/containers", copy)

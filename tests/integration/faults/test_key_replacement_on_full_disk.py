@@ -28,7 +28,7 @@ def small(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
         yield first
     finally:
         created.stop()
-        run("umount", str(first.directory))
+        run("umount", "--lazy", str(first.directory))
 
 
 @pytest.mark.parametrize("pages", [0, 1, 2, 3])

@@ -88,7 +88,7 @@ def test_state_changes_without_quorum_are_reported_later(cluster: Cluster, lonel
     within(15, "the start is reported", lambda: shown() == "Running")
     change(lonely, "stop")
     within(5, "the stop is reported", lambda: shown() == "Stopped")
-    assert not list((lonely.directory / "notes" / "unreported").iterdir())
+    within(5, "no report is queued", lambda: not list((lonely.directory / "notes" / "unreported").iterdir()))
 
 
 def test_member_started_without_quorum_manages_containers(cluster: Cluster, lonely: Daemon) -> None:

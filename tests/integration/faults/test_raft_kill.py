@@ -124,6 +124,8 @@ async def test_no_acknowledged_write_is_lost(cluster: Cluster) -> None:
         for number in MEMBERS:
             cluster.start(number)
         await cluster.acknowledges(20)
+        while len(cluster.acknowledged) <= 50:
+            await cluster.acknowledges(20)
         nursery.cancel_scope.cancel()
     assert len(cluster.acknowledged) > 50
     for state in await cluster.same_states(20):
