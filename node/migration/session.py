@@ -255,12 +255,12 @@ async def _receive_sink_header(control: Socket) -> Header:
         raise NodeError(f"The other server did not send its migration header within {_HEADER_TIMEOUT:g} s") from None
 
 
-def _features_of_pass(agreed: frozenset[str], is_repeated: bool) -> frozenset[str]:
-    """Return the rsync features that both sides use for one volume."""
+def _features_of_pass(agreed: frozenset[str], is_repeated: bool, has_files: bool) -> frozenset[str]:
+    """Return the rsync features that both sides use for one volume. `has_files`: the sink has an earlier version."""
     features = agreed & rsync.FEATURES
     if is_repeated:
         return features - _IN_PLACE
-    return features | {"checksum"} if agreed & _FIRST_PASS_CHECKSUM else features
+    return features | {"checksum"} if has_files and agreed & _FIRST_PASS_CHECKSUM else features
 
 
 class _Sender:
@@ -273,6 +273,7 @@ class _Sender:
         self._sockets = sockets
         self._limit = limit
         self._features = sink_header.features
+        self._sink_has_files = sink_header.refresh
         self._btrfs_features = sink_header.btrfs_features
         self._is_block = sink_header.fs == BLOCK
         self._report = report
@@ -319,7 +320,8 @@ class _Sender:
             if self._is_block:
                 await files.send_all(block_volume_files.read(item.path))
             else:
-                features = _features_of_pass(self._features, item.is_repeated)
+                features = _features_of_pass(self._features, item.is_repeated, self._sink_has_files)
+                self._sink_has_files = True
                 await rsync.send(item.path, files, features=features, limit=self._limit)
 
     @asynccontextmanager
@@ -391,6 +393,7 @@ class Sink:
             in_place: Overwrite the files of the previous snapshot in place, if the source supports that.
         """
         self._features, criu = self.header.features & rsync.FEATURES, self.header.criu
+        self._has_files = only is not None
         if not (in_place and self.header.snapshots):
             self._features -= _IN_PLACE
         if only is not None or self.header.snapshots:
@@ -418,7 +421,8 @@ class Sink:
             is_repeated: This is the second pass over a running container.
         """
         files = FilesystemChannel(await self._sockets.get(socket), name, self._report)
-        features = _features_of_pass(self._features, is_repeated)
+        features = _features_of_pass(self._features, is_repeated, self._has_files)
+        self._has_files = True
         await self._run_until_source_fails(
             partial(rsync.receive, path, files, features=features, list_first="links" in features)
         )

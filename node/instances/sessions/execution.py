@@ -238,8 +238,8 @@ def _pipes(owner: tuple[int, int]) -> tuple[tuple[int, int, int], tuple[int, int
     for descriptor in (stdin, stdout, stderr):
         os.fchown(descriptor, *owner)
     if not current_account():  # The budgets of restricted clients allow for small buffers only.
-        enlarge(stdin)
-        enlarge(stdout)
+        enlarge(stdin, BULK_SIZE)
+        enlarge(stdout, BULK_SIZE)
     return (stdin, stdout, stderr), (ours, read_out, read_error)
 
 
