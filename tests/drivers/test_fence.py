@@ -49,7 +49,8 @@ def guest() -> Iterator[subprocess.Popen[bytes]]:
 
 def pids(fence: Fence) -> set[int]:
     result = set()
-    for file in Path("/proc").glob("[0-9]*/cmdline"):
+    for process in Path("/proc").glob("[0-9]*"):
+        file = process / "cmdline"
         with suppress(OSError):
             if file.stat().st_uid == 0 and bytes(fence.directory) in file.read_bytes():
                 result.add(int(file.parent.name))
@@ -78,7 +79,8 @@ async def test_terminated_fence_kills_first(fence: Fence, guest: subprocess.Pope
     fence.arm("id", GROUP)
     within(scaled_timeout(10), "the fence is a pair", lambda: len(pids(fence)) == 2)
     for pid in pids(fence):
-        os.kill(pid, signal.SIGTERM)
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)
     assert guest.wait(scaled_timeout(10)) == -signal.SIGKILL
 
 

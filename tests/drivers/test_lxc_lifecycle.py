@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -39,7 +40,11 @@ def environment_of(pid: int) -> list[str]:
 
 def open_files(pid: int) -> list[str]:
     """Return the targets of a process's file descriptors."""
-    return [str(path.readlink()) for path in Path(f"/proc/{pid}/fd").iterdir()]
+    targets = []
+    for path in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            targets.append(str(path.readlink()))
+    return targets
 
 
 @pytest.mark.parametrize("privileged", [False, True], ids=["unprivileged", "privileged"])
@@ -104,7 +109,9 @@ async def test_container_inherits_no_process_settings_from_daemon(odd_surroundin
     # busybox itself ignores SIGQUIT.
     ours = 1 << (signal.SIGHUP - 1) | 1 << (signal.SIGINT - 1) | 1 << (signal.SIGUSR1 - 1)
     assert int(status["SigIgn"], 16) & ours == 0
-    assert (status["SigBlk"], status["Umask"]) == ("0" * 16, "0022")
+    assert status["Umask"] == "0022"
+    # The shell blocks all signals for a moment before it waits.
+    await within(10, lambda: status_of(running.init.pid)["SigBlk"] == "0" * 16)
     assert status["Cpus_allowed_list"] == status_of(1)["Cpus_allowed_list"]
     for pid in (running.init.pid, running.monitor.pid):
         assert "SECRET=x" not in environment_of(pid)
@@ -136,7 +143,7 @@ async def test_reboot_is_detected_and_uses_new_configuration(
 ) -> None:
     configuration = runtime.configure()
     running = await runtime.start(configuration)
-    await runtime.run("c1", "reboot", "-f")
+    await runtime.run("c1", "reboot", "-n", "-f")
     with trio.fail_after(10):
         assert await running.wait_stopped() == "reboot"
     running = await runtime.start(replace(configuration, environment={"GREETING": "hello"}))

@@ -5,6 +5,7 @@
 import os
 import shutil
 import signal
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -54,7 +55,10 @@ async def test_commands_leave_no_descriptors_in_the_reused_worker(runtime: Runti
             os.close(null)
             worker = parent(command.pid) or 0
             assert os.getsid(command.pid) != os.getsid(worker)
-            links = [os.path.realpath(path) for path in Path(f"/proc/{worker}/fd").iterdir()]
+            links = []
+            for path in Path(f"/proc/{worker}/fd").iterdir():
+                with suppress(FileNotFoundError):
+                    links.append(os.path.realpath(path))
             assert not [link for link in links if link.startswith(str(MOUNTS)) or link.endswith("lxc_log")]
             assert sum("pidfd" in link for link in links) <= 1  # The command's may not be closed yet.
             command.signal(signal.SIGKILL)

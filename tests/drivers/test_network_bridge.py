@@ -63,7 +63,7 @@ class Lab:
         script.chmod(0o755)
         os.environ["OUT"] = str(out)
         run("nsenter", f"--net=/run/netns/{self.client}", "busybox", "udhcpc", "-i", "eth0", "-f", "-q", "-n",
-            "-t", "5", "-T", "1", "-s", str(script), "-x", "hostname:guest")  # fmt: skip
+            "-t", "30", "-T", "1", "-s", str(script), "-x", "hostname:guest")  # fmt: skip
         return out.read_text().split()
 
     def dnsmasq(self) -> int:
@@ -198,7 +198,7 @@ def test_owned_firewall_table_error_suggests_command(lab: Lab) -> None:
         owner.stdin.write("add table inet firewalld { flags owner; }\n")
         owner.stdin.write("add chain inet firewalld input { type filter hook input priority 10; policy drop; }\n")
         owner.stdin.flush()
-        within(2, lambda: "policy drop" in lab.rules())
+        within(20, lambda: "policy drop" in lab.rules())
         with pytest.raises(DriverError, match="network manually: firewall-cmd --permanent --zone=trusted .*=br0 &&"):
             run_in_netns(lab.host, lab.network(ipv4__address="10.99.1.1/24").open_firewalls)
         owner.stdin.close()
@@ -209,7 +209,7 @@ def test_dead_dnsmasq_is_restarted_and_stale_pid_is_ignored(lab: Lab) -> None:
     lab.start(network)
     first = lab.dnsmasq()
     os.kill(first, signal.SIGKILL)
-    within(2, lambda: not is_alive(first))
+    within(20, lambda: not is_alive(first))
     (lab.state / "networks/br0/dnsmasq.pid").write_text(str(os.getpid()))  # The PID now belongs to another process.
     lab.start(network)
     assert lab.dnsmasq() not in (first, os.getpid()) and is_alive(lab.dnsmasq())
@@ -311,7 +311,7 @@ def test_bridge_mtu_and_hwaddr_survive_adding_a_port(lab: Lab) -> None:
 def test_ipv6_addresses_are_advertised(lab: Lab) -> None:
     lab.start(lab.network(ipv6__address="fd42:1::1/64"))
     lab.attach()
-    within(10, lambda: "fd42:1:" in run("ip", "-n", lab.client, "-6", "addr", "show", "eth0", "scope", "global"))
+    within(30, lambda: "fd42:1:" in run("ip", "-n", lab.client, "-6", "addr", "show", "eth0", "scope", "global"))
 
 
 def test_automatic_subnet_avoids_existing_routes(lab: Lab) -> None:

@@ -14,6 +14,12 @@ from lxdnode.drivers import command
 _SLEEP = [sys.executable, "-c", "import time; print(flush=True); time.sleep(600)"]
 
 
+def wait_for_exec(process: subprocess.Popen[bytes]) -> None:
+    """Wait until a process has its environment, unless a daemon that another test starts kills it as an orphan."""
+    assert process.stdout is not None
+    assert process.stdout.readline() or process.wait() == -9
+
+
 @pytest.fixture
 def ended() -> str:
     """The LXD_NODE_WAITS tag of a daemon that has exited."""
@@ -36,8 +42,7 @@ def tools(ended: str) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
         for name, environment in environments.items()
     }
     for process in started.values():
-        # The process has exec'd, so its environment is set.
-        assert process.stdout is not None and process.stdout.readline()
+        wait_for_exec(process)
     yield dict(started)
     for process in started.values():
         process.kill()
@@ -53,7 +58,7 @@ def test_only_commands_of_dead_daemon_are_killed(tools: dict[str, subprocess.Pop
 def test_reused_pid_does_not_protect_orphaned_command(ended: str) -> None:
     environment = os.environ | {"LXD_NODE_WAITS": f"{os.getpid()}.1"}  # This PID with a different start time.
     with subprocess.Popen(_SLEEP, env=environment, stdout=subprocess.PIPE) as process:
-        assert process.stdout is not None and process.stdout.readline()
+        wait_for_exec(process)
         command.kill_orphans()
         assert process.wait(10) == -9
 

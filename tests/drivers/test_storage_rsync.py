@@ -1,5 +1,6 @@
 """Volume transfer between two rsync processes over an in-memory stream that replaces the migration websocket."""
 
+import gc
 import os
 from collections.abc import Awaitable
 from functools import partial
@@ -91,6 +92,7 @@ async def test_receiver_reports_write_error(tmp_path: Path) -> None:
 @pytest.mark.parametrize("work", [rsync.send, rsync.receive])
 async def test_cancelled_transfer_leaks_no_process_or_descriptor(tmp_path: Path, work: Any) -> None:
     own, (one, _other) = psutil.Process(), sides()
+    gc.collect()  # Garbage of earlier tests may hold descriptors.
     before = own.num_fds()
     with pytest.raises(trio.TooSlowError), trio.fail_after(0.3):
         await work(tmp_path, one)  # Nothing reads the other end.

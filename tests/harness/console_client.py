@@ -35,6 +35,14 @@ class Client:
             assert time.monotonic() < deadline, self.seen
             self.seen += os.read(self._ours, 4096)
 
+    def has_shown(self, word: bytes) -> bool:
+        """Return whether the output so far contains `word`, without waiting for more."""
+        output = select.poll()
+        output.register(self._ours, select.POLLIN)
+        if output.poll(0):
+            self.seen += os.read(self._ours, 4096)
+        return word in self.seen
+
     def rest(self) -> bytes:
         """Return all output of the client after it has exited."""
         return self.seen + os.read(self._ours, 65536)

@@ -16,7 +16,8 @@ def create(server: Daemon, name: str, fingerprint: str, **fields: object) -> Non
 def host_resources(server: Daemon, name: str) -> set[str]:
     """Return a container's resources on the host: processes, cgroups, mounts, device nodes and interfaces."""
     result = set()
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
+    for process in Path("/proc").glob("[0-9]*"):
+        path = process / "cmdline"
         try:
             words = path.read_bytes()
         except OSError:

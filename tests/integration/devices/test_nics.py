@@ -185,13 +185,16 @@ def test_mac_filtering_drops_spoofed_frames(make: ContainerFactory, cluster: Clu
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth1", "hwaddr": own}
     box.run("ip", "link", "set", "eth0", "down")
     box.add_devices(more=nic | {"security.mac_filtering": "true"})
-    assert reaches_the_bridge(own) and not reaches_the_bridge(foreign)
+    within(10, "its own address passes", lambda: reaches_the_bridge(own))
+    assert not reaches_the_bridge(foreign)
     box.restart()
     box.run("ip", "link", "set", "eth0", "down")
-    assert reaches_the_bridge(own) and not reaches_the_bridge(foreign)
+    within(10, "its own address passes", lambda: reaches_the_bridge(own))
+    assert not reaches_the_bridge(foreign)
     host_end = box.network()["eth1"]["host_name"]
     box.add_devices(more=nic)
-    assert reaches_the_bridge(foreign) and not filters() and box.network()["eth1"]["host_name"] == host_end
+    within(10, "a foreign address passes", lambda: reaches_the_bridge(foreign))
+    assert not filters() and box.network()["eth1"]["host_name"] == host_end
     box.add_devices(more=nic | {"security.mac_filtering": "true", "host_name": "veth.a"})
     assert "veth.a" in filters()
     box.api.lxc("stop", "--force", box.name)

@@ -265,7 +265,7 @@ def test_download_cannot_fill_disk(site: https_server.HttpsSite, member: Daemon)
         with pytest.raises(ApiError, match="the image would use more than half of the free disk space"):
             member.post(IMAGES, {"source": SimplestreamsRemote(site, "/large").source(alias="bb")})
     finally:
-        run(*present, "umount", directory)
+        run(*present, "umount", "--lazy", directory)
 
 
 def test_image_is_imported_from_url(site: https_server.HttpsSite, member: Daemon) -> None:

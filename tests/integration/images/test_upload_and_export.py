@@ -164,7 +164,7 @@ def test_upload_to_full_disk_fails_without_leftovers(server: Daemon) -> None:
             upload(server, another(4))
         assert run(*present, "ls", "-A", directory) == ""
     finally:
-        run(*present, "umount", directory)
+        run(*present, "umount", "--lazy", directory)
     assert server.get(IMAGES) == []
 
 

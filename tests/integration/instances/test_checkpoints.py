@@ -78,7 +78,7 @@ def test_a_restored_container_has_its_sysctls_and_can_reboot(counter: Counter) -
     counter.change("start", stateful=True)
     assert counter.run("grep -x 777 /proc/sys/net/core/somaxconn") == 0
     restored = counter.api.get(f"{counter.url}/state")["pid"]
-    counter.run("(sleep 1; reboot -f) > /dev/null 2>&1 &")
+    counter.run("(sleep 1; reboot -nf) > /dev/null 2>&1 &")
     within(
         30,
         "the container has a new init",

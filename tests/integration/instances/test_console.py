@@ -63,23 +63,24 @@ def test_console_relays_input_output_and_window_size(
         time.sleep(0.2)
         client.type(key)
     assert client.process.wait(10) == 0
-    assert sessions(cluster, "Success") and not sessions(cluster, "Failure")
+    within(5, "the session has succeeded", lambda: sessions(cluster, "Success"))
+    assert not sessions(cluster, "Failure")
 
 
 def test_console_is_exclusive_until_its_client_dies(
     cluster: Cluster, container: str, attach: Callable[[], Client]
 ) -> None:
-    first, second = attach(), attach()
-    second.read_until(b"in use by another client")
-    first.process.kill()
-
-    def again() -> bool:
-        client = attach()
+    def receives_output(client: Client) -> bool:
         run(cluster, container, "echo once more >/dev/console")
-        client.read_until(b"once more")
-        return True
+        return client.has_shown(b"once more")
 
-    within(10, "a new session opens", again)
+    first = attach()
+    within(10, "the first session is open", lambda: receives_output(first))
+    attach().read_until(b"in use by another client")
+    first.process.kill()
+    within(10, "all sessions are closed", lambda: not sessions(cluster, "Running"))
+    third = attach()
+    within(10, "a new session opens", lambda: receives_output(third))
 
 
 @pytest.mark.extension("console")

@@ -233,6 +233,6 @@ def test_guest_reports_readiness_until_it_restarts(make: Make) -> None:
     assert statuses() == {("Running", 103)}
     report('{"state": "Ready"}')
     first = guest.pid
-    guest.api.lxc("exec", guest.name, "--", "reboot", "-f", check=False)
+    guest.api.lxc("exec", guest.name, "--", "reboot", "-n", "-f", check=False)
     within(30, "the guest has rebooted", lambda: guest.pid not in (0, first))
     assert statuses() == {("Running", 103)}

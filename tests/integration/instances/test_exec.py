@@ -196,17 +196,27 @@ def test_invalid_control_messages_are_ignored(server: Daemon, container: str, in
 
     async def talk(sockets: dict[str, WebSocketConnection]) -> None:
         output = sockets["0" if interactive else "1"]
-        assert (await output.get_message()).split() == [b"ready"]
+        assert (await read_line(output)).split() == [b"ready"]
         for text in (*NONSENSE, '{"command":"signal","signal":15}'):
             await sockets["control"].send_message(text)
         with trio.fail_after(20):
-            assert (await output.get_message()).split() == [b"told"]
+            assert (await read_line(output)).split() == [b"told"]
             with pytest.raises(ConnectionClosed):  # Disconnecting early would kill the command.
                 while True:
                     await output.get_message()
 
     command.connect(command.secrets, talk)
     assert command.wait() == 7
+
+
+async def read_line(socket: WebSocketConnection) -> bytes:
+    """Read up to the end of a line, which a terminal may deliver apart from its text."""
+    line = b""
+    while not line.endswith(b"\n"):
+        message = await socket.get_message()
+        assert isinstance(message, bytes)
+        line += message
+    return line
 
 
 class PendingExec:
@@ -287,7 +297,7 @@ def test_removing_certificate_revokes_its_operation_secrets(server: Daemon, cont
 def test_command_survives_clean_close_but_not_dropped_connection(
     server: Daemon, container: str, names: tuple[str, ...], goodbye: tuple[str, ...], status: int
 ) -> None:
-    command = PendingExec(server, container, "echo ready; sleep 1; exit 5")
+    command = PendingExec(server, container, f"echo ready; sleep {1 if goodbye else 15}; exit 5")
 
     async def talk(sockets: dict[str, WebSocketConnection]) -> None:
         assert await sockets["1"].get_message() == b"ready\n"
@@ -308,7 +318,7 @@ def test_interactive_command_is_killed_when_terminal_disconnects(
     command = PendingExec(server, container, "echo ready; sleep 60", interactive=True)
 
     async def talk(sockets: dict[str, WebSocketConnection]) -> None:
-        assert await sockets["0"].get_message() == b"ready\r\n"
+        assert await read_line(sockets["0"]) == b"ready\r\n"
         for socket in sockets.values() if says_goodbye else ():
             await socket.aclose()
 

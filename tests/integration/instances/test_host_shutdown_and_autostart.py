@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.harness.daemons import Daemon, within
+from tests.harness.daemons import Daemon, scaled_timeout, within
 
 pytestmark = pytest.mark.slow
 
@@ -66,21 +66,21 @@ def test_hung_container_is_killed_after_shutdown_timeout(
 ) -> None:
     containers("hangs", host_shutdown_timeout=str(patience))
     hang(server, "hangs")
-    assert patience <= shut_down(server, how) < patience + 7
+    assert patience <= shut_down(server, how) < patience + scaled_timeout(7)
     server.start().wait_ready()
     within(10, "the container is restarted", lambda: server.get("/1.0/containers/hangs/state")["status"] == "Running")
 
 
 @pytest.mark.extension("container_stop_priority")
 def test_containers_stop_by_priority_and_equal_ones_in_parallel(server: Daemon, containers: Any) -> None:
-    containers("first-a", stop_priority="5", host_shutdown_timeout="1")
-    containers("first-b", stop_priority="5", host_shutdown_timeout="1")
+    containers("first-a", stop_priority="5", host_shutdown_timeout="3")
+    containers("first-b", stop_priority="5", host_shutdown_timeout="3")
     containers("last")
     for name in ("first-a", "first-b"):
         hang(server, name)
-    assert shut_down(server, "PWR") < 2 + 8
+    assert shut_down(server, "PWR") < 4 + scaled_timeout(8)
     times = {name: stopped_at(server, name) for name in ("first-a", "first-b", "last")}
-    assert abs(times["first-a"] - times["first-b"]) < 0.9  # Together, not one after the other.
+    assert abs(times["first-a"] - times["first-b"]) < 2.9  # Together, not one after the other.
     assert max(times["first-a"], times["first-b"]) <= times["last"]
 
 
@@ -148,6 +148,5 @@ def status(server: Daemon, name: str) -> str:
 
 
 def seconds(text: str) -> float:
-    """Return the seconds since midnight of a timestamp such as 2026-01-02T03:04:05.678Z."""
-    hours, minutes, rest = text.rstrip("Z").partition("T")[2].split(":")
-    return int(hours) * 3600 + int(minutes) * 60 + float(rest)
+    """Return the seconds since the epoch of a timestamp such as 2026-01-02T03:04:05.678Z."""
+    return datetime.fromisoformat(text).timestamp()

@@ -331,7 +331,8 @@ def test_non_utf8_names_are_tolerated(server: Daemon, name: str) -> None:
     within(
         10, "the non-UTF-8 file is listed", lambda: "a\ufffdb" in server.get(f"/1.0/containers/{name}/files?path=/root")
     )
-    assert server.request("GET", f"/1.0/containers/{name}/files?path=/root/link")[2] == b"a\xffb\n"
+    link = f"/1.0/containers/{name}/files?path=/root/link"
+    within(10, "the link has its non-UTF-8 target", lambda: server.request("GET", link)[2] == b"a\xffb\n")
     within(10, "the non-UTF-8 command is running", lambda: any(b"a\xffb" in comm for comm in _commands()))
     server.terminate()
     server.start().wait_ready()
@@ -342,9 +343,9 @@ def test_non_utf8_names_are_tolerated(server: Daemon, name: str) -> None:
 
 def _commands() -> Iterator[bytes]:
     """Yield the names of all processes on the host."""
-    for path in Path("/proc").glob("[0-9]*/comm"):
+    for path in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            yield path.read_bytes()
+            yield (path / "comm").read_bytes()
 
 
 _LATE_INIT = b"#!/bin/sh\nsleep 1\ntrap 'exit 0' PWR\nwhile :; do sleep 0.1; done\n"

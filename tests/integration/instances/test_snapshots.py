@@ -216,9 +216,11 @@ def restart(server: Daemon) -> None:
 
 @pytest.mark.slow
 def test_interrupted_snapshot_is_rolled_back(server: Daemon, large: str) -> None:
+    server.patch("/1.0/storage-pools/default", {"config": {"rsync.bwlimit": "5MB"}})
     assert server.request("POST", f"/1.0/containers/{large}/snapshots", {"name": "cut"})[0] == 202
     within(10, "copying", lambda: (folder(server, large) / "cut/rootfs").exists())
     restart(server)
+    server.patch("/1.0/storage-pools/default", {"config": {"rsync.bwlimit": ""}})
     within(5, "the volume is deleted", lambda: not folder(server, large).exists())
     within(5, "the name is released", lambda: server.post(f"/1.0/containers/{large}/snapshots", {"name": "cut"}))
     server.delete(f"/1.0/containers/{large}/snapshots/cut")
@@ -272,7 +274,9 @@ def test_exec_works_while_snapshots_are_taken(server: Daemon, name: str) -> None
     user = threading.Thread(target=use)
     user.start()
     try:
-        for number in range(20):
+        for number in range(200):
+            if number >= 20 and len(seen) > 5:
+                break
             server.post(f"/1.0/containers/{name}/snapshots", {"name": f"s{number}"})
     finally:
         over.set()
@@ -294,6 +298,7 @@ def test_copy_of_running_container_is_point_in_time(server: Daemon, name: str, w
     server.lxc("exec", "-T", name, "--", "dd", "if=/dev/zero", "of=/root/ballast", "bs=1M", f"count={megabytes}")
     server.lxc("exec", "-T", name, "--", "sh", "-c", f"({_LOCKSTEP}) >/dev/null 2>&1 &")
     volumes = server.directory / "storage-pools/default"
+    within(10, "every file is written", (volumes / f"containers/{name}/rootfs/{_PLACES[-1]}/count").exists)
     for number in range(3):
         copied = f"{name[:40]}-{what}{number}"
         if what == "snapshot":

@@ -114,12 +114,16 @@ def test_both_ends_report_progress(pair: tuple[Daemon, Daemon]) -> None:
         server.post("/1.0/containers", {"name": "poke", "source": {"type": "none"}})
         server.delete("/1.0/containers/poke")
 
+    def has_progress(received: Monitor) -> bool:
+        reported = [(event["metadata"] or {}).get("fs_progress", "") for event in received.events()]
+        assert any(re.fullmatch(r"far: 3\d\.\d\dMB \(\d+\.\d\d[MG]B/s\)", text) for text in reported), reported
+        return True
+
     watching = (Monitor(server, "operation", partial(poke, server)) for server in pair)
     with next(watching) as here, next(watching) as present:
         one.lxc("copy", "this:far", "other:far")
         for received in (here, present):
-            reported = [(event["metadata"] or {}).get("fs_progress", "") for event in received.events()]
-            assert any(re.fullmatch(r"far: 3\d\.\d\dMB \(\d+\.\d\d[MG]B/s\)", text) for text in reported), reported
+            within(10, "the progress is reported", partial(has_progress, received))
     other.lxc("delete", "far")
     one.lxc("delete", "far")
 

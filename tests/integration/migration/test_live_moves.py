@@ -85,6 +85,7 @@ def test_live_move_keeps_processes_and_stateful_snapshots(cluster: Cluster, coun
     assert has_missed_nothing(counter)
     within(10, "the container is reachable from m2", lambda: count_via(cluster[2]) > reached)
     assert not (cluster[1].directory / "storage-pools/default/containers/c").exists()
+    counter.wait_until_past(reached + 15)  # The restored counter must not catch up before it is read.
     later = counter.count()
     counter.api.call("PUT", counter.url, {"restore": "s", "stateful": True}, timeout=300)
     assert 3 < counter.count() < later

@@ -110,6 +110,9 @@ def test_invalid_pool_move_is_rejected(pools: Cluster, container: str) -> None:
 
 def test_move_to_full_pool_leaves_container_in_place(pools: Cluster, container: str) -> None:
     filler = pools[2].mounted / "storage-pools/fast/filler"
+    # btrfs frees the space of the earlier tests' subvolumes in the background.
+    for scope in ("filesystem", "subvolume", "filesystem"):
+        subprocess.run(["btrfs", scope, "sync", filler.parent], check=True)
     with filler.open("wb") as file, pytest.raises(OSError, match="No space left"):
         while True:
             file.write(bytes(1 << 20))

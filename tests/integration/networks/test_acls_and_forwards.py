@@ -117,7 +117,7 @@ def test_acls_filter_traffic_into_and_out_of_the_bridge(site: Site) -> None:
     assert one.connect(outside, outside.address, 90) == one.connect(host, host.address6, 90) == "accepted"
     assert one.connect(host, host.address, 90) == "rejected"
     assert one.connect(site.two, site.two.address, 90) == "accepted"  # Within the bridge.
-    assert b"obtained" in api.lxc("exec", "g3", "--", "sh", "-c", "udhcpc -i lan0 -nqf -s /bin/true 2>&1").stdout
+    assert b"obtained" in api.lxc("exec", "g3", "--", "sh", "-c", "udhcpc -i lan0 -nqft9 -s /bin/true 2>&1").stdout
 
     # A drop precedes the permissions of all ACLs, and the rules are restored after a flush.
     api.patch(NETWORK, {"config": {"security.acls": "web, deny", "security.acls.default.egress.action": "allow"}})

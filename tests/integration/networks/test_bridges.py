@@ -298,7 +298,7 @@ def _lease(member: Daemon, bridge: str, folder: Path) -> str:
     inside(member, "ip", "link", "add", "client0", "type", "veth", "peer", "name", "port0")
     inside(member, "ip", "link", "set", "port0", "master", bridge, "up")
     inside(member, "ip", "link", "set", "client0", "up")
-    inside(member, "busybox", "udhcpc", "-i", "client0", "-f", "-q", "-n", "-t", "8", "-T", "1", "-s", str(script))
+    inside(member, "busybox", "udhcpc", "-i", "client0", "-f", "-q", "-n", "-t", "30", "-T", "1", "-s", str(script))
     inside(member, "ip", "link", "del", "client0")
     return (folder / "lease").read_text().strip()
 

@@ -83,7 +83,7 @@ def test_containers_get_dhcp_dns_and_nat(cluster: Cluster, make: ContainerFactor
     gets_a_lease(other)
     assert address in other.run("nslookup", f"{one.name}.lxd", "10.95.0.1")
     one.run("sh", "-c", "echo hello | nc -l -p 7000 >/dev/null &")
-    assert other.run("nc", "-w", "5", one.name, "7000") == "hello\n"
+    within(10, "the listener answers", lambda: other.run("nc", "-w", "5", one.name, "7000") == "hello\n")
     other.run("ping", "-c", "1", "-w", "5", host_of(cluster[2]).address)
     assert set(switches[0].vsctl("list-ports", "lxdbr0").split()) == ports(one) | ports(other)
     assert cluster[2].get(NETWORK)["type"] == "bridge"
@@ -116,6 +116,7 @@ def test_recreated_bridge_reconnects_containers(
     box = make()
     gets_a_lease(box)
     switches[0].vsctl("del-br", "lxdbr0")
+    within(15, "the bridge is recreated", lambda: "lxdbr0" in switches[0].vsctl("list-br"))
     within(
         15,
         "the bridge ports are restored",

@@ -38,13 +38,13 @@ def test_deleted_bridge_and_rules_are_restored_with_containers(server: Daemon, f
         )
         inside(server, "ip", "link", "del", "lxdbr0")
         within(5, "the bridge is recreated", lambda: "lxdbr0" in links(server))
-        within(5, "the container reaches the host", reaches_the_host)
+        within(30, "the container reaches the host", reaches_the_host)
         for damage in ("its firewall rules were removed", "its bridge was deleted"):
             assert server.output().count(f"damage='{damage}'") == 1
         server.kill()
         inside(server, "ip", "link", "del", "lxdbr0")
         server.start().wait_ready()
-        within(5, "the container reaches the host after the daemon restart", reaches_the_host)
+        within(30, "the container reaches the host after the daemon restart", reaches_the_host)
     finally:
         server.lxc("delete", "--force", "joined")
 

@@ -61,7 +61,7 @@ def test_concurrent_creates_unpack_image_once(pool: Daemon, large: str) -> None:
 
 def test_half_unpacked_image_is_discarded_after_crash(pool: Daemon, large: str) -> None:
     assert pool.request("POST", "/1.0/containers", _body("c1", large))[0] == 202
-    within(10, "unpacking", lambda: _on_host(pool, "ls", f"images/{large}/rootfs"))
+    within(10, "unpacking", lambda: any((pool.mounted / f"storage-pools/fast/images/{large}/rootfs").iterdir()))
     pool.kill()
     pool.start().wait_ready()
     within(5, "the partial image volume is deleted", lambda: _on_host(pool, "find", ".", "-mindepth", "2") == "")

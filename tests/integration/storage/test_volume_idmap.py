@@ -150,14 +150,15 @@ def test_legacy_volume_keeps_its_path_and_is_shared(server: Daemon, launch: Laun
 
 
 def test_volume_is_not_shifted_during_copy(server: Daemon, launch: Launch, files: Path) -> None:
+    server.lxc("stop", "--force", launch("other", OTHER))
     launch("one")
-    run(server, "one", "head -c 400000 /dev/urandom > /srv/f")
+    run(server, "one", "head -c 1000000 /dev/urandom > /srv/f")
     server.put("/1.0/containers/one/state", {"action": "stop", "force": True})
     server.patch("/1.0/storage-pools/over", {"config": {"rsync.bwlimit": "200"}})
     copy = {"name": "copied", "source": {"type": "copy", "name": "vol", "pool": "over"}}
     _status, headers, _body = server.request("POST", URL, copy)
     with pytest.raises(ApiError, match=r'Storage volume "vol" is busy \(copy\)'):
-        launch("other", OTHER)
+        server.put("/1.0/containers/other/state", {"action": "start"})
     server.get(f"{headers['location']}/wait")
     server.patch("/1.0/storage-pools/over", {"config": {"rsync.bwlimit": "0"}})
     server.put("/1.0/containers/other/state", {"action": "start"})

@@ -7,7 +7,6 @@ import socket
 import time
 import timeit
 import tracemalloc
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
@@ -36,8 +35,10 @@ from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.stream import TLSStream
 from tests.harness.certificates import expensive_chain
 from tests.harness.inprocess_api import ApiMember, Client, route, routes_of, single_member
-from tests.harness.loop_lag import assert_loop_responsive, frozen_gc
+from tests.harness.loop_lag import assert_loop_responsive
 from tests.harness.tls_key_updates import KeyUpdates
+
+pytestmark = pytest.mark.usefixtures("short_gc_pauses")
 
 QUICK = 0.02
 """Maximum event loop time in seconds for an untrusted request. A rejection takes about 1% of this."""
@@ -228,13 +229,6 @@ def alive(kind: type) -> int:
     return sum(type(one) is kind for one in gc.get_objects())
 
 
-@pytest.fixture
-def young() -> Iterator[None]:
-    """Hide the objects left by earlier tests from `alive`."""
-    with frozen_gc():
-        yield
-
-
 async def connect_silently(site: ApiMember) -> socket.socket:
     """Open a TCP connection to the TLS port without sending anything."""
     host, _, port = min(site.network.addresses).rpartition(":")
@@ -243,7 +237,6 @@ async def connect_silently(site: ApiMember) -> socket.socket:
     return client
 
 
-@pytest.mark.usefixtures("young")
 async def test_failed_handshakes_are_freed_without_gc(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:
         gc.collect()
