@@ -29,7 +29,12 @@ def main(seconds: float) -> None:
     print("ready", flush=True)
     end = time.monotonic() + seconds
     expected = _last() + 1
+    pause_at = 0.0
     while time.monotonic() < end:
+        # At real-time priority, this loop would hold up the CPU's kernel threads, and with them other tests' disk I/O.
+        if time.monotonic() > pause_at:
+            time.sleep(0.002)
+            pause_at = time.monotonic() + 0.02
         for _ in range(200):
             for pid in (expected, expected + 1):
                 if _libc.ptrace(_SEIZE, pid, 0, 0) == 0:
@@ -41,7 +46,7 @@ def main(seconds: float) -> None:
                     os.waitpid(pid, _WALL)
                     _libc.ptrace(_DETACH, pid, 0, 0)
                     expected = pid + 1
-        expected = max(expected, _last() + 1)
+        expected = max(expected, _last())  # Keep trying the newest process, which may not have called execve yet.
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import threading
 import time
@@ -321,6 +322,7 @@ def test_clock_skew_is_reported(four: Cluster, directory: Path) -> None:
             "the skew is reported",
             lambda member=member: abs((shown(member)[wrong.name]["clock_skew"] or 0) - 60) < 1,
         )
-    within(5, "the leader logs a warning", lambda: "60.0 s ahead of the leader's" in leader.output())
-    advice = f"the clock of {wrong.name} is 60"
-    within(10, "the status shows the skew", lambda: advice in four[1].command("cluster", "status").stdout.decode())
+    skew = r"(59\.[7-9]|60\.[0-3]) s ahead of the leader's"  # The error is up to half of `MAX_ROUND_TRIP`.
+    within(5, "the leader logs a warning", lambda: re.search(skew, four.leader().output()))
+    advice = re.compile(f"the clock of {wrong.name} is {skew}")
+    within(10, "the status shows the skew", lambda: advice.search(four[1].command("cluster", "status").stdout.decode()))

@@ -99,7 +99,7 @@ def test_interrupted_publish_leaves_no_file(server: Daemon, body: dict[str, obje
     images, known = server.directory / "images", server.get("/1.0/images")
     files = set(images.iterdir())
     wanted = {"source": {"type": "container", "name": "c1"}, "properties": {"cut": "short"}}
-    slow = wanted | {"compression_algorithm": "gzip -9"}
+    slow = wanted | {"compression_algorithm": "bzip2"}
     assert server.request("POST", "/1.0/images", slow)[0] == 202
     within(10, "packing", lambda: set(images.iterdir()) - files)
     restart(server)

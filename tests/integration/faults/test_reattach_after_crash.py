@@ -1,10 +1,13 @@
 """A restarted daemon completes or rolls back host-side work, interrupted at hand-picked points."""
 
 import fcntl
+import io
 import json
 import os
 import signal
+import tarfile
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -91,15 +94,20 @@ def sandboxed_processes(path: Path) -> list[int]:
 
 
 def test_external_command_does_not_outlive_daemon(server: Daemon, body: dict[str, Any]) -> None:
-    large = server.call("POST", "/1.0/images", unified(assemble(find_busybox(), padding=60)))["metadata"]
+    with io.BytesIO(unified(assemble(find_busybox()), compress=False)) as tarball:
+        with tarfile.open(fileobj=tarball, mode="a") as archive:
+            for _ in range(30_000):  # Makes the unpacking take long enough to be caught.
+                archive.addfile(tarfile.TarInfo("rootfs/rewritten"))
+        large = server.call("POST", "/1.0/images", tarball.getvalue())["metadata"]
     body = body | {"source": {"type": "image", "fingerprint": large["fingerprint"]}}
     volume = server.directory / "storage-pools/default/containers/c1"
     stopped: list[int] = []
 
     def stop_tool() -> bool:
         for pid in sandboxed_processes(volume):
-            os.kill(pid, signal.SIGSTOP)
-            stopped.append(pid)
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGSTOP)
+                stopped.append(pid)
         return bool(stopped)
 
     assert server.request("POST", "/1.0/containers", body)[0] == 202
