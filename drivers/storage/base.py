@@ -24,6 +24,8 @@ POOLS = "storage-pools"
 """Subdirectory of the state directory in which pools are mounted by name."""
 FILES = "disks"
 """Subdirectory of the state directory that holds the loop files of pools."""
+SCRATCH = ".scratch-"
+"""Prefix of the image volumes that hold temporary files during a transfer."""
 NO_PROJECT_QUOTAS = "the pool doesn't support quotas unless it is on ext4 or XFS that is mounted with prjquota"
 ContentType = Literal["filesystem", "block"]
 """What a volume holds: files, or one disk. This is independent of its `Kind`."""
@@ -351,6 +353,9 @@ class Driver(ABC):
     async def repair_quota(self, volume: Volume, size: int) -> None:
         """Like `set_quota`, but accept a volume that already uses more, which then cannot grow."""
         await self.set_quota(volume, size)
+
+    async def exempt_snapshots(self, volume: Volume) -> None:  # noqa: B027  # Only ZFS counts snapshots.
+        """Keep the snapshots that a new volume has received so far from counting towards its size."""
 
     async def reenable_quotas(self) -> None:  # noqa: B027  # Most drivers never lose their quotas.
         """Re-enable volume quotas that the kernel has dropped, or could not enforce in full. Called periodically."""

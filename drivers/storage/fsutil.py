@@ -3,7 +3,9 @@
 A running container may change a tree concurrently, so cp, rsync and find run in the sandbox.
 """
 
+import errno
 import os
+import re
 import subprocess
 import time
 from collections.abc import Awaitable, Callable, Iterable
@@ -35,6 +37,12 @@ _LONG_PATH_PATTERN = "?" * 3000 + "*"
 """Matches paths that approach rsync's limit of 4096 bytes. A container can create longer ones."""
 _QUICK_DELETE_SECONDS, _QUICK_DELETE_DEPTH = 0.1, 16
 """Limits in seconds and directory levels for deleting a tree in-process, without `find`."""
+_HOLLOW_SIZE = "+1G"
+_HOLLOW_FRACTION = 0.05
+"""A hollow file has more than `_HOLLOW_SIZE`, of which less than this fraction is allocated."""
+_MAX_HOLLOW_FILES = 200
+_MAX_HOLLOW_PATH = 1000
+"""These limits keep a command line, and each of rsync's patterns, within bounds."""
 _INITIAL_FREEZE = 0.2
 """Seconds to keep a container frozen initially, in case the entire copy finishes in that time."""
 
@@ -117,8 +125,48 @@ async def copy_changes(
         is_repeated: A pass has just been made, so read only the files whose size or modification time differs.
         in_place: Overwrite only the changed blocks of a file. See `rsync.IN_PLACE`.
     """
-    extra = (*IN_PLACE, "--no-whole-file") if in_place else ()
-    await _rsync(source, target, EXACT_TIMES, limit, *extra, *(() if is_repeated else ("--checksum",)))
+    if is_repeated:
+        await _rsync(source, target, EXACT_TIMES, limit)
+        return
+    options = ["--checksum", *((*IN_PLACE, "--no-whole-file") if in_place else ())]
+    hollow = [] if target.bases else await hollow_files(source)
+    if hollow:
+        options += ["--delete-excluded", *("--exclude=/" + re.sub(r"[*?[\\]", r"[\\\g<0>]", name) for name in hollow)]
+    try:
+        await _rsync(source, target, EXACT_TIMES, limit, *options)
+    except DriverError as error:
+        if not (in_place and os.strerror(errno.ENOSPC) in str(error)):
+            raise
+        # A file may have grown before another one shrank. The source alone can still fit.
+        await sandbox.run("find", "/tree", "-xdev", "-mindepth", "1", "-delete", writes={"/tree": target.volume})
+        await sync(target.volume)  # Some file systems free the space only now.
+        await _rsync(source, target, EXACT_TIMES, limit, *options)
+    if hollow:
+        argv = ("env", "-C", "/source", "cp", *_CP_OPTIONS, "--parents", "-t", target.argument, "--", *hollow)
+        with suppress(DriverError):  # A file may have vanished. rsync reports other errors, and sets all attributes.
+            await sandbox.run(*argv, reads={"/source": source}, writes={"/volume": target.volume}, has_proc=False)
+        await _rsync(source, target, EXACT_TIMES, limit)
+
+
+async def hollow_files(path: Path) -> list[str]:
+    """Return the relative paths of large files that are nearly all holes, such as `var/log/lastlog`.
+
+    rsync reads holes, which can take hours. cp and tar skip them.
+    """
+    names: list[str] = []
+    rest = b""
+    tests = ("-path", "?" * _MAX_HOLLOW_PATH + "*", "-prune", "-o", "-type", "f", "-size", _HOLLOW_SIZE)
+    argv = ("find", "/tree", *tests, "-printf", r"%S %P\0")
+    async with sandbox.running(
+        *argv, name="find", reads={"/tree": path}, stdout=subprocess.PIPE, allowed=(0, 1)
+    ) as find:
+        assert find.stdout is not None
+        async for data in find.stdout:
+            *records, rest = (rest + data).split(b"\0")
+            for allocated, _, name in (record.partition(b" ") for record in records):
+                if float(allocated) < _HOLLOW_FRACTION and len(names) < _MAX_HOLLOW_FILES:
+                    names.append(os.fsdecode(name))
+    return names
 
 
 async def _rsync(source: Path, target: Destination, comparison: str, limit: str, *extra: str) -> None:

@@ -141,7 +141,7 @@ async def receive(
     """
     target = Destination(target) if isinstance(target, Path) else target
     own = [EXACT_TIMES, "--no-inc-recursive"] if list_first else [EXACT_TIMES]
-    if target.basis:
+    if target.basis and "checksum" not in features:  # rsync would copy equal files itself, and fill their holes.
         own += ["--copy-dest=/basis", "--ignore-times"]
     async with sandbox.running(
         *("rsync", *_RECEIVER, *own, *_options(features), *await target.options(), ".", target.argument),

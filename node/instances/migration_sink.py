@@ -26,7 +26,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import CheckpointValidator, validate_volume
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.snapshots_db import check_name
-from lxdnode.node.storage.transfer import updates_in_place
+from lxdnode.node.storage.transfer import has_fixed_sizes, updates_in_place
 from lxdnode.node.store.tables import View
 
 FINAL = "final"
@@ -96,7 +96,9 @@ class InstanceSink:
         is_limited = self._storage.disk_limit(pool, expand(self._node.store.view(), self._id).project).key
         native = "" if is_limited else self._storage.streams.accepted_format(pool, is_admin=self._is_admin)
         driver = self._storage.driver(pool)
-        await self._sink.send_header(driver.config, native=native, in_place=updates_in_place(driver))
+        await self._sink.send_header(
+            driver.config, native=native, in_place=updates_in_place(driver), incremental=not has_fixed_sizes(driver)
+        )
         return snapshots
 
     async def receive_header(self) -> tuple[Snapshot, ...]:

@@ -371,8 +371,8 @@ class Sink:
 
     @property
     def compares_contents(self) -> bool:
-        """Whether the source can update earlier files reliably. LXD compares only sizes and times."""
-        return self.header.features >= {"delete", *_FIRST_PASS_CHECKSUM}
+        """Whether the agreed passes can update earlier files reliably. LXD compares only sizes and times."""
+        return self._features >= {"delete", *_FIRST_PASS_CHECKSUM}
 
     async def send_header(
         self,
@@ -382,6 +382,7 @@ class Sink:
         is_block: bool = False,
         only: Collection[str] | None = None,
         in_place: bool = False,
+        incremental: bool = True,
     ) -> None:
         """Send the sink's migration header, which selects the transfer method.
 
@@ -391,12 +392,14 @@ class Sink:
             is_block: Expect block volumes, each to be read with `receive_stream`.
             only: For a refresh, the names of the missing snapshots.
             in_place: Overwrite the files of the previous snapshot in place, if the source supports that.
+            incremental: Receive each snapshot over the previous one, if possible. See `compares_contents`.
         """
         self._features, criu = self.header.features & rsync.FEATURES, self.header.criu
         self._has_files = only is not None
-        if not (in_place and self.header.snapshots):
+        has_updates = incremental and bool(self.header.snapshots)
+        if not (in_place and has_updates):
             self._features -= _IN_PLACE
-        if only is not None or self.header.snapshots:
+        if only is not None or has_updates:
             self._features |= self.header.features & _FIRST_PASS_CHECKSUM
         if is_false(pool_config.get("rsync.compression")):
             self._features -= _COMPRESS

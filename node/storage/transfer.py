@@ -19,7 +19,7 @@ from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
-from lxdnode.drivers.storage.base import Driver, Freezer, Kind, StreamingDriver, Volume
+from lxdnode.drivers.storage.base import SCRATCH, Driver, Freezer, Kind, StreamingDriver, Volume
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.drivers.storage.refresh import Stage, Transfer
 from lxdnode.drivers.storage.rsync import Destination
@@ -28,8 +28,7 @@ from lxdnode.node.trio_util import run_until
 
 Validate = Callable[[Path, str], Awaitable[None]]
 """Checks and syncs the files of a pass, given their path and the snapshot's name or "". It raises to reject them."""
-_SCRATCH = ".scratch-"
-_OWN_SCRATCH = f"{_SCRATCH}{uuid.uuid4().hex[:8]}-"
+_OWN_SCRATCH = f"{SCRATCH}{uuid.uuid4().hex[:8]}-"
 """Prefix of the temporary volumes of this daemon process."""
 
 
@@ -80,6 +79,8 @@ class Receiver:
             for name, part in parts.items():
                 target = part if base is None and self._is_stored_apart(part, volume) else volume
                 if target == volume and exists:
+                    if part == volume and base is None:
+                        await driver.exempt_snapshots(volume)
                     await self._update(volume, name)
                 else:
                     await driver.create_volume(target)
@@ -100,7 +101,7 @@ class Receiver:
 
     def _is_stored_apart(self, snapshot: Volume, volume: Volume) -> bool:
         """Return whether a snapshot is filled directly: it may not fit into the volume's device, or would not gain."""
-        if (volume.is_block or self.driver.name not in QUOTA_DRIVERS) and size_of(snapshot) > size_of(volume):
+        if (volume.is_block or has_fixed_sizes(self.driver)) and size_of(snapshot) > size_of(volume):
             return True
         return not (self.source.is_incremental or self.driver.capabilities.optimized_images)
 
@@ -222,12 +223,20 @@ async def copy(
         name: await driver.sized_for_copy(target, original, origin)
         for (name, original), target in zip(originals.items(), targets, strict=True)
     }
-    if driver.name not in QUOTA_DRIVERS and max(map(size_of, parts.values())) > size_of(base or parts[""]):
+    if has_fixed_sizes(driver) and max(map(size_of, parts.values())) > size_of(base or parts[""]):
         base = None  # A clone of its device may be too small.
     # A clone can inherit the quota of `base`, which leaves no room for two versions of a file.
     sizes = {next(iter(parts)): 0} if base and driver.name in QUOTA_DRIVERS else {}
     source = LocalSource(origin, originals, freezer, updates_in_place(driver))
     await Receiver(driver, source, sizes=sizes).receive(parts, base)
+
+
+def has_fixed_sizes(driver: Driver) -> bool:
+    """Return whether a pool's volumes are devices. A pass over earlier files can overflow one, even in place.
+
+    Only a local pass can then be repeated, so a container from another host passes through a temporary volume.
+    """
+    return driver.name not in QUOTA_DRIVERS
 
 
 def updates_in_place(driver: Driver) -> bool:
@@ -236,7 +245,7 @@ def updates_in_place(driver: Driver) -> bool:
     A block device may have no room for both, and ZFS would count both towards the quota. Not on btrfs, which counts a
     partly overwritten extent in full.
     """
-    return driver.name not in QUOTA_DRIVERS or driver.capabilities.restore_deletes_newer
+    return has_fixed_sizes(driver) or driver.capabilities.restore_deletes_newer
 
 
 def size_of(volume: Volume) -> int:
@@ -273,6 +282,6 @@ async def temporary_clone(driver: Driver, volume: Volume, freezer: Freezer | Non
 
 async def delete_stale(driver: Driver) -> None:
     """Delete the temporary volumes that a previous daemon process has left in a pool."""
-    for path in await trio.Path(driver.path(Volume(Kind.IMAGE, ""))).glob(f"{_SCRATCH}*"):
+    for path in await trio.Path(driver.path(Volume(Kind.IMAGE, ""))).glob(f"{SCRATCH}*"):
         if not path.name.startswith(_OWN_SCRATCH):
             await driver.delete_volume(Volume(Kind.IMAGE, path.name))

@@ -17,7 +17,7 @@ import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.base import SCRATCH, Kind, Volume
 from lxdnode.drivers.storage.base_recoverable import encode_description
 from lxdnode.drivers.storage.ceph import images as module
 from lxdnode.drivers.storage.ceph import recovery, streams
@@ -279,6 +279,18 @@ async def test_volume_is_mounted_by_one_member_at_a_time(ceph: Ceph, tmp_path: P
     await two.delete_volume(C1)
     await two.unmount()
     await one.delete()
+
+
+async def test_scratch_volume_is_deleted_after_a_reboot(ceph: Ceph, tmp_path: Path) -> None:
+    require_ceph()
+    pool = find("ceph")(tmp_path, "left", await find("ceph")(tmp_path, "left", {"volume.size": "64MiB"}).create())
+    scratch = Volume(Kind.IMAGE, f"{SCRATCH}earlier")
+    await pool.create_volume(scratch)
+    assert await pool.has_volume(scratch)
+    await pool.unmount()
+    await pool.mount()
+    assert not await pool.has_volume(scratch)
+    await pool.delete()
 
 
 async def test_volume_shows_current_data_after_takeover(ceph: Ceph, tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil, rsync
 from lxdnode.drivers.storage.base import STATE, Driver, Kind, Volume
+from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.migration.messages import Header, Snapshot
 from lxdnode.node.migration.session import Sink, VolumeToSend, send
@@ -74,6 +75,89 @@ async def test_pass_in_place_needs_no_room_for_two_versions(tmp_path: Path, smal
                 await fsutil.copy_changes(tree, rsync.Destination(small), in_place=True)
             assert await rsync.is_identical(tree, small)
         nursery.cancel_scope.cancel()
+
+
+async def test_file_can_grow_before_another_shrinks_on_a_nearly_full_device(tmp_path: Path, small: Path) -> None:
+    source = tmp_path / "source"
+    source.mkdir()
+    for sizes in (1, 6), (6, 1):
+        for name, size in zip("az", sizes, strict=True):
+            (source / name).write_bytes(os.urandom(size * MIB))
+        await fsutil.copy_changes(source, rsync.Destination(small), in_place=True)
+        assert await rsync.is_identical(source, small)
+
+
+def write_version(tree: Path, version: int) -> None:
+    """Write files whose links, ACLs, xattrs and holes differ between versions, while sizes and times do not."""
+    (tree / "rootfs").mkdir(parents=True)
+    files = [tree / "rootfs" / name for name in "abc"]
+    for file in files:
+        file.write_text(str(version) if file.name == "a" else "=")
+    files[version].unlink()
+    files[version].hardlink_to(files[version - 1])
+    os.setxattr(files[version], f"user.only{version}", b"x")
+    for file in files:
+        os.setxattr(file, "user.long", b"x" * 100)
+        os.utime(file, (1e9, 1e9))
+    subprocess.run(["setfacl", "-m", f"u:{version + 5}:r", files[version]], check=True)
+    subprocess.run(["setfacl", "-dm", f"u:{version + 5}:r", tree / "rootfs"], check=True)
+    (tree / "shared").write_bytes(random.Random(0).randbytes(MIB))
+    with (tree / "sparse").open("wb") as sparse:
+        sparse.truncate(8 * MIB)
+
+
+@pytest.mark.parametrize("incremental", [True, False])
+async def test_passes_in_place_keep_links_and_attributes(
+    pool: Driver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, incremental: bool
+) -> None:
+    """The passes are those that ZFS gets, or without `incremental`, LVM and Ceph."""
+    monkeypatch.setattr(transfer, "has_fixed_sizes", lambda driver: True)
+    items = [VolumeToSend("c", tmp_path / f"version{name}") for name in PARTS]
+    for version, item in enumerate(items):
+        write_version(item.path, version)
+    here, there = websocket_pair()
+    sink = Sink(there, lambda text: None)
+
+    class Source:
+        is_incremental = incremental
+
+        async def transfer(self, stage: Stage, snapshot: str) -> None:
+            await stage.update(lambda destination: sink.receive_files(destination, "c"))
+            assert (pool.path(stage.volume) / "sparse").stat().st_blocks == 0
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(send, here, Header(snapshots=(Snapshot("a"), Snapshot("b"))), items, lambda text: None)
+        await sink.receive_header()
+        await sink.send_header({}, in_place=True, incremental=incremental)
+        assert sink.compares_contents == incremental
+        await transfer.Receiver(pool, Source()).receive(PARTS)
+        nursery.cancel_scope.cancel()
+    for item, part in zip(items, PARTS.values(), strict=True):
+        assert await rsync.is_identical(item.path, pool.path(part))
+        assert await rsync.is_identical(pool.path(part), item.path)  # This direction shows surplus links.
+    assert occupied(pool.mount_point) < 1.2 * MIB
+
+
+async def test_holes_of_huge_sparse_files_are_not_read(pool: Driver, tmp_path: Path) -> None:
+    """Reading the terabytes would exceed the test's time limit."""
+    origin = find("dir")(tmp_path, "plain", {})
+    await origin.create()
+    volumes = list(PARTS.values())
+    odd = "log/[a]*\\? \n\udcff"
+    for version, volume in enumerate(volumes):
+        files = await origin.create_volume(volume)
+        (files / "log").mkdir()
+        with (files / "log/lastlog").open("wb") as file:
+            os.pwrite(file.fileno(), bytes([version + 1]), 1 << 40)
+        (files / odd).hardlink_to(files / "log/lastlog")
+        for name in odd, "log":
+            os.utime(files / name, (1e9, 1e9))
+    await transfer.copy(pool, origin, volumes, volumes)
+    for version, files in enumerate(map(pool.path, volumes)):
+        assert (files / odd).samefile(files / "log/lastlog")
+        assert (files / "log").stat().st_mtime == 1e9
+        with (files / odd).open("rb") as copied:
+            assert os.pread(copied.fileno(), 2, 1 << 40) == bytes([version + 1])
 
 
 async def test_copy_from_another_driver_has_the_files_of_the_frozen_source(pool: Driver, tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from lxdnode.drivers.storage.base import ImageContent, Kind, Volume
 from lxdnode.drivers.storage.zfs import quotas
 from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.drivers.storage.zfs.replicas import ZfsReplicas
+from lxdnode.node.storage.transfer import Receiver, TarballSource
 from tests.harness.requirements import require_zfs
 from tests.harness.sample_volumes import C1, C2, CUSTOM, SNAPSHOT
 from tests.harness.zfs import MIB, assert_room, fill, made, number, run
@@ -146,3 +147,16 @@ async def test_volume_that_outgrew_its_size_shrinks_back_to_it(pool: Zfs) -> Non
     await pool.reenable_quotas()
     assert await pool.applied_sizes() == {C1: SIZE}
     assert_room(pool.path(C1), 5)
+
+
+async def test_received_snapshots_leave_the_whole_size_to_the_files(pool: Zfs) -> None:
+    async def unpack(snapshot: str, path: Path) -> None:
+        fill(path / "data", 5)
+
+    parts = {name: Volume(Kind.SNAPSHOT, f"c2/{name}") for name in "ab"} | {"": C2}
+    await Receiver(pool, TarballSource(unpack)).receive(parts)
+    await pool.set_quota(C2, SIZE)
+    assert_room(pool.path(C2), 3)
+    assert 5 * MIB <= (await pool.usage(C2) or 0) < 6 * MIB
+    await pool.restore_volume(parts["b"], C2)
+    assert_room(pool.path(C2), 3)

@@ -15,7 +15,17 @@ import trio
 from lxdnode.drivers.config import is_false, is_true, parse_size, split_list, without_empty
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage.base import FILES, Capabilities, Driver, Freezer, Kind, Resources, StreamingDriver, Volume
+from lxdnode.drivers.storage.base import (
+    FILES,
+    SCRATCH,
+    Capabilities,
+    Driver,
+    Freezer,
+    Kind,
+    Resources,
+    StreamingDriver,
+    Volume,
+)
 from lxdnode.drivers.storage.base_block import BlockDriver
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
 from lxdnode.drivers.storage.ceph import devices, recovery, streams
@@ -114,6 +124,9 @@ class Ceph(BlockDriver, RecoverableDriver, StreamingDriver):
                 if volume and (volume.kind.is_snapshot or volume.kind is Kind.IMAGE):
                     await self._unmount(volume)
             await self._images.delete_stale()
+            for volume in await self._list_volumes():  # After a reboot, no directory shows that they exist.
+                if volume.kind is Kind.IMAGE and volume.name.startswith(SCRATCH):
+                    await self.delete_volume(volume)
         except DriverError as error:
             logger.warning("failed to clean up after a previous daemon process", pool=self.pool, error=str(error))
 

@@ -120,6 +120,8 @@ class ZfsFormat(StreamFormat):
         finally:
             with trio.CancelScope(shield=True):
                 await datasets.delete(chain)
+        if len(volumes) > 1:
+            await self._pool.exempt_snapshots(volumes[""])
         for name, volume in volumes.items():
             await self._pool.activate(volume)
             await validate(name)

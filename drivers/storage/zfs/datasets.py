@@ -285,7 +285,8 @@ class Datasets:
             return int(referenced)
         if not quota.owned:
             return int(used)
-        return max(int(used) - (quota.image if origin == NONE else 0), int(referenced) - quota.image, 0)
+        exempt = quota.image + quota.received if origin == NONE else 0
+        return max(int(used) - exempt, int(referenced) - quota.image, 0)
 
 
 def _has_clones_message(path: str, clones: Iterable[str]) -> str:

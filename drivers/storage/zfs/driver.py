@@ -247,6 +247,9 @@ class Zfs(RecoverableDriver, StreamingDriver):
     async def repair_quota(self, volume: Volume, size: int) -> None:
         await self.set_quota(volume, size, force=True)
 
+    async def exempt_snapshots(self, volume: Volume) -> None:
+        await quotas.exempt_snapshots(self.datasets.path(dataset_name(volume)))
+
     async def applied_sizes(self) -> dict[Volume, int]:
         base = self.datasets.base
         return {

@@ -2,7 +2,8 @@
 
 As in LXD, `size` is the dataset's `quota`: snapshots count, and the image does not. ZFS charges a clone for nothing of
 its origin, and any other dataset for everything. So a clone that inherits more than an image also gets a `refquota`,
-and the quota of a dataset that contains its image, as after a move, is larger by that image.
+and the quota of a dataset that contains its image, as after a move, is larger by that image. The same goes for
+snapshots from a backup, another server or another driver: their source may not have counted them.
 
 Functions take full dataset names, and raise `DriverError` on failure.
 """
@@ -40,6 +41,7 @@ class Quota(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         size: The volume's size in bytes, or 0 if it is unlimited.
         image: Bytes of the image that the volume was created from.
+        received: Bytes of the snapshots that arrived with the volume, which do not count.
         owned: The `SPACE_PROPERTIES` that this driver has set. The others are the administrator's.
         accepts_any: The files were just replaced, so it is too late to refuse the next size.
         is_exceeded: The dataset uses more than its size. ZFS refuses such a limit, so it is limited to what it uses.
@@ -49,6 +51,7 @@ class Quota(msgspec.Struct, frozen=True, omit_defaults=True):
     use_refquota: bool = False
     reserve: bool = False
     image: int = 0
+    received: int = 0
     owned: tuple[str, ...] = ()
     accepts_any: bool = False
     is_exceeded: bool = False
@@ -60,7 +63,7 @@ class Quota(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def for_copy(self) -> "Quota":
         """Return the value for a new copy of the dataset, which has no limits yet."""
-        return Quota(size=self.size, image=self.image)
+        return Quota(size=self.size, image=self.image, received=self.received)
 
 
 def decode(text: str | bytes) -> Quota | None:
@@ -102,6 +105,13 @@ async def limit(path: str, size: int, *, use_refquota: bool, reserve: bool, forc
         is_unchanged = size == old.size and (use_refquota == old.use_refquota or not old.owned)
         if await _apply(path, old, new, is_strict=not (is_unchanged or old.accepts_any)):
             logger.warning("a volume exceeds its size and cannot grow: increase the size", dataset=path, size=size)
+
+
+async def exempt_snapshots(path: str) -> None:
+    """Let later limits leave room for all that a dataset uses now, just after its last snapshot was received."""
+    async with _lock(path):
+        [used] = await get(path, "used")
+        await zfs("set", replace(await read(path), received=int(used)).assignment, path)
 
 
 async def tighten(base: str) -> None:
@@ -177,7 +187,9 @@ async def _wanted(quota: Quota, origin: str) -> dict[str, int]:
         return dict.fromkeys(("refquota", "refreservation") if quota.reserve else ("refquota",), quota.size)
     wanted = dict.fromkeys(("quota", "reservation") if quota.reserve else ("quota",), quota.size)
     if origin == NONE:
-        wanted["quota"] += quota.image
+        wanted["quota"] += quota.image + quota.received
+        if quota.received:
+            wanted["refquota"] = quota.size + quota.image
     elif int((await get(origin, "referenced"))[0]) > quota.image:
         wanted["refquota"] = quota.size + quota.image
     return wanted

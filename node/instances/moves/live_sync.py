@@ -40,20 +40,30 @@ async def send(volume: Path, socket: Socket, *, is_last: bool, in_place: bool = 
 
 
 async def receive(
-    peers: Peers, member: int, id: str, volume: Path, *, is_last: bool, snapshot: str = "", in_place: bool = False
+    peers: Peers,
+    member: int,
+    id: str,
+    volume: Path,
+    *,
+    is_last: bool,
+    snapshot: str = "",
+    in_place: bool = False,
+    basis: Path | None = None,
 ) -> None:
     """Receive one rsync pass of a container's volume, or of its named snapshot, from another member.
 
-    After a pass that is not the last, the volume is prepared for the next one.
+    After a pass that is not the last, the volume is prepared for the next one. See `rsync.Destination` for `basis`.
 
     Raises:
         DriverError: rsync failed.
         NodeError: The connection failed.
     """
-    query = f"last={int(is_last)}&snapshot={quote(snapshot, safe='')}&in_place={int(in_place)}"
+    compares = is_last and basis is None
+    query = f"last={int(compares)}&snapshot={quote(snapshot, safe='')}&in_place={int(in_place)}"
     path = f"/internal/containers/{quote(id, safe='')}/files?{query}"
     async with peers.connected(member) as stream, open_member_websocket(stream, path) as socket:
-        await rsync.receive(volume, FilesystemChannel(socket), features=features(is_last, in_place), list_first=True)
+        target = rsync.Destination(volume, basis=basis)
+        await rsync.receive(target, FilesystemChannel(socket), features=features(compares, in_place), list_first=True)
     if not is_last:
         await fsutil.prepare_for_rsync(volume)  # Do it now, while the container is still running.
 

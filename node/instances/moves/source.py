@@ -9,7 +9,7 @@ import msgspec
 import structlog
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import tar_transfer
+from lxdnode.drivers.storage import fsutil, tar_transfer
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.instances.driver.handle import InstanceHandle
@@ -76,8 +76,9 @@ class MoveSource:
                 # Its processes would keep the volume busy, and the target needs it.
                 raise NodeError(move_db.RUNNING_ERROR)
             client = lifecycle_events.requestor_of(requestor)
-            handover = HandoverRequest(self._node.member, name, operation, requestor=client, incremental=True)
             self._node.store.dry_run(lambda tx: move_db.begin(tx, id, name, operation, live=live is not None))
+            incremental = not await self._needs_tar(id, is_running=live is not None)
+            handover = HandoverRequest(self._node.member, name, operation, requestor=client, incremental=incremental)
             if live is not None:
                 handover = msgspec.structs.replace(handover, live=live_migration, streams=stop is not None)
                 await self._send_running(id, live, target, handover, requestor, stop)
@@ -198,6 +199,18 @@ class MoveSource:
             logger.info("container cannot be checkpointed, stopping it to move it", container=instance.qualified_name)
             return False
         return True
+
+    async def _needs_tar(self, id: str, *, is_running: bool) -> bool:
+        """Return whether rsync would spend more time on the holes of sparse files than it saves on snapshots."""
+        container = get_instance(self._node, id)
+        snapshots = self._root_volumes.snapshot_names(id)
+        if not snapshots or self.is_shared(id) or self._storage.streams.supports_move(container.pool):
+            return False
+        for snapshot in snapshots if is_running else ["", *snapshots]:
+            async with self._mounted(container, snapshot) as volume:
+                if await fsutil.hollow_files(volume):
+                    return True
+        return False
 
     async def _final_pass(self, id: str, target: int, handover: HandoverRequest) -> None:
         """Have the target fetch the remaining differences and commit. A lost response after its commit is ignored."""

@@ -15,6 +15,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil, tar_transfer
+from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.node.errors import NodeError, Unavailable
@@ -33,7 +34,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import validate_trusted
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.optimized_transfer import TransferSpec
-from lxdnode.node.storage.transfer import updates_in_place
+from lxdnode.node.storage.transfer import has_fixed_sizes, updates_in_place
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
@@ -50,7 +51,7 @@ class HandoverRequest(msgspec.Struct):
         ahead: This is a pre-copy pass. The container keeps running and more data follows.
         requestor: The client that asked for the move, for the lifecycle events.
         streams: The first pre-copy pass may use btrfs send streams, because another pre-copy pass follows.
-        incremental: The source can send snapshots with rsync. Members of schema version 4 cannot.
+        incremental: Fetch snapshots with rsync. Members of schema version 4 cannot send them that way.
     """
 
     member: int
@@ -235,7 +236,7 @@ class MoveTarget:
         if request.ahead:  # Streams keep the data that snapshots share, but rsync passes must be able to follow.
             has_streams = request.streams and storage.driver(pool).capabilities.subvolumes
         if not has_streams:
-            source = _MemberSource(self._node.peers, id, request, snapshots, updates_in_place(storage.driver(pool)))
+            source = _MemberSource(self._node.peers, id, request, snapshots, storage.driver(pool))
             await storage.receive_container(pool, name, snapshots, size, source, validate_trusted)
             return
         await self._fetch_streams(id, request, pool, snapshots, size)
@@ -270,27 +271,28 @@ class MoveTarget:
 
 @dataclass(frozen=True)
 class _MemberSource:
-    """The files of the container `id` on the source member of its move."""
+    """The files of the container `id` on the source member of its move, for the pool `driver`."""
 
     peers: Peers
     id: str
     request: HandoverRequest
     snapshots: list[str]
-    in_place: bool
+    driver: Driver
 
     @property
     def is_incremental(self) -> bool:
-        return self.request.incremental
+        return self.request.incremental and not has_fixed_sizes(self.driver)
 
     async def transfer(self, stage: Stage, snapshot: str) -> None:
         await stage.update(partial(self._fetch, snapshot))
 
     async def _fetch(self, snapshot: str, destination: Destination) -> None:
         is_running = self.request.ahead and not snapshot
-        is_update = self.is_incremental and snapshot != next(iter(self.snapshots), "")
+        is_update = self.request.incremental and snapshot != next(iter(self.snapshots), "")
         if is_running or is_update:
             receive = partial(live_sync.receive, self.peers, self.request.member, self.id, destination.volume)
-            await receive(is_last=not is_running, snapshot=snapshot, in_place=is_update and self.in_place)
+            in_place = is_update and self.is_incremental and updates_in_place(self.driver)
+            await receive(is_last=not is_running, snapshot=snapshot, in_place=in_place, basis=destination.basis)
             return
         url = f"/internal/containers/{self.id}/volume?snapshot={quote(snapshot, safe='')}"
         async with _download(self.peers, self.request.member, url) as chunks:  # tar fills an empty volume faster.

@@ -3,6 +3,7 @@
 The originals are in the `dir` pool `default` on m1. The pools `fast` and `second` are on btrfs.
 """
 
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -84,3 +85,15 @@ def test_unchanged_data_is_sent_and_stored_once(site: Site, name: str, tmp_path:
     if way.host != "m1":
         assert SIZE <= snapshot_history.received(target) - before <= LIMIT
     snapshot_history.check_copy(target, kind, way.pool, "copy", shares_data=way.pool == "fast")
+
+
+def test_move_to_member_does_not_read_the_holes_of_a_huge_sparse_file(site: Site) -> None:
+    """Reading the terabyte would exceed the test's time limit."""
+    site.delete_all(keep=("original",))
+    site.near.lxc(*_COPY.split())
+    file = snapshot_history.directory_of(site.near, "instance", "default", "copy") / "only-s9"
+    os.truncate(file, 1 << 40)
+    site.near.lxc("move", "copy", "--target", "m2")
+    snapshot_history.check_copy(site.second, "instance", "default", "copy", shares_data=False)
+    moved = snapshot_history.directory_of(site.second, "instance", "default", "copy") / file.name
+    assert moved.stat().st_size == 1 << 40
