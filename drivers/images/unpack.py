@@ -83,6 +83,8 @@ FORMATS = (
     Format(".tar", ((257, b"ustar"),), "--no-auto-compress"),
     Format(".squashfs", ((0, b"hsqs"),), squashfs=True),
 )
+_OTHER_COMPRESSION = (b"\x1f\x9d", b"LZIP", b"\x89LZO", b"\xffLZMA")
+"""Signatures of the further formats that tar decompresses without being asked to."""
 
 
 def _read_head(path: Path) -> bytes:
@@ -105,6 +107,13 @@ def detect(path: Path) -> Format:
             "Unsupported compression", "The image is not a squashfs file or a tar archive in a known compression format"
         )
     )
+
+
+def is_plain_tar(path: Path) -> bool:
+    """Return whether a file is a tarball that neither `detect` nor tar itself would take for a compressed one."""
+    head = _read_head(path)
+    matches = [known.extension for known in FORMATS if known.matches(head)]
+    return matches == [".tar"] and not head.startswith(_OTHER_COMPRESSION)
 
 
 async def check_split(image: Path, rootfs: Path | None) -> None:

@@ -19,7 +19,7 @@ import trio
 from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import compressors
-from lxdnode.drivers.images.unpack import detect
+from lxdnode.drivers.images.unpack import detect, is_plain_tar
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.storage import tar_transfer
 
@@ -235,10 +235,13 @@ async def decompress(archive: Path, target: Path, count: Count | None = None) ->
         DriverError: The data is corrupt or would fill the disk.
     """
     option = detect(archive).tar
-    if option not in _DECOMPRESSORS:
-        return archive
-    await _convert(archive, target, count, "decompressing the backup", *_DECOMPRESSORS[option], "-c", "-d", "-f")
-    return target
+    plain = archive
+    if option in _DECOMPRESSORS:
+        await _convert(archive, target, count, "decompressing the backup", *_DECOMPRESSORS[option], "-c", "-d", "-f")
+        plain = target
+    if not is_plain_tar(plain):  # A second layer would be unpacked without being counted.
+        raise DriverError("The backup is compressed twice or has an unsupported format. Export it again")
+    return plain
 
 
 async def convert_squashfs(archive: Path, count: Count | None = None) -> None:
