@@ -92,6 +92,10 @@ class TaskRunner:
             self.report(name, error)
             await _forget_error(self.statuses[name])
 
+    async def keep_running(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
+        """Run a loop that must outlive a change of the Raft node, and start it again after an error."""
+        await self._step_until_success(Task(name, work))
+
     def report(self, name: str, error: Exception, subject: str = "") -> None:
         """Record an error of a task, and log it unless it is a repetition. A lost quorum is no fault of the task."""
         cause = first_exception(error)

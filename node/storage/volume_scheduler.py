@@ -53,7 +53,7 @@ class VolumeScheduler:
                 unused.discard(id)
                 yield Job(self._take, id, f"snapshot of {name}", await self._next_due(id, schedule))
             snapshots = (record for _, record in view.all(VOLUME_SNAPSHOTS, id))
-            yield Job(self._snapshots.clean_up, id, f"snapshot expiry of {name}", first_expiry(snapshots))
+            yield Job(self._expire, id, f"snapshot expiry of {name}", first_expiry(snapshots))
         for id in unused:
             await self._node.local_state.delete(CURSORS, id)
 
@@ -69,10 +69,19 @@ class VolumeScheduler:
             return await snapshot_keys.find_next_due(schedule, id, cursor.done_until)
         return 0
 
+    async def _until_idle(self, id: str) -> None:
+        """Wait for a volume's running operation without occupying the limiter."""
+        async with self._node.locks.hold_briefly(id):
+            pass
+
+    async def _expire(self, id: str) -> None:
+        await self._until_idle(id)
+        async with self.jobs.limiter:
+            await self._snapshots.clean_up(id)
+
     async def _take(self, id: str) -> None:
         """Take a volume's snapshot if it is due. After an outage, one snapshot replaces all missed ones."""
-        async with self._node.locks.hold_briefly(id):  # Waits for a running operation without occupying the limiter.
-            pass
+        await self._until_idle(id)
         async with self.jobs.limiter:
             schedule = self._schedule_of(volumes_db.locate(self._node.store.view(), id)[1])
             now = time.time()

@@ -165,8 +165,9 @@ class Runner:
             while self._deferred_tasks:
                 nursery.start_soon(self._deferred_tasks.pop(0))
             task_status.started()
-            for driver in self.drivers.values():
-                self.start_task(driver.maintain, self._updates.schedule)
+            for type, driver in self.drivers.items():
+                maintain = partial(driver.maintain, self._updates.schedule)
+                nursery.start_soon(self._node.tasks.keep_running, f"{type}-driver", maintain)
             await trio.sleep_forever()
 
     async def wait_until_discovered(self) -> None:

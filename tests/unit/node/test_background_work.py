@@ -1,0 +1,52 @@
+"""Background work outside the table of tasks is retried and bounded too."""
+
+from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+import trio
+import trio.testing
+
+from lxdnode.node.instances.running import runner
+from lxdnode.node.locks import Locks
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import Volume, VolumeSnapshot
+from lxdnode.node.storage.volume_scheduler import VolumeScheduler
+from lxdnode.node.tasks import TaskRunner
+
+
+async def test_host_is_watched_again_after_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
+) -> None:
+    """Otherwise a container would keep its access to the number of a device that has been unplugged."""
+
+    async def run(_devlxd: object, task_status: trio.TaskStatus[None]) -> None:
+        task_status.started()
+
+    monkeypatch.setattr(runner, "raise_file_limit", lambda: None)
+    monkeypatch.setattr(runner.Runner, "_reattach_all", AsyncMock())
+    driver = MagicMock(run=run, maintain=AsyncMock(side_effect=[OSError("Too many open files"), None]))
+    node = MagicMock(tasks=TaskRunner(), directory=tmp_path)
+    other = MagicMock()
+    with trio.move_on_after(100):
+        await runner.Runner(node, other, other, {"container": driver}, other, other, other, other).run(other)
+    assert driver.maintain.await_count == 2
+
+
+async def test_few_volumes_expire_their_snapshots_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    started = []
+
+    async def clean_up(id: str) -> None:
+        started.append(id)
+        await trio.sleep_forever()
+
+    volumes = [(str(number), Volume(name=f"v{number}", member=1)) for number in range(20)]
+    monkeypatch.setattr(volumes_db, "all_volumes", lambda _view, _pool: volumes)
+    node = MagicMock(member=1, locks=Locks(), shutdown=trio.Event())
+    node.store.view().all.return_value = [("id", VolumeSnapshot(name="old", expires_at=1, phase="created"))]
+    jobs = VolumeScheduler(node, MagicMock(clean_up=clean_up)).jobs
+    async with trio.open_nursery() as nursery:
+        await jobs.task(nursery.start_soon).step()
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert len(started) == jobs.limiter.total_tokens
