@@ -1,6 +1,7 @@
 """Give every test the same environment, however the host is configured."""
 
 import ctypes
+import gc
 import os
 import shutil
 import sys
@@ -120,6 +121,13 @@ def fork_servers() -> Iterator[ForkServers | None]:
 def _fork_daemons(request: pytest.FixtureRequest, fork_servers: ForkServers | None) -> None:
     """Fork the daemons and admin commands of every module that is not marked `real_exec`."""
     Daemon.fork_servers = None if request.node.get_closest_marker("real_exec") else fork_servers
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _short_gc_pauses() -> None:
+    """Exempt pytest's large heap from collections, which would make a test miss a time limit or a short-lived state."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="module")

@@ -26,8 +26,6 @@ from tests.harness.certificates import authority, issued, pair_with_invalid_vers
 from tests.harness.inprocess_api import client_context, free_port, single_member
 from tests.harness.raft.cluster import within
 
-pytestmark = pytest.mark.usefixtures("short_gc_pauses")
-
 
 async def test_client_is_identified_by_certificate_regardless_of_issuer(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:

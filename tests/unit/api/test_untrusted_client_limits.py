@@ -38,8 +38,6 @@ from tests.harness.inprocess_api import ApiMember, Client, route, routes_of, sin
 from tests.harness.loop_lag import assert_loop_responsive
 from tests.harness.tls_key_updates import KeyUpdates
 
-pytestmark = pytest.mark.usefixtures("short_gc_pauses")
-
 QUICK = 0.02
 """Maximum event loop time in seconds for an untrusted request. A rejection takes about 1% of this."""
 

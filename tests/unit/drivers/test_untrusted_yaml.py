@@ -10,8 +10,6 @@ from lxdnode.drivers.images import metadata
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances.backups import format as backup_format
 
-pytestmark = pytest.mark.usefixtures("short_gc_pauses")
-
 
 def bomb(first: str) -> bytes:
     """Return a "billion laughs" document that expands to about 10^12 maps under the key `first`."""

@@ -10,8 +10,6 @@ from lxdnode.node.http import client as http_client
 from lxdnode.node.http.connection import HttpResponse
 from lxdnode.node.images.remotes.simplestreams import Listing, Products, _ListFetcher, listing
 
-pytestmark = pytest.mark.usefixtures("short_gc_pauses")
-
 A, B, C = ("a" * 64, "b" * 64, "c" * 64)
 SERVER = "https://images.example"
 

@@ -26,8 +26,6 @@ from lxdnode.node.tls.chain_limits import ScreenedConnection
 from lxdnode.node.tls.fingerprint import fingerprint_of
 from lxdnode.node.tls.stream import TLSStream
 
-pytestmark = pytest.mark.usefixtures("short_gc_pauses")
-
 CPU_LIMIT = 0.1
 """CPU time limit in seconds. Without the protection, each case takes at least 0.25 s."""
 VERSIONS = pytest.mark.parametrize("version", [SSL.TLS1_2_VERSION, SSL.TLS1_3_VERSION], ids=["1.2", "1.3"])

@@ -27,8 +27,6 @@ from tests.harness.daemons import scaled_timeout
 from tests.harness.raft.cluster import CLUSTER, Cluster, change, put, within
 from tests.harness.raft.transactions import member_put
 
-pytestmark = pytest.mark.usefixtures("short_gc_pauses")
-
 
 @pytest.fixture
 async def cluster(tmp_path: Path, nursery: trio.Nursery) -> Cluster:
