@@ -72,7 +72,7 @@ class MembershipGossip:
 
     def on_greeting(self, member: int, hello: Message) -> None:
         """Record a peer's list of removed members and member keys."""
-        self._removed_by_peer[member], self._keys[member] = frozenset(hello["members"]), hello["keys"]
+        self._removed_by_peer[member], self._keys[member] = frozenset(hello["members"]), hello.get("keys", {})
         self._reported_removed |= self._removed_by_peer[member]
 
     def is_reported_removed(self, member: int) -> bool:

@@ -171,12 +171,17 @@ class SnapshotReceiver:
         self.no_space_index = 0  # Index of the last snapshot that did not fit on the disk.
 
     def on_chunk(self, member: int, message: Message) -> None:
-        """Store a received snapshot chunk."""
+        """Store a received snapshot chunk. A transfer without a checksum cannot be resumed."""
         index, offset, data = message["index"], message["offset"], message["data"]
-        file = index, message["size"], message["checksum"]
+        file = index, message["size"], message.get("checksum")
         if self._verifying or isinstance(self.failure, NewerFormat):
             return
-        if offset == 0 and file == self._file and "continue_snapshot_transfer" not in self._disabled_checks:
+        if (
+            offset == 0
+            and file == self._file
+            and file[2] is not None
+            and "continue_snapshot_transfer" not in self._disabled_checks
+        ):
             self._send(member, {"type": "snapshot_ok", "index": index, "offset": self._offset})
             return
         if offset == 0:
