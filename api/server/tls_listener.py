@@ -40,6 +40,7 @@ logger = structlog.get_logger(__name__)
 
 RAFT = b"lxd-node-raft/1"
 HTTP = b"http/1.1"
+_SSL_MODE_ENABLE_PARTIAL_WRITE = 1
 _CIPHERS = (
     b"ECDHE-ECDSA-AES256-GCM-SHA384:ECDHE-RSA-AES256-GCM-SHA384:"
     b"ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256"
@@ -329,6 +330,7 @@ def make_context(pair: KeyPair, authority: str | None = None) -> SSL.Context:
     context.set_min_proto_version(SSL.TLS1_2_VERSION)
     context.set_cipher_list(_CIPHERS)
     context.set_options(SSL.OP_NO_TICKET | SSL.OP_NO_RENEGOTIATION | SSL.OP_CIPHER_SERVER_PREFERENCE)
+    context.clear_mode(_SSL_MODE_ENABLE_PARTIAL_WRITE)  # It costs a call from Python for every record of 16 KiB.
     # A resumed session would keep a client authenticated across a change of the server key.
     context.set_session_cache_mode(SSL.SESS_CACHE_OFF)
     first, *others = x509.load_pem_x509_certificates(pair.certificate.encode())

@@ -260,7 +260,8 @@ class TLSStream(trio.abc.HalfCloseableStream):
 
     def _take(self) -> bytes:
         """Return and clear all pending ciphertext, starting with any that was not sent earlier."""
-        parts, self._unsent = [self._unsent], b""
+        parts = [self._unsent] if self._unsent else []  # Joining a single part does not copy it.
+        self._unsent = b""
         with suppress(SSL.WantReadError):
             parts.append(self._tls.bio_read(_CIPHERTEXT_READ))
             while len(parts[-1]) == _CIPHERTEXT_READ:
