@@ -45,6 +45,7 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         Task("member-clocks", partial(health.watch_clocks, raft)),
         Task("member-presence", partial(health.watch_presence, node, raft)),
         Task("lease-expiry", partial(failover_monitor.run, node, raft)),
+        Task("member-key", parts.endpoints.separate_keys),
         Task("certificate-expiry", parts.endpoints.warn_about_expiry, interval=_DAY),
         Task("health-checks", parts.warnings.poll, delay=5 * _MINUTE, interval=5 * _MINUTE),
         Task("launches", partial(containers.launches.run, raft)),

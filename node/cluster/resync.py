@@ -63,7 +63,7 @@ class ResyncResponse(msgspec.Struct, frozen=True):
     identity: Identity
     term: int
     index: int
-    members: list[PeerInfo] = []
+    members: list[PeerInfo]
 
 
 async def save_membership(local_state: LocalState, raft: RaftNode) -> None:

@@ -177,7 +177,7 @@ class Endpoints:
         """Give a cluster's only member a new individual key if it still uses the cluster key as its own.
 
         Call this before the first joining server receives the cluster key. The two keys can still be the same if
-        enabling clustering was interrupted.
+        enabling clustering was interrupted, and after a restore on an empty server.
 
         Raises:
             NodeError: The key could not be rotated.

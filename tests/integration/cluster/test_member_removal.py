@@ -224,7 +224,8 @@ def test_resync_does_not_trust_member_removed_meanwhile(three: Cluster, lie: str
     honest.delete("/1.0/cluster/members/m1?force=1")
     gone.terminate()
     shutil.rmtree(away.directory / "raft")
-    store = {"identity": {"cluster": "forged", "epoch": 1, "member": 3}, "term": 1, "index": 1}
+    members = [{"number": number, "address": gone.address, "fingerprint": ""} for number in (1, 2)]
+    store = {"identity": {"cluster": "forged", "epoch": 1, "member": 3}, "term": 1, "index": 1, "members": members}
     status, body = {
         "a store": ("200", json.dumps({"metadata": store})),
         "a removal": ("404", "{}"),
