@@ -47,6 +47,8 @@ class Transfers:
         self._outgoing: dict[str, trio.CancelScope] = {}
         self._checkpointing: set[str] = set()
         self._senders: dict[str, Sender] = {}
+        self.delivered: set[str] = set()
+        """IDs of the containers that another server has received, while their transfer is still being cleaned up."""
 
     @contextmanager
     def incoming(self, id: str) -> Iterator[None]:
@@ -63,8 +65,11 @@ class Transfers:
     @contextmanager
     def outgoing(self, id: str) -> Iterator[trio.CancelScope]:
         """Register an outgoing transfer for the block. The yielded cancel scope shows whether it was aborted."""
-        with _registered_scope(self._outgoing, id) as scope:
-            yield scope
+        try:
+            with _registered_scope(self._outgoing, id) as scope:
+                yield scope
+        finally:
+            self.delivered.discard(id)
 
     @contextmanager
     def checkpointing(self, id: str) -> Iterator[None]:

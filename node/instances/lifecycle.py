@@ -567,9 +567,12 @@ class Lifecycle:
     async def exclusive(self, id: str, action: Action) -> AsyncIterator[None]:
         """Lock a container for the block. Fails instead of queueing if another operation holds the lock."""
         with trio.move_on_after(_SCHEDULED_WAIT_TIMEOUT):
-            # No client has asked for a scheduled snapshot or for the cleanup after an exit, so none expects "busy".
-            while (holder := self._node.locks.holder(id)) is Action.SCHEDULED or (
-                holder is Action.STOP and id in self._exited
+            # No client has asked for a scheduled snapshot or for the cleanup after an exit or a transfer, so none
+            # expects "busy". `lxc move` deletes the container as soon as the other server has it.
+            while (
+                (holder := self._node.locks.holder(id)) is Action.SCHEDULED
+                or (holder is Action.STOP and id in self._exited)
+                or (holder is Action.MIGRATE and id in self.transfers.delivered)
             ):
                 async with self._node.locks.hold(id, action):
                     pass

@@ -212,6 +212,7 @@ class Migrations:
                         None if snapshot or departure else self._optimized_transfer(view, id, container_only, freeze)
                     )
                     await send(sockets, header, items, report, departure, native)
+                    self._containers.transfers.delivered.add(id)
             if scope.cancelled_caught:
                 await abort(sockets, _STOPPED)
                 raise NodeError(_STOPPED)
