@@ -49,11 +49,6 @@ def share_one_key() -> None:
     Endpoints.replace_member_keypair = do_nothing
 
 
-def accept_any_key() -> None:
-    """Behave like the versions that did not require a member's key to be unique."""
-    member_db.check_own_key = lambda view, number, certificate: None
-
-
 def fail_key_activation() -> None:
     """Lose quorum at the last step of a key rotation."""
     activate = member_db.activate_key

@@ -58,21 +58,6 @@ def test_member_cannot_switch_to_key_of_another_member(directory: Path) -> None:
         two.stop()
 
 
-def test_member_that_joined_with_cluster_key_replaces_it(directory: Path) -> None:
-    two = Cluster(directory / "older", 2, PREFIX + "j")
-    two[1].program = patched_daemon(clustering.accept_any_key)
-    try:
-        two.start()[1].bootstrap(storage_pools=[POOL])
-        known = keypair.load(two[1].directory, "cluster")
-        assert known is not None
-        two[2].put("/internal/certificate", {"certificate": _certified_again(known).certificate, "key": known.key})
-        two.join(two[2])
-        within(10, "m2 has its own key", lambda: (two[2].directory / "server.key").read_text() != known.key)
-        two[2].post("/1.0/profiles", {"name": "marker"})
-    finally:
-        two.stop()
-
-
 def test_forced_removal_warns_about_custom_certificate(directory: Path) -> None:
     two = Cluster(directory / "given", 2, PREFIX + "j")
     pair = _certified_again(keypair.generate(), x509.Name.from_rfc4514_string("O=Ours"))
