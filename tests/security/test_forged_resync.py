@@ -1,11 +1,13 @@
 """A member that lost its database asks a removed server for a copy, unaware of the removal."""
 
+import json
 import shutil
 import subprocess
 import sys
 
 import pytest
 
+from lxdnode.node.tls import keypair
 from tests.harness.daemons import Cluster, within
 from tests.harness.membership import cluster as cluster
 from tests.harness.programs import clustering, patched_daemon
@@ -19,7 +21,8 @@ from contextlib import suppress
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 context.load_cert_chain(sys.argv[1] + "/server.crt", sys.argv[1] + "/server.key")
 server = context.wrap_socket(socket.create_server(("", 8443)), server_side=True)
-store = b'{"identity": {"cluster": "forged", "epoch": 1, "member": 3}, "term": 1, "index": 1}'
+members = sys.argv[3].encode()
+store = b'{"identity": {"cluster": "forged", "epoch": 1, "member": 3}, "term": 1, "index": 1, "members": %s}' % members
 body = b'{"metadata": %s, "ballast": [%s0]}' % (store, b"[[[[[[[[[[]]]]]]]]]]," * int(sys.argv[2]))
 print("listening", flush=True)
 while True:
@@ -50,7 +53,10 @@ def _assert_forged_database_rejected(cluster: Cluster, honest_program: list[str]
     honest.program = honest_program
     honest.start().wait_ready()
     shutil.rmtree(away.directory / "raft")
-    argv = [*host_of(gone).enter, sys.executable, "-c", _LIE, str(gone.directory), str(ballast)]
+    key = keypair.load(gone.directory, "server")
+    assert key is not None
+    members = [{"number": number, "address": gone.address, "fingerprint": key.fingerprint} for number in (1, 2)]
+    argv = [*host_of(gone).enter, sys.executable, "-c", _LIE, str(gone.directory), str(ballast), json.dumps(members)]
     with subprocess.Popen(argv, stdout=subprocess.PIPE) as liar:
         try:
             assert liar.stdout is not None and liar.stdout.readline()
