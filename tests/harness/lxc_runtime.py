@@ -14,7 +14,7 @@ from lxdnode.drivers.linux.idmap import IdMap, host_range
 from lxdnode.drivers.lxc.attach import Command, attach
 from lxdnode.drivers.lxc.config_file import Configuration, cgroup_names
 from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
-from tests.harness.daemons import scaled_timeout
+from tests.harness.daemons import processes_of, scaled_timeout
 
 
 class RuntimeHost:
@@ -86,6 +86,8 @@ class RuntimeHost:
         for running in self._started.values():
             await running.kill()
             await running.wait_stopped()
+        # liblxc reports a failed start before its monitor has run the stop hook, which writes into the directory.
+        await within(30, lambda: not processes_of(self.directory))
 
 
 async def within(seconds: float, condition: Callable[[], bool]) -> None:
