@@ -15,6 +15,7 @@ import pytest
 
 from lxdnode.node.version import VERSION
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
+from lxdnode.raft.transport import REDIAL
 from tests.harness import versions
 from tests.harness.crash.disk_faults import damage
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, short_name, within
@@ -185,6 +186,9 @@ def test_rolling_upgrade_and_downgrade_under_load(
     """A downgrade is possible until the last member is upgraded, which raises the schema version."""
     for source, count in ((ROOT, 2), (released, 2), (ROOT, 3)):
         for member in old_three.members[:count]:
+            # The other two keep the quorum only if they have dialled each other since their join or restart. The last
+            # release does not show that.
+            time.sleep(REDIAL[1] + scaled_timeout(0.5))
             writer = writers[member.name]
             writer.restarting = True
             change_to(source, member)
