@@ -18,7 +18,7 @@ from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from lxdnode.raft.transport import REDIAL
 from tests.harness import versions
 from tests.harness.crash.disk_faults import damage
-from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, short_name, within
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, scaled_timeout, short_name, within
 from tests.harness.servers import POOL
 from tests.harness.versions import NEXT_LEVEL, NEXT_VERSION, ROOT
 
