@@ -1,6 +1,7 @@
 """Standard servers and clusters for tests, with their pool, bridge, profile and image."""
 
 import os
+import uuid
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -127,3 +128,14 @@ def pair(directory: Path, image: bytes) -> Iterator[tuple[Daemon, Daemon]]:
     """Two servers without CRIU."""
     with server_pair(directory, image, without_criu()) as created:
         yield created
+
+
+def settled_dnsmasq(server: Daemon) -> Path:
+    """Return the PID file of the dnsmasq of `BRIDGE`, once the daemon has no reason to restart that process.
+
+    The daemon restarts dnsmasq in the background to release the lease of a deleted container, such as the previous
+    test's. A change of the network waits for such a restart, and makes a pending one unnecessary.
+    """
+    server.patch("/1.0/networks/lxdbr0", {"config": {"raw.dnsmasq": f"# {uuid.uuid4()}"}})
+    server.patch("/1.0/networks/lxdbr0", {"config": {"raw.dnsmasq": ""}})
+    return server.directory / "networks/lxdbr0/dnsmasq.pid"

@@ -9,6 +9,7 @@ import pytest
 
 from tests.harness.attacks.guest import Guest, inside, restart_daemon
 from tests.harness.daemons import Daemon, within
+from tests.harness.servers import settled_dnsmasq
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +40,7 @@ def test_open_dns_connection_does_not_block_dnsmasq_restart(guest: Guest, has_di
 
 def test_other_processes_of_dnsmasq_user_are_not_inspected(server: Daemon) -> None:
     """Reading a command line can block. This decoy would be killed if the daemon read its command line."""
-    note = server.directory / "networks/lxdbr0/dnsmasq.pid"
+    note = settled_dnsmasq(server)
     argv = ["sh", "-c", "printf dnsmasq >/proc/self/comm; echo; read line; echo alive", f"--pid-file={note}"]
     with subprocess.Popen(argv, user=note.stat().st_uid, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         assert other.stdout is not None and other.stdout.readline()

@@ -17,7 +17,7 @@ from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.attacks.hung_mounts import assert_responsive, hung_fuse_mount, mount_namespace, python_command
 from tests.harness.cgroups import cgroups_of, dentry_evictor
 from tests.harness.daemons import ApiError, Daemon, UnixConnection, within
-from tests.harness.servers import host_of
+from tests.harness.servers import host_of, settled_dnsmasq
 
 pytestmark = pytest.mark.slow
 
@@ -175,12 +175,12 @@ def test_process_with_locked_memory_does_not_block_startup(server: Daemon, locke
 
 def test_locked_process_with_stale_dnsmasq_pid_does_not_block_startup(server: Daemon, locked: int) -> None:
     """PIDs are reused, after a reboot at the latest."""
+    note = settled_dnsmasq(server)
     server.kill()
-    note = server.directory / "networks/lxdbr0/dnsmasq.pid"
     os.kill(int(note.read_text()), signal.SIGKILL)
     note.write_text(str(locked))
     server.start().wait_ready(8)
-    within(5, "dnsmasq is restarted", lambda: int(note.read_text()) != locked)
+    within(5, "dnsmasq is restarted", lambda: note.read_text().strip() not in ("", str(locked)))
 
 
 def test_failed_exec_imports_no_python_code_from_container(guest: Guest) -> None:

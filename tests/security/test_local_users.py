@@ -19,7 +19,7 @@ from tests.harness import devlxd_client as inside
 from tests.harness.attacks.forged_images import peak_rss
 from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import LXD_NODE, Daemon, within
-from tests.harness.servers import host_of
+from tests.harness.servers import host_of, settled_dnsmasq
 
 pytestmark = pytest.mark.slow
 
@@ -126,7 +126,8 @@ def test_hostile_dnsmasq_pid_file_does_not_stall_daemon(guest: Guest, way: str) 
     The test opens the file on that user's behalf: the user can only reach the PID file of a dnsmasq that an earlier
     version started.
     """
-    note, server = guest.server.directory / "networks/lxdbr0/dnsmasq.pid", guest.server
+    server = guest.server
+    note = settled_dnsmasq(server)
     assert server.process is not None
     process = Path(f"/proc/{server.process.pid}")
     act = {
@@ -145,13 +146,12 @@ def test_hostile_dnsmasq_pid_file_does_not_stall_daemon(guest: Guest, way: str) 
             guest.power("start")
             assert time.monotonic() - started < 20 and peak_rss(process) - before < 100 << 10
     finally:
-        server.lxc("network", "set", "lxdbr0", "raw.dnsmasq", "# Another dnsmasq writes the file anew.")
-        server.lxc("network", "unset", "lxdbr0", "raw.dnsmasq")
+        settled_dnsmasq(server)  # Another dnsmasq writes the file anew.
 
 
 def test_dnsmasq_user_cannot_write_pid_file(server: Daemon) -> None:
     """The user could name a process whose memory is locked, so that reading its command line blocks."""
-    note = server.directory / "networks/lxdbr0/dnsmasq.pid"
+    note = settled_dnsmasq(server)
     for path in (note, note.resolve()):
         assert subprocess.run(["test", "-w", path], user=note.stat().st_uid, extra_groups=[], check=False).returncode
 
@@ -188,7 +188,7 @@ def test_local_users_cannot_list_state_directories(guest: Guest) -> None:
     top = guest.server.directory
     directories = [top, *(one for pattern in ("*", "*/*", "*/*/*") for one in top.glob(pattern) if one.is_dir())]
     assert [one for one in directories if _is_readable_by(12345, one)] == []
-    assert _is_readable_by((top / "networks/lxdbr0/dnsmasq.pid").stat().st_uid, top / "networks/lxdbr0/dnsmasq.hosts")
+    assert _is_readable_by(settled_dnsmasq(guest.server).stat().st_uid, top / "networks/lxdbr0/dnsmasq.hosts")
 
 
 def test_local_users_cannot_read_network_files(server: Daemon) -> None:

@@ -20,7 +20,7 @@ from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_st
 from lxdnode.node.tls.keypair import generate, save
 from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.namespaces import run
-from tests.harness.servers import host_of
+from tests.harness.servers import host_of, settled_dnsmasq
 
 
 @pytest.fixture(scope="module")
@@ -322,7 +322,7 @@ def test_exec_leaks_no_file_descriptors(server: Daemon, container: str) -> None:
     directory = Path(f"/proc/{_daemon_pid(server)}/fd")
     server.lxc("exec", "-T", container, "--", "true")
 
-    [dnsmasq] = (path.read_text().strip() for path in server.directory.glob("networks/*/dnsmasq.pid"))
+    dnsmasq = settled_dnsmasq(server).read_text().strip()
 
     def held() -> int:
         """Skip Raft log files, which are opened on first write, and the watch on dnsmasq, which comes and goes."""

@@ -10,6 +10,7 @@ import pytest
 from tests.harness.api_paths import NETWORKS
 from tests.harness.bridges import QUIET, inside, links
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.servers import settled_dnsmasq
 
 
 def addresses(member: Daemon, name: str) -> set[str]:
@@ -127,7 +128,7 @@ def test_network_rename(server: Daemon) -> None:
 
 def test_daemon_restart_keeps_bridge_and_dnsmasq(server: Daemon) -> None:
     before = inside(server, "ip", "-j", "link", "show", "lxdbr0")
-    pid_file = server.directory / "networks/lxdbr0/dnsmasq.pid"
+    pid_file = settled_dnsmasq(server)
     pid = pid_file.read_text()
     server.kill()
     inside(server, "ip", "link", "set", "lxdbr0", "mtu", "1400")

@@ -17,7 +17,7 @@ def test_killed_dnsmasq_is_restarted(server: Daemon) -> None:
     pid_file = server.directory / "networks/lxdbr0/dnsmasq.pid"
     first = int(pid_file.read_text())
     os.kill(first, signal.SIGKILL)
-    within(5, "dnsmasq is restarted", lambda: int(pid_file.read_text()) != first)
+    within(5, "dnsmasq is restarted", lambda: pid_file.read_text().strip() not in ("", str(first)))
     os.kill(int(pid_file.read_text()), 0)
 
 
