@@ -40,14 +40,14 @@ def define(resource_type: ResourceType[D], tx: Tx, fresh: D, member: int, config
     for key in sorted(config):
         if (declared := resource_type.keys.find(key)) is None or not declared.member:
             raise Invalid(f'Config key "{key}" may not be used as member-specific key')
-    id = tx.find(resource_type.kind, fresh.name)
+    id = tx.find(resource_type.kind, fresh.name, fresh.name_scope)
     record = fresh if id is None else tx.get(resource_type.table, id)
     assert record is not None
     if record.phase != "defined":
         raise NodeError(resource_type.messages.not_pending)
     if str(member) in record.parts:
         raise Invalid(resource_type.messages.already_defined.format(member=name_of(tx, member)))
-    id = id or _name(resource_type, tx, fresh.name)
+    id = id or _name(resource_type, tx, fresh)
     parts = {**record.parts, str(member): MemberState(config=without_empty(config))}
     tx.put(resource_type.table, id, msgspec.structs.replace(record, parts=parts))
 
@@ -65,12 +65,12 @@ def begin(resource_type: ResourceType[D], tx: Tx, fresh: D, local_member: int) -
             f"Config key '{min(own)}' is node-specific: define it for each member (--target MEMBER), then create it "
             "without these keys"
         )
-    id = tx.find(resource_type.kind, fresh.name)
+    id = tx.find(resource_type.kind, fresh.name, fresh.name_scope)
     parts = {str(number): MemberState() for number in participating_member_ids(tx, fresh)}
     if id is not None:
         parts |= _defined_parts(resource_type, tx, id)
     else:
-        id = _name(resource_type, tx, fresh.name)
+        id = _name(resource_type, tx, fresh)
     if own:
         parts[str(local_member)] = MemberState(config=own)
     shared = {key: value for key, value in config.items() if key not in own}
@@ -88,9 +88,11 @@ def _defined_parts(resource_type: ResourceType[D], tx: Tx, id: str) -> dict[str,
     return dict(record.parts)
 
 
-def _name(resource_type: ResourceType[D], tx: Tx, name: str) -> str:
+def _name(resource_type: ResourceType[D], tx: Tx, record: D) -> str:
     id = str(uuid.uuid4())
-    tx.register_name(resource_type.kind, name, id, resource_type.messages.already_exists)
+    tx.register_name(
+        resource_type.kind, record.name, id, resource_type.messages.already_exists, project=record.name_scope
+    )
     return id
 
 
@@ -220,7 +222,7 @@ def mark_deleting(resource_type: ResourceType[D], tx: Tx, id: str) -> None:
     record = tx.get(resource_type.table, id)
     if record is None or record.phase == "deleting":
         return
-    tx.release_name(resource_type.kind, record.name)
+    tx.release_name(resource_type.kind, record.name, record.name_scope)
     if record.phase == "defined":
         tx.delete(resource_type.table, id)
         return

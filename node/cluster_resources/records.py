@@ -7,7 +7,7 @@ import msgspec
 
 from lxdnode.drivers.config import Table as Keys
 from lxdnode.drivers.config import is_true
-from lxdnode.node.store.tables import Record, Table
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table
 
 Phase = Literal["defined", "creating", "created", "deleting"]
 """Lifecycle phase of a network or storage pool.
@@ -69,6 +69,11 @@ class ClusterResource(Record, frozen=True):
     version: int = 1
     parts: dict[str, MemberState] = {}
     replaced: PreviousConfig | None = None
+
+    @property
+    def name_scope(self) -> str:
+        """The project within which the name is unique."""
+        return DEFAULT_PROJECT
 
     def member_state(self, member: int) -> MemberState:
         """Return a member's state for this resource, which is pending if none is recorded."""

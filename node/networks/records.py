@@ -4,8 +4,10 @@ from lxdnode.drivers.network import forwards
 from lxdnode.drivers.network.acl import Rule
 from lxdnode.drivers.network.keys import ANY_TYPE
 from lxdnode.node.cluster_resources.records import ClusterResource, ErrorMessages, ResourceType
-from lxdnode.node.store.tables import Record, Table, View
+from lxdnode.node.projects.records import NETWORKS_FEATURE, effective_project
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table, View
 
+OVERLAY = "overlay"
 _INHERITED_KEYS = ("parent", "mtu", "vlan", "maas.subnet.ipv4", "maas.subnet.ipv6")
 
 
@@ -13,10 +15,21 @@ class Network(ClusterResource, frozen=True):
     """Database record of a managed network, keyed by network ID.
 
     Attributes:
-        type: `bridge`, or `macvlan` or `physical`, which only provide settings for NICs.
+        type: `bridge`, `overlay`, or `macvlan` or `physical`, which only provide settings for NICs.
+        project: Only an overlay can belong to a project other than the default one.
+        number: An overlay's number from 1, which names its objects on the hosts. It is unique in the cluster, and
+            reused only when all members have removed the overlay.
+        vni: The first of an overlay's two consecutive VXLAN identifiers. It is random, and hidden from clients.
     """
 
     type: str = "bridge"
+    project: str = DEFAULT_PROJECT
+    number: int = 0
+    vni: int = 0
+
+    @property
+    def name_scope(self) -> str:
+        return self.project
 
     def nic_settings(self, member: int) -> dict[str, str]:
         """Return the keys that a NIC on a member inherits if its `network` key names this network."""
@@ -32,6 +45,38 @@ class Acl(Record, frozen=True):
     ingress: list[Rule] = []
     egress: list[Rule] = []
     config: dict[str, str] = {}
+    project: str = DEFAULT_PROJECT
+
+
+class Port(Record, frozen=True):
+    """Database record of a NIC on an overlay, grouped by network ID and keyed by `port_key`.
+
+    It repeats what members need to know about the instance, so that they can follow this table alone.
+
+    Attributes:
+        network: ID of the overlay.
+        instance: ID of the instance, whose `name`, `project` and `member` follow.
+        hwaddr: The MAC address in lower case. It is unique on the overlay.
+        ipv4: The address in canonical form, or "" if the NIC has none. Likewise `ipv6`.
+        acls: The NIC's `security.acls` and `security.acls.*` keys.
+    """
+
+    network: str = ""
+    device: str = ""
+    instance: str = ""
+    name: str = ""
+    project: str = DEFAULT_PROJECT
+    member: int = 0
+    hwaddr: str = ""
+    ipv4: str = ""
+    ipv6: str = ""
+    acls: dict[str, str] = {}
+
+
+class PortIndex(Record, frozen=True):
+    """Database record of the overlays on which an instance has ports: their IDs by device. Keyed by instance ID."""
+
+    networks: dict[str, str] = {}
 
 
 class Forward(Record, frozen=True):
@@ -67,6 +112,8 @@ class FanLeases(Record, frozen=True):
     by_address: dict[str, FanLease] = {}
 
 
+PORTS = Table("network_ports", Port)
+PORT_INDEX = Table("network_port_index", PortIndex)
 FAN_LEASES = Table("fan_leases", FanLeases)
 ACLS = Table("network_acls", Acl, "network_acl")
 FORWARDS = Table("network_forwards", Forward)
@@ -86,13 +133,41 @@ NOUN = ResourceType(
 )
 
 
-def find_network(view: View, name: str) -> Network | None:
-    """Return the managed network with the given name, or None."""
-    id = view.find(KIND, name) if name else None
+def network_project(view: View, project: str) -> str:
+    """Return the project whose networks and ACLs a project uses."""
+    return effective_project(view, project, NETWORKS_FEATURE)
+
+
+def find_network_id(view: View, name: str, project: str) -> str | None:
+    """Return the ID of the managed network that a project knows by a name, or None."""
+    return view.find(KIND, name, network_project(view, project)) if name else None
+
+
+def find_network(view: View, name: str, project: str = DEFAULT_PROJECT) -> Network | None:
+    """Return the managed network that a project knows by a name, or None."""
+    id = find_network_id(view, name, project)
     return view.get(NETWORKS, id) if id else None
 
 
 def find_bridge(view: View, name: str) -> Network | None:
-    """Return the managed network with the given name if it is a bridge, or else None."""
+    """Return the managed bridge whose host interface has the given name, or None."""
     network = find_network(view, name)
     return network if network and network.type == "bridge" else None
+
+
+def find_acl(view: View, name: str, project: str) -> Acl | None:
+    """Return the ACL that a project knows by a name, or None."""
+    id = view.find(ACLS.kind, name, network_project(view, project))
+    return view.get(ACLS, id) if id else None
+
+
+def port_key(instance: str, device: str) -> str:
+    """Return the key of a NIC's port, given the ID of its instance."""
+    return f"{instance}/{device}"
+
+
+def ports_of(view: View, instance: str) -> dict[str, Port]:
+    """Return the ports of the instance with an ID, by device."""
+    networks = (view.get(PORT_INDEX, instance) or PortIndex()).networks
+    ports = (view.get(PORTS, port_key(instance, device), network) for device, network in networks.items())
+    return {port.device: port for port in ports if port}

@@ -18,7 +18,10 @@ class Feature(Enum):
     HANDOVERS = 5, "Failovers of single containers"
     HELD_ALLOCATIONS = 5, "Held allocations"
     LONG_NAMES = 5, "Names that have a dot or more than 63 characters, including the project's,"
+    NIC_ACLS = 5, "ACLs on NICs"
+    OVERLAYS = 5, "Overlay networks"
     POOL_LIMITS = 5, "Project limits and restrictions for storage pools"
+    PROJECT_NETWORKS = 5, "Networks in projects"
     REQUIRED_FILTERS = 5, "Required IP filters"
 
     def __init__(self, level: int, plural: str) -> None:
