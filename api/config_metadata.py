@@ -6,7 +6,7 @@ from typing import Any
 
 from lxdnode.drivers.config import Key, Table
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
-from lxdnode.drivers.network.keys import MACVLAN, NETWORK, PHYSICAL
+from lxdnode.drivers.network.keys import MACVLAN, NETWORK, OVERLAY, PHYSICAL
 from lxdnode.drivers.storage.keys import POOL, VOLUME, is_pool_key_of, is_volume_key_of
 from lxdnode.drivers.storage.registry import DRIVER_NAMES
 from lxdnode.node.members.keys import MEMBER_KEYS
@@ -37,6 +37,7 @@ ENTITIES = (
     *(Entity(f"device-{name}", f"Device: {name}", kind.table, "device-conf") for name, kind in DEVICE_TYPES.items()),
     Entity("network-bridge", "Networks", NETWORK, "network-conf"),
     Entity("network-macvlan", "Macvlan networks", MACVLAN, "network-conf"),
+    Entity("network-overlay", "Overlay networks", OVERLAY, "network-conf"),
     Entity("network-physical", "Physical networks", PHYSICAL, "network-conf"),
     Entity("storage-pool", "Storage pools", POOL, "pool-conf"),
     Entity("storage-volume", "Storage volumes", VOLUME, "volume-conf"),
@@ -54,7 +55,7 @@ def describe_key(entity: Entity, key: Key) -> dict[str, str]:
         "scope": "local"
         if key.member
         else "global"
-        if entity.keys in (SERVER_KEYS, NETWORK, MACVLAN, PHYSICAL, POOL)
+        if entity.keys in (SERVER_KEYS, NETWORK, MACVLAN, OVERLAY, PHYSICAL, POOL)
         else "",
         # Other objects do not restart, and a device is removed and added again if it cannot be updated in place.
         "liveupdate": ("yes" if key.live else "no") if entity.keys is CONTAINER_KEYS else "",

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Mapping
-from ipaddress import ip_network
+from ipaddress import ip_interface, ip_network
 
 from lxdnode.drivers.config import (
     Check,
@@ -17,6 +17,8 @@ from lxdnode.drivers.config import (
     host_address,
     integer,
     interface_name,
+    is_false,
+    is_true,
     list_of,
     mac_address,
     network_address,
@@ -29,9 +31,11 @@ from lxdnode.drivers.config import (
 )
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import fan as fans
+from lxdnode.drivers.network.overlay import layout
 
 _UNSET = ("", "none")
 _FAN_MTU = {"ipip": (1480, "an IPIP"), "vxlan": (1450, "a VXLAN")}
+_RESERVED = {4: ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/4", "255.0.0.0/8"), 6: ("::/8", "fe00::/7")}
 _MAX_NAME = 15
 """Maximum length of an interface name. Tunnels are named NETWORK-TUNNEL."""
 
@@ -48,6 +52,25 @@ def _interfaces(value: str) -> None:
 def _domain(value: str) -> None:
     if not re.fullmatch(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?", value, re.ASCII):
         raise ValueError(f'Invalid domain name "{value}"')
+
+
+def _overlay_gateway(version: int) -> Check:
+    """Return a validator for an overlay's address. Its subnet may overlap any that the namespace does not need."""
+
+    def check(value: str) -> None:
+        host_address(version)(value)
+        if "%" in value:  # Python accepts any text as an IPv6 scope.
+            raise ValueError("The address must not have a scope")
+        gateway = ip_interface(value)
+        if version == 6 and gateway.network.prefixlen != 64:
+            raise ValueError("The IPv6 subnet of an overlay must be a /64")
+        if gateway.network.num_addresses < 4 or gateway.ip == gateway.network[-1]:
+            raise ValueError("Use a host address in a subnet with at least 4 addresses, such as 10.0.0.1/24")
+        for reserved in (layout.INTERNAL[version], *map(ip_network, _RESERVED[version])):
+            if gateway.network.overlaps(reserved):
+                raise ValueError(f"The subnet overlaps {reserved}, which is reserved. Choose another one")
+
+    return or_keywords(check, "none", "auto")
 
 
 def _route(version: int) -> Check:
@@ -196,7 +219,31 @@ PHYSICAL = Table(
         *only_for("OVN networks", "ovn.ingress_mode", kind=one_of("l2proxy", "routed")),
     ],
 )
-TYPES = {"bridge": NETWORK, "macvlan": MACVLAN, "physical": PHYSICAL}
+_AS_ON_BRIDGES = ("dns.nameservers", "dns.search", "security.acls.default.", "user.")
+OVERLAY = Table(
+    _UNKNOWN_KEY,
+    [
+        Key("bridge.mtu", between("MTU", 1280, 16384),
+            doc="MTU of the NICs; by default the largest that fits the links between members, up to 1500."),
+        Key("dns.domain", or_keywords(_domain, ""), default="lxd", doc="Domain for DHCP clients and DNS resolution."),
+        Key("dns.mode", one_of("managed", "none"), default="managed", doc="Whether instances have DNS names."),
+        Key("ipv4.address", _overlay_gateway(4), doc="IPv4 address of the gateway in CIDR notation."),
+        Key("ipv4.dhcp", boolean, default="true", doc="Whether to offer each NIC its address with DHCP."),
+        Key("ipv4.dhcp.ranges", list_of(address_range(4)),
+            doc="Comma-separated ranges (FIRST-LAST) to allocate from; all usable addresses by default."),
+        Key("ipv4.nat", boolean, default="true", doc="Whether instances can connect to the outside, through NAT."),
+        Key("ipv6.address", _overlay_gateway(6), doc="IPv6 address of the gateway in CIDR notation, in a /64."),
+        Key("ipv6.dhcp", boolean, default="true", doc="Whether to offer each NIC its address with DHCPv6."),
+        Key("ipv6.dhcp.stateful", boolean, default="false", doc="Whether to use only DHCPv6, without SLAAC."),
+        Key("ipv6.nat", boolean, default="true", doc="Whether instances can connect to the outside, through NAT."),
+        Key("security.acls", doc="Comma-separated network ACLs that filter the traffic of every NIC."),
+        *(key for key in NETWORK if key.name.startswith(_AS_ON_BRIDGES)),
+    ],
+    _UNSUPPORTED,
+    invalid=_INVALID,
+)  # fmt: skip
+"""The keys of an overlay. Restricted projects can set them all, so none may pass free text to the host."""
+TYPES = {"bridge": NETWORK, "macvlan": MACVLAN, "overlay": OVERLAY, "physical": PHYSICAL}
 """The keys of each network type."""
 ANY_TYPE = Table(_UNKNOWN_KEY, [key for table in TYPES.values() for key in table])
 
@@ -232,6 +279,8 @@ def check(name: str, config: Mapping[str, str], kind: str = "bridge") -> None:
         )
     if kind != "bridge":
         TYPES[kind].validate(config, name)
+        if is_true(config.get("ipv6.dhcp.stateful")) and is_false(config.get("ipv6.dhcp")):
+            raise InvalidKey("ipv6.dhcp.stateful requires ipv6.dhcp. Unset one of them")
         return
     for key in sorted(config):
         if key.startswith("tunnel.") and key.count(".") != 2:

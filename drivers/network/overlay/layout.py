@@ -1,0 +1,56 @@
+"""Names, ports and internal addresses of an overlay's interfaces."""
+
+from dataclasses import dataclass
+from ipaddress import ip_network
+
+MAX_NUMBER = 4095
+"""Highest number of an overlay. The lowest is 1."""
+BRIDGE = "br0"
+TUNNEL = "vx"
+TRANSIT = "transit"
+UPLINK = "uplink"
+"""The interfaces in an overlay's namespace. A standalone server has neither `TUNNEL` nor `TRANSIT`."""
+HOST_PREFIX = "lxdovl"
+"""Prefix of the interfaces that overlays have on the host."""
+NIC_PREFIX = "nic"
+GATEWAY_HWADDR = "02:16:3e:00:00:01"
+GATEWAY_LINK_LOCAL = "fe80::16:3eff:fe00:1"
+VXLAN_PORT = 4789
+WIREGUARD_PORT = 8474
+RESOLVER_PORT = 8475
+"""Port of the DNS forwarder on an uplink's host end. The host's own DNS server may have port 53 on all addresses."""
+INTERNAL = {4: ip_network("169.254.0.0/16"), 6: ip_network("fd6c:7864:6f76::/112")}
+"""The subnets of the uplinks and of `TRANSIT`, by IP version."""
+_UPLINKS = 0x4000
+_MEMBERS = 0xC000
+"""Offsets in `INTERNAL`. They avoid the gateway of routed NICs and the metadata services of clouds."""
+
+
+@dataclass(frozen=True)
+class Uplink:
+    """The veth pair between the host and the namespace of the overlay with the given number."""
+
+    number: int
+
+    @property
+    def host_name(self) -> str:
+        """The name of the host's end. The other one is `UPLINK`."""
+        return f"{HOST_PREFIX}{self.number}"
+
+    def host_address(self, version: int) -> str:
+        """Return the address of the host's end, which is the namespace's default gateway."""
+        return str(INTERNAL[version][_UPLINKS + 2 * self.number])
+
+    def next_hop(self, version: int) -> str:
+        """Return the address of the namespace's end, through which the host routes into the overlay."""
+        return str(INTERNAL[version][_UPLINKS + 2 * self.number + 1])
+
+
+def member_address(member: int, version: int) -> str:
+    """Return a member's address on `TRANSIT`, which it also has inside WireGuard."""
+    return str(INTERNAL[version][_MEMBERS + member])
+
+
+def port_name(hwaddr: str) -> str:
+    """Return the name of the bridge port for the NIC with the given MAC address."""
+    return NIC_PREFIX + hwaddr.replace(":", "").lower()
