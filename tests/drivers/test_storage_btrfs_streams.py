@@ -75,6 +75,14 @@ async def test_interrupted_send_leaves_nothing_behind(tmp_path: Path) -> None:
         await pool.delete()
 
 
+def test_subvolumes_created_in_quick_succession_are_unrelated(tmp_path: Path) -> None:
+    with mounted_btrfs(tmp_path) as top:
+        paths = [top / str(number) for number in range(20)]
+        for path in paths:
+            subvolumes.create(path)
+        assert staging.prepare_for_send(paths) == [(path, None) for path in paths]
+
+
 def test_incremental_send_requires_common_origin(tmp_path: Path) -> None:
     """Between unrelated subvolumes, the kernel confuses files that happen to have the same inode number."""
     with mounted_btrfs(tmp_path) as top:

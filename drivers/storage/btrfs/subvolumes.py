@@ -10,6 +10,7 @@ import errno
 import fcntl
 import os
 import struct
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -25,6 +26,8 @@ _CREATE, _DESTROY, _SNAPSHOT, _SET_FLAGS = 0x5000940E, 0x5000940F, 0x50009417, 0
 _SYNC, _GET_FLAGS = 0x9408, 0x80089419
 _LOOK_UP, _INO_LOOKUP_ARGS = 0xD0009412, struct.Struct("QQ4080s")
 _READ_ONLY = 1 << 1
+_CLOCK_REALTIME_COARSE = 5
+_last_created_at = 0.0
 _VOL_ARGS = struct.Struct("q4088s")
 _VOL_ARGS_V2 = struct.Struct("qQQ32s4040s")
 
@@ -113,9 +116,14 @@ def has_nested(path: Path) -> bool:
 
 
 def create(path: Path) -> None:
-    """Create an empty btrfs subvolume."""
+    """Create an empty btrfs subvolume, whose `birth_time` differs from that of the previously created one."""
+    global _last_created_at
+    # Birth times come from a clock that advances every few milliseconds. A larger gap means that it was set back.
+    while 0 <= _last_created_at - time.clock_gettime(_CLOCK_REALTIME_COARSE) < 1:
+        time.sleep(0.001)
     with wrap_errors(f"Failed to create btrfs subvolume {path}"), open_directory(path.parent) as parent:
         _ioctl(parent, _CREATE, _VOL_ARGS.pack(0, os.fsencode(path.name)))
+    _last_created_at = time.time()
 
 
 def snapshot(source: Path, target: Path) -> None:
