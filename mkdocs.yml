@@ -58,5 +58,6 @@ nav:
       - lxd-differences.md
   - Developing:
       - architecture.md
+      - overlay-design.md
       - lab.md
       - release-check.md

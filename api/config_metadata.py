@@ -9,6 +9,7 @@ from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.network.keys import MACVLAN, NETWORK, OVERLAY, PHYSICAL
 from lxdnode.drivers.storage.keys import POOL, VOLUME, is_pool_key_of, is_volume_key_of
 from lxdnode.drivers.storage.registry import DRIVER_NAMES
+from lxdnode.node.instances.placement_groups import PLACEMENT_GROUP_KEYS
 from lxdnode.node.members.keys import MEMBER_KEYS
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.projects.keys import PROJECT_KEYS
@@ -32,6 +33,7 @@ class Entity:
 ENTITIES = (
     Entity("server", "Server", SERVER_KEYS),
     Entity("cluster", "Cluster members", MEMBER_KEYS, "cluster"),
+    Entity("placement-group", "Placement groups", PLACEMENT_GROUP_KEYS, "placement-group"),
     Entity("project", "Projects", PROJECT_KEYS),
     Entity("instance", "Containers and profiles", CONTAINER_KEYS),
     *(Entity(f"device-{name}", f"Device: {name}", kind.table, "device-conf") for name, kind in DEVICE_TYPES.items()),

@@ -307,6 +307,7 @@ ADDITIONAL = (
     Extension("clustering_config", "full"),
     Extension("database_leader", "full"),
     Extension("clustering_groups", "full"),
+    Extension("instance_placement_groups", "full"),
     Extension("cluster_join_token_expiry", "full"),
     Extension("cluster_member_state", "full"),
     Extension("network_leases_location", "full"),

@@ -23,6 +23,7 @@ _MODULES = {
     "forget": "orphans",
     "history": "history",
     "init": "init",
+    "placement-group": "placement_groups",
     "shutdown": "daemon",
     "store": "database",
     "ui": "ui",
@@ -36,7 +37,7 @@ class _LazyCommands(UserDict[str, Any]):
     """Imports a command's module when the command is looked up. Importing all of them takes a third of a second."""
 
     def __getitem__(self, name: str) -> Any:
-        return getattr(import_module(f"{__name__}.{self.data[name]}"), name)
+        return getattr(import_module(f"{__name__}.{self.data[name]}"), name.replace("-", "_"))
 
 
 @click.group(commands=_LazyCommands(_MODULES), context_settings={"help_option_names": ["-h", "--help"]})

@@ -47,6 +47,7 @@ CHECKS: dict[str, Check] = {
     "storage-pools": resource_checks.check_pools,
     "orphaned-volumes": resource_checks.check_orphans,
     "project-limits": _in_thread(project_checks.check_limits),
+    "placement-groups": _in_thread(project_checks.check_placement_groups),
     "project-budgets": _in_thread(project_checks.check_budgets),
     "networks": resource_checks.check_networks,
     "background-tasks": resource_checks.check_tasks,

@@ -8,12 +8,13 @@ from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.node import budgets
 from lxdnode.node.health.findings import Context, Finding
-from lxdnode.node.instances import logs
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances import logs, placement_groups
+from lxdnode.node.instances.records import CONTAINERS, PLACEMENT_GROUPS
 from lxdnode.node.projects import limits, record_budget
 from lxdnode.node.projects.records import HELD_ALLOCATIONS, PROJECTS, container_url, project_names
 from lxdnode.node.storage.records import POOLS, VOLUMES
 from lxdnode.node.storage.usage_monitor import WARN_THRESHOLD
+from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import View
 
 
@@ -81,3 +82,18 @@ def check_budgets(context: Context) -> Iterator[Finding]:
                     f"/1.0/projects/{name}",
                     cluster_wide=budget is budgets.RECORDS,
                 )
+
+
+def check_placement_groups(context: Context) -> Iterator[Finding]:
+    """Check that strict placement groups are intact. Moves, evacuations and failovers can break them. Blocks."""
+    for _id, group in context.view.all(PLACEMENT_GROUPS):
+        if group.is_strict and (problem := placement_groups.violation(context.view, group)):
+            yield Finding(
+                "Placement group is not followed",
+                "moderate",
+                problem,
+                'Restore the evacuated members, or move the instances with "lxc move --target"',
+                f"{group.project}: {group.name}",
+                url("placement-groups", group.name, project=group.project),
+                cluster_wide=True,
+            )

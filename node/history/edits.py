@@ -13,7 +13,7 @@ import msgspec
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES
 from lxdnode.node.errors import Invalid, NotFound, PreconditionFailed
 from lxdnode.node.images.records import IMAGES
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import CONTAINERS, PLACEMENT_GROUPS
 from lxdnode.node.members.records import MEMBER_SETTINGS, MEMBERS, MemberSettings
 from lxdnode.node.networks.records import ACLS, NETWORKS
 from lxdnode.node.profiles.records import PROFILES
@@ -56,6 +56,7 @@ _KINDS = {
         _Kind(ACLS, "network ACL", "network-acls", (*_COMMON, "ingress", "egress")),
         _Kind(POOLS, "storage pool", "storage-pools", (*_COMMON, "parts")),
         _Kind(VOLUMES, "storage volume", "volumes/custom", _COMMON),
+        _Kind(PLACEMENT_GROUPS, "placement group", "placement-groups", _COMMON),
         _Kind(PROJECTS, "project", "projects", _COMMON),
         _Kind(IMAGES, "image", "images", ("properties", "public", "auto_update", "expires_at")),
         _Kind(CERTIFICATES, "certificate", "certificates", ("name", "restricted", "projects")),

@@ -55,6 +55,7 @@ _GLOBAL = re.compile(r"/1\.0/((projects|networks|network-acls|certificates|clust
 _NAME_KINDS = {
     "containers/([^/]+)": "container",
     "containers/([^/]+)/snapshots/([^/]+)": "snapshot",
+    "placement-groups/([^/]+)": "placement_group",
     "profiles/([^/]+)": "profile",
     "projects/([^/]+)": "project",
     "networks/([^/]+)": "network",

@@ -33,7 +33,7 @@ from lxdnode.node.instances.source import (
 from lxdnode.node.members import db as member_db
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import Operation
-from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
+from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, PLACEMENT_GROUP
 from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import admission, restrictions
@@ -138,11 +138,12 @@ def member_for(
         return placement.check_target(view, project, member_db.resolve_target(view, target))
     if forwarded or not (target or member_db.is_clustered(view)):
         return node.member
-    if request.source.type == "copy" and not target:
+    workload = _workload(view, node, project, request)
+    if request.source.type == "copy" and not target and not workload.config.get(PLACEMENT_GROUP):
         source = _source_member(view, project, request.source)
         if placement.accepts(view, project, source):
             return source
-    workload, group = _workload(view, node, project, request), target.removeprefix(placement.GROUP_PREFIX)
+    group = target.removeprefix(placement.GROUP_PREFIX)
     return launches.place(view, request.name, workload, group, downloads=bool(request.source.server))
 
 

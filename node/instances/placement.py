@@ -14,6 +14,7 @@ from lxdnode.drivers.config import parse_integer, parse_size
 from lxdnode.drivers.images.architectures import runnable_on
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, not_found
+from lxdnode.node.instances import placement_groups
 from lxdnode.node.instances.records import (
     CONTAINERS,
     KIND,
@@ -22,13 +23,13 @@ from lxdnode.node.instances.records import (
     Config,
     Devices,
     Expanded,
-    Instance,
+    PlacementGroup,
+    expanded_value,
 )
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.keys import MEMBER_KEYS, SCHEDULER
 from lxdnode.node.members.members import Memory
 from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP, Member, settings_of
-from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
@@ -53,17 +54,19 @@ class Workload:
         architecture: "" if any will do.
         config: Expanded configuration.
         devices: Expanded devices.
+        id: The container's ID, or "" if it does not exist yet.
     """
 
     project: str
     architecture: str = ""
     config: Config = field(default_factory=dict)
     devices: Devices = field(default_factory=dict)
+    id: str = ""
 
     @classmethod
     def of(cls, instance: Expanded) -> "Workload":
         """Return the needs of an existing container."""
-        return cls(instance.project, instance.container.architecture, instance.config, instance.devices)
+        return cls(instance.project, instance.container.architecture, instance.config, instance.devices, id=instance.id)
 
 
 class NoMemberFits(NodeError):
@@ -133,7 +136,7 @@ class _Usage:
                 self._add(-1, *self._counted.pop(id))
             if container := view.get(CONTAINERS, id):
                 snapshots = len(view.raw_records(SNAPSHOTS.name, id))
-                self._counted[id] = container.member, _limit_of(view, container), snapshots
+                self._counted[id] = container.member, expanded_value(view, container, _LIMIT), snapshots
                 self._add(1, *self._counted[id])
 
     def _add(self, sign: int, member: int, limit: str, snapshots: int) -> None:
@@ -157,7 +160,8 @@ def choose_member(
 ) -> int:
     """Return the ID of the best member for a container.
 
-    Reachable members come before those that merely count as online, then those that hold its volumes on a shared pool.
+    Reachable members come before those that merely count as online, then those that its placement group prefers, then
+    those that hold its volumes on a shared pool. A strict placement group rules members out only for a new container.
     Members that are short of memory come last. A container with `limits.memory` then goes where the limits of the
     other containers leave the most memory. The remaining tie is broken by the number of containers and snapshots.
 
@@ -177,6 +181,9 @@ def choose_member(
         _check_group(view, workload.project, group)
     online = {member.number for member in node.members.online()} or {node.member}
     memory = node.members.memory()
+    planned = list(planned)
+    placement_group = placement_groups.find(view, workload.project, workload.config)
+    peers = _peers(view, placement_group, workload, planned) if placement_group else Counter[int]()
     reasons, candidates = {}, []
     for member in member_db.members(view):
         number = member.number
@@ -187,6 +194,7 @@ def choose_member(
             or unscheduled(view, number, group)
             or ("" if number in online else "is offline" if member.phase == "member" else "is joining or leaving")
             or (_lacks_memory(workload, memory.get(number)) if needs_memory else "")
+            or (placement_groups.refusal(placement_group, peers, number) if placement_group and not workload.id else "")
         )
         if reason:
             reasons[member.name] = reason
@@ -195,7 +203,18 @@ def choose_member(
     if not candidates:
         raise NoMemberFits(reasons)
     candidates = sorted(node.members.reachable().intersection(candidates)) or candidates
+    if placement_group:
+        candidates = placement_groups.best_members(placement_group, peers, candidates)
     return candidates[0] if len(candidates) == 1 else _least_loaded(view, node, workload, candidates, planned)
+
+
+def _peers(view: View, group: PlacementGroup, workload: Workload, planned: list[tuple[int, Workload]]) -> Counter[int]:
+    """Count the other containers of a placement group by member ID, as they will be after the planned changes."""
+    locations = placement_groups.locations(view, group)
+    for index, (number, other) in enumerate(planned):
+        if placement_groups.find(view, other.project, other.config) == group:
+            locations[other.id or str(index)] = number
+    return Counter(number for id, number in locations.items() if id != workload.id)
 
 
 def resolve_target(view: View, node: Node, workload: Workload, target: str, exclude: Collection[int] = ()) -> int:
@@ -328,13 +347,6 @@ def _attached_volumes(view: View, workload: Workload) -> Iterator[tuple[Mapping[
         is_volume = device.get("type") == "disk" and device.get("pool") and device.get("source")
         if is_volume and (holders := volumes_db.ids_for_disk(view, workload.project, device)):
             yield device, holders
-
-
-def _limit_of(view: View, container: Instance) -> str:
-    """Return a container's expanded `limits.memory`, without the cost of expanding everything else."""
-    profiles = (view.get(PROFILES, id) for id in reversed(container.profiles))
-    configs = (container.config, *(profile.config for profile in profiles if profile))
-    return next((config[_LIMIT] for config in configs if _LIMIT in config), "")
 
 
 def _limit_bytes(limit: str, memory: Memory) -> int:

@@ -166,6 +166,26 @@ class Backup(Record, frozen=True):
     optimized_storage: bool = False
 
 
+class PlacementGroup(Record, frozen=True):
+    """Database record of a placement group, keyed by its ID."""
+
+    name: str = ""
+    project: str = DEFAULT_PROJECT
+    description: str = ""
+    config: dict[str, str] = {}
+
+    @property
+    def is_spread(self) -> bool:
+        """Whether the instances are kept apart rather than together."""
+        return self.config["policy"] == "spread"
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether an instance that would break the policy is refused."""
+        return self.config["rigor"] == "strict"
+
+
+PLACEMENT_GROUPS = Table("placement_groups", PlacementGroup, "placement_group")
 CONTAINERS = Table("containers", Instance, KIND)
 STATUS = Table("status", Status)
 SNAPSHOTS = Table("snapshots", Snapshot)
@@ -287,6 +307,13 @@ def overlay(
         expanded |= profile.config
         expanded_devices |= profile.devices
     return expanded | dict(config), expanded_devices | {name: dict(entry) for name, entry in devices.items()}
+
+
+def expanded_value(view: View, instance: Instance, key: str) -> str:
+    """Return one key of an instance's expanded configuration, or "", without the cost of expanding everything else."""
+    profiles = (view.get(PROFILES, id) for id in reversed(instance.profiles))
+    configs = (instance.config, *(profile.config for profile in profiles if profile))
+    return next((config[key] for config in configs if key in config), "")
 
 
 def profile_users(view: View, profile_id: str) -> Iterator[str]:

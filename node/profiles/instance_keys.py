@@ -33,6 +33,7 @@ UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
 """Daemon environment variable that, if `true`, requires every container to use a user namespace."""
 
 FAILOVER, FAILOVER_INTERVAL, FAILOVER_STANDBY = (f"cluster.failover{part}" for part in ("", ".interval", ".standby"))
+PLACEMENT_GROUP = "placement.group"
 DEFAULT_FAILOVER_INTERVAL = 60
 SYSCTL = "linux.sysctl."
 _NAMESPACED_SYSCTLS = """
@@ -114,6 +115,12 @@ CONTAINER_KEYS = Table(
             live=True,
             extension="clustering_evacuation",
             doc="What an evacuation of its member does with the container",
+        ),
+        Key(
+            PLACEMENT_GROUP,
+            live=True,
+            extension="instance_placement_groups",
+            doc="The placement group that keeps it apart from or together with other instances",
         ),
         Key("environment.*", live=True, doc="Environment variables for init and for executed commands"),
         Key("image.*", live=True, extension="container_image_properties", doc="Properties of the image"),

@@ -12,7 +12,7 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.node import budgets
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, error_context
 from lxdnode.node.images.records import IMAGES, image_group
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import CONTAINERS, PLACEMENT_GROUPS
 from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP
 from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -148,6 +148,7 @@ def used_by(view: View, name: str) -> list[str]:
     """Return the URLs of a project's containers, profiles, images and custom volumes, including unfinished ones."""
     paths = [f"/1.0/instances/{container}" for container in _names(view, CONTAINERS.kind, name)]
     paths += [f"/1.0/profiles/{quote(profile, safe='')}" for profile in _names(view, PROFILES.kind, name)]
+    paths += [f"/1.0/placement-groups/{group}" for group in _names(view, PLACEMENT_GROUPS.kind, name)]
     paths += [f"/1.0/images/{id}" for id, image in view.all(IMAGES, image_group(name)) if image.phase == "created"]
     volumes = sorted(custom_volume_url(view, pool, volume) for pool, volume in custom_volumes(view, name))
     return [with_project(path, name) for path in paths] + volumes

@@ -8,7 +8,7 @@ from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.node.budgets import RECORDS, Budget
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.images.records import ALIASES, IMAGES, image_group
-from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, PLACEMENT_GROUPS, SNAPSHOTS, STATUS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import ALLOCATION_LOCKS, find_project, project_id
 from lxdnode.node.projects.restrictions import is_restricted
@@ -17,7 +17,7 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Marker, Table, Tx,
 from lxdnode.raft.fsm.state import RawRecord
 
 _COUNTED: tuple[Table[Any], ...] = (
-    *(CONTAINERS, SNAPSHOTS, BACKUPS),
+    *(CONTAINERS, SNAPSHOTS, BACKUPS, PLACEMENT_GROUPS),
     *(VOLUMES, VOLUME_SNAPSHOTS, VOLUME_BACKUPS),
     *(PROFILES, IMAGES, ALIASES),
 )
@@ -53,7 +53,7 @@ def _cost(record: RawRecord | None) -> int:
 
 def _records(view: View, project: str) -> Iterator[RawRecord | None]:
     yield from view.raw_records(IMAGES.name, image_group(project)).values()
-    for table in (PROFILES, ALIASES, CONTAINERS):
+    for table in (PROFILES, ALIASES, PLACEMENT_GROUPS, CONTAINERS):
         for _name, entry in view.all(NAMES, names_group(table.kind, project)):
             yield view.raw_record(table.name, "", entry.id)
             if table is CONTAINERS:

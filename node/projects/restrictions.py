@@ -169,7 +169,7 @@ KEY_RULES = {
     **_declare(
         _KeyRule(),
         """
-        boot.autostart boot.autostart.priority boot.stop.priority cluster.evacuate cluster.failover
+        boot.autostart boot.autostart.priority boot.stop.priority cluster.evacuate cluster.failover placement.group
         cloud-init.network-config cloud-init.user-data cloud-init.vendor-data environment.* image.* user.*
         limits.cpu limits.cpu.allowance limits.cpu.priority limits.disk.priority limits.memory limits.memory.enforce
         limits.memory.swap limits.memory.swap.priority limits.network.priority limits.processes

@@ -18,7 +18,16 @@ import trio
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, Certificate
 from lxdnode.node.cluster_resources.records import ClusterResource
 from lxdnode.node.images.records import ALIASES, IMAGES, Alias, Image
-from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Backup, Instance, Snapshot
+from lxdnode.node.instances.records import (
+    BACKUPS,
+    CONTAINERS,
+    PLACEMENT_GROUPS,
+    SNAPSHOTS,
+    Backup,
+    Instance,
+    PlacementGroup,
+    Snapshot,
+)
 from lxdnode.node.members.records import MEMBERS, SERVING, STANDALONE, Member
 from lxdnode.node.networks.records import ACLS, FORWARDS, NETWORKS, Acl, Forward
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -123,6 +132,11 @@ def _alias(_view: View, _group: str, _id: str, record: Alias) -> _Visible:
     return _Visible(source, record.name, content, {"target": record.target})
 
 
+def _placement_group(_view: View, _group: str, _id: str, record: PlacementGroup) -> _Visible:
+    source = url("placement-groups", record.name, project=record.project)
+    return _Visible(source, record.name, (record.description, record.config))
+
+
 def _profile(_view: View, _group: str, _id: str, record: Profile) -> _Visible:
     source = url("profiles", record.name, project=record.project)
     return _Visible(source, record.name, (record.description, record.config, record.devices))
@@ -222,6 +236,7 @@ OBJECT_TYPES = (
     ObjectType("instance-backup", BACKUPS, partial(_instance_child, "backups"), ("created", "", "renamed", "deleted")),
     ObjectType("image", IMAGES, _image, _NO_RENAME),
     ObjectType("image-alias", ALIASES, _alias),
+    ObjectType("placement-group", PLACEMENT_GROUPS, _placement_group),
     ObjectType("profile", PROFILES, _profile),
     ObjectType("project", PROJECTS, _project),
     ObjectType("network", NETWORKS, partial(_cluster_resource, "networks")),

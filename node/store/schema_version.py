@@ -20,6 +20,7 @@ class Feature(Enum):
     LONG_NAMES = 5, "Names that have a dot or more than 63 characters, including the project's,"
     NIC_ACLS = 5, "ACLs on NICs"
     OVERLAYS = 5, "Overlay networks"
+    PLACEMENT_GROUPS = 5, "Placement groups"
     POOL_LIMITS = 5, "Project limits and restrictions for storage pools"
     PROJECT_NETWORKS = 5, "Networks in projects"
     REQUIRED_FILTERS = 5, "Required IP filters"

@@ -90,7 +90,7 @@ def needs_replica(view: View, instance: Expanded) -> bool:
 
 def workload(instance: Expanded) -> placement.Workload:
     """Return what a container needs from the member that it fails over to. Its volumes come along."""
-    return placement.Workload(instance.project, instance.container.architecture, instance.config)
+    return placement.Workload(instance.project, instance.container.architecture, instance.config, id=instance.id)
 
 
 def obstacle(view: View, instance: Expanded) -> str:

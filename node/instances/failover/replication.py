@@ -7,8 +7,10 @@ volume as the parent of the next stream.
 import math
 import time
 import uuid
-from collections.abc import AsyncGenerator, Iterable
+from collections import Counter
+from collections.abc import AsyncGenerator, Iterable, Set
 from contextlib import AsyncExitStack, aclosing
+from dataclasses import replace
 from functools import partial
 
 import msgspec
@@ -18,7 +20,7 @@ from lxdnode.drivers.storage import registry, rsync
 from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume
 from lxdnode.drivers.storage.replicas import Replicas
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.instances import intents, placement
+from lxdnode.node.instances import intents, placement, placement_groups
 from lxdnode.node.instances.availability import policy
 from lxdnode.node.instances.availability.records import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
 from lxdnode.node.instances.failover import db
@@ -29,7 +31,7 @@ from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import settings_of
-from lxdnode.node.profiles.instance_keys import FAILOVER_STANDBY
+from lxdnode.node.profiles.instance_keys import FAILOVER_STANDBY, PLACEMENT_GROUP
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View
@@ -225,17 +227,19 @@ class Replication:
         if current is not None and current in usable:
             replica = view.get(REPLICAS, str(current), instance.id)
             is_awaited = replica and replica.copies and node.log.liveness().get(current, math.inf) < _REPLACE_AFTER
-            if current in reachable or is_awaited:
+            is_preferred = current in _preferred_standbys(view, instance, reachable | {current}, has_standby=True)
+            if is_preferred and (current in reachable or is_awaited):
                 return current
         if not reachable:
             reasons = (f"{member_db.name_of(view, number)} {why or 'is offline'}" for number, why in obstacles.items())
             raise NodeError(f"No member can be the standby: {'; '.join(reasons)}")
+        reachable = _preferred_standbys(view, instance, reachable, has_standby=current in reachable)
         standbys = [member for id in view.state.groups(REPLICAS.name) for member, _replica in replicas_of(view, id)]
         choose = partial(
             placement.choose_member,
             view,
             node,
-            workload,
+            replace(workload, config=workload.config | {PLACEMENT_GROUP: ""}),
             planned=[(member, placement.Workload(instance.project)) for member in standbys],
             needs_memory=False,
         )
@@ -247,6 +251,21 @@ class Replication:
                 return choose(among=reachable)
             except placement.NoMemberFits as error:
                 raise NodeError(f"{error}. Name the standby with {FAILOVER_STANDBY}") from None
+
+
+def _preferred_standbys(view: View, instance: Expanded, candidates: Set[int], *, has_standby: bool) -> set[int]:
+    """Return the candidates on which a container would follow its placement group best if its member failed."""
+    if (group := placement_groups.find(view, instance.project, instance.config)) is None:
+        return set(candidates)
+    peers = Counter[int]()
+    for id, member in placement_groups.locations(view, group).items():
+        if member != instance.container.member:
+            peers[member] += 1
+        # Of two containers whose standbys conflict, only one must change. Otherwise they could swap forever.
+        elif id < instance.id or (id != instance.id and not has_standby):
+            peers.update(standby for standby, replica in replicas_of(view, id) if replica.state == "current")
+    scheduled = [number for number in candidates if not placement.unscheduled(view, number)]
+    return set(placement_groups.best_members(group, peers, scheduled or candidates))
 
 
 def host_volume(volume: VolumeRef) -> Volume:

@@ -52,7 +52,7 @@ WITHOUT_PROJECT = re.compile(
     r"|GET /(ui.*|1\.0/(identity|logins|projects))|POST /1\.0/logins|DELETE /1\.0/logins/.*"
 )
 IN_PROJECT = re.compile(
-    r"\w+ /1\.0/(instances|images|profiles|storage-pools/<pool>/volumes).*"
+    r"\w+ /1\.0/(instances|images|placement-groups|profiles|storage-pools/<pool>/volumes).*"
     r"|GET /1\.0/(networks(?!/<name>/forwards)|storage-pools|storage-volumes|projects|operations|events|metrics).*"
 )
 

@@ -32,9 +32,9 @@ NEEDS = {
     Entitlement.BACKUPS: r"(?!GET)\w+ /1.0/.*/backups.*|GET .*/backups/x/export",
     Entitlement.SNAPSHOTS: r"(?!GET)\w+ /1.0/.*/snapshots.*",
     Entitlement.CHANGE_STATE: r"PUT /1.0/instances(/x/state)?",
-    Entitlement.VIEW: r"GET /1.0/((instances|images|profiles|storage-|projects/).*|events|operations"
+    Entitlement.VIEW: r"GET /1.0/((instances|images|placement-|profiles|storage-|projects/).*|events|operations"
     r"|networks(/x(/leases|/state)?)?)",
-    Entitlement.EDIT: rf"\w+ (/1.0/instances(/x(/rebuild|/replica\w*)?)?|(/1.0/images|/1.0/profiles|{VOLUMES}).*)",
+    Entitlement.EDIT: rf"\w+ (/1.0/instances(/x(/rebuild|/replica\w*)?)?|(/1.0/(images|placement-|profiles)|{VOLUMES}).*)",
 }
 """The first match applies. A route that matches nothing is for administrators."""
 

@@ -1,0 +1,67 @@
+"""The `lxd-node placement-group` commands, for `lxc` versions that lack them."""
+
+from urllib.parse import quote
+
+import click
+
+from lxdnode.node.cli.client import Client, state_directory
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import format_option, show
+
+_project_option = click.option("--project", default="default", help="The group's project.")
+
+
+@click.group("placement-group")
+def placement_group() -> None:
+    """Keep instances apart or together. An instance or profile joins a group with the key placement.group."""
+
+
+@placement_group.command("list")
+@directory_option
+@_project_option
+@format_option
+def list_groups(directory: str | None, project: str, style: str) -> None:
+    """List a project's placement groups."""
+    groups = Client(state_directory(directory)).request("GET", f"{_url(project)}&recursion=1")
+    rows = [group | group["config"] | {"users": len(group["used_by"])} for group in groups]
+    show(rows, ("name", "policy", "rigor", "users", "description"), style)
+
+
+@placement_group.command()
+@directory_option
+@_project_option
+@click.argument("name")
+@click.argument("settings", nargs=-1, metavar="KEY=VALUE...")
+def create(directory: str | None, project: str, name: str, settings: tuple[str, ...]) -> None:
+    """Create the group NAME, with policy=spread or compact, and rigor=strict or permissive."""
+    Client(state_directory(directory)).request("POST", _url(project), {"name": name, "config": _config(settings)})
+
+
+@placement_group.command("set")
+@directory_option
+@_project_option
+@click.argument("name")
+@click.argument("settings", nargs=-1, required=True, metavar="KEY=VALUE...")
+def set_keys(directory: str | None, project: str, name: str, settings: tuple[str, ...]) -> None:
+    """Change keys of the group NAME. No instance is moved."""
+    Client(state_directory(directory)).request("PATCH", _url(project, name), {"config": _config(settings)})
+
+
+@placement_group.command()
+@directory_option
+@_project_option
+@click.argument("name")
+def delete(directory: str | None, project: str, name: str) -> None:
+    """Delete the group NAME, which must not be in use."""
+    Client(state_directory(directory)).request("DELETE", _url(project, name))
+
+
+def _config(settings: tuple[str, ...]) -> dict[str, str]:
+    for setting in settings:
+        if "=" not in setting:
+            raise click.UsageError(f'Write "{setting}" as KEY=VALUE')
+    return dict(setting.split("=", 1) for setting in settings)
+
+
+def _url(project: str, name: str = "") -> str:
+    return f"/1.0/placement-groups{name and '/'}{quote(name, safe='')}?project={quote(project, safe='')}"
