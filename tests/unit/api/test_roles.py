@@ -34,7 +34,7 @@ NEEDS = {
     Entitlement.CHANGE_STATE: r"PUT /1.0/instances(/x/state)?",
     Entitlement.VIEW: r"GET /1.0/((instances|images|placement-|profiles|storage-|projects/).*|events|operations"
     r"|networks(/x(/leases|/state)?)?)",
-    Entitlement.EDIT: rf"\w+ (/1.0/instances(/x(/rebuild|/replica\w*)?)?|(/1.0/(images|placement-|profiles)|{VOLUMES}).*)",
+    Entitlement.EDIT: rf"\w+ (/1.0/instances(/x(/rebuild|/replica\w*)?)?|(/1.0/(images|place|profiles)|{VOLUMES}).*)",
 }
 """The first match applies. A route that matches nothing is for administrators."""
 
