@@ -6,8 +6,11 @@ from enum import Enum
 from lxdnode.api.request import ApiRequest
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
+from lxdnode.node.projects.records import IMAGES_FEATURE, NETWORKS_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
 from lxdnode.node.projects.uploads import Decompression, Upload
+from lxdnode.node.store.tables import DEFAULT_PROJECT
+
+_OWN_NETWORKS = f"if it has `{NETWORKS_FEATURE}` and is not `default`"
 
 
 @dataclass(frozen=True)
@@ -45,6 +48,8 @@ class Permission(Enum):
     PROJECT_LIST = Rule(f"{VIEW.text}. With `all-projects`, each client gets its own projects", Entitlement.VIEW)
     PROJECT_IN_PATH = Rule(f"{VIEW.text} in the path", Entitlement.VIEW)
     EDIT_IMAGES = _needs(Entitlement.EDIT, IMAGES_FEATURE)
+    VIEW_OWN_NETWORKS = Rule(f"{VIEW.text}, {_OWN_NETWORKS}", Entitlement.VIEW, NETWORKS_FEATURE)
+    EDIT_NETWORKS = Rule(f"{EDIT.text}, {_OWN_NETWORKS}", Entitlement.EDIT, NETWORKS_FEATURE)
     EDIT_PROFILES = _needs(Entitlement.EDIT, PROFILES_FEATURE)
     EDIT_VOLUMES = _needs(Entitlement.EDIT, VOLUMES_FEATURE)
     VOLUME_SNAPSHOTS = _needs(Entitlement.SNAPSHOTS, VOLUMES_FEATURE)
@@ -89,11 +94,25 @@ async def check_restricted(permission: Permission | None, request: ApiRequest) -
         request.require(rule.entitlement, request.arguments["name"])
     elif not (permission is Permission.PROJECT_LIST and request.all_projects):
         request.require(rule.entitlement)
+    if rule.feature == NETWORKS_FEATURE:
+        networks_owner(request)
     volume_type = request.arguments.get("type") if rule.feature == VOLUMES_FEATURE else None
     if volume_type == "image":  # All projects that have an image share its volume.
         request.require_admin("changing an image volume")
     if rule.feature and volume_type != "container":  # A root volume is never inherited.
         request.require_feature(rule.feature, entitlement=rule.entitlement)
+
+
+def networks_owner(request: ApiRequest) -> str:
+    """Return the project whose networks or ACLs a request manages.
+
+    Raises:
+        Forbidden: That is the default project, whose networks all projects share, and the client is restricted.
+    """
+    owner = request.project_for(NETWORKS_FEATURE)
+    if owner == DEFAULT_PROJECT:
+        request.require_admin(f"{request.method} {request.path}")
+    return owner
 
 
 def limit_upload(request: ApiRequest) -> Upload | None:

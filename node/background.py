@@ -5,10 +5,11 @@ from functools import partial
 import trio
 
 from lxdnode.node.cluster import health, resync, upgrade, voters
-from lxdnode.node.instances import logs
+from lxdnode.node.instances import logs, ports
 from lxdnode.node.instances.failover import monitor as failover_monitor
 from lxdnode.node.instances.quota_repair import repair_quotas
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.networks.records import PORT_BACKLOG
 from lxdnode.node.reconcile.loop import ReconcileLoop
 from lxdnode.node.services import Services
 from lxdnode.node.storage.records import VOLUME_BACKUPS
@@ -48,6 +49,7 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         Task("member-key", parts.endpoints.separate_keys),
         Task("certificate-expiry", parts.endpoints.warn_about_expiry, interval=_DAY),
         Task("health-checks", parts.warnings.poll, delay=5 * _MINUTE, interval=5 * _MINUTE),
+        Task("port-backlog", partial(ports.work_off_backlog, node.store, raft), tables=[PORT_BACKLOG.name]),
         Task("launches", partial(containers.launches.run, raft)),
         Task("listeners", partial(ReconcileLoop(parts.endpoints.reconcilers()).run, raft)),
         node.deletion_retries.task,

@@ -44,7 +44,7 @@ from lxdnode.node.images.auto_update import ImageUpdater
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.replication import ImageReplicator
-from lxdnode.node.instances import logs, placement_groups
+from lxdnode.node.instances import logs, placement_groups, ports
 from lxdnode.node.instances.availability import policy as failover_policy
 from lxdnode.node.instances.driver.interface import Drivers
 from lxdnode.node.instances.lxc.driver import LxcDriver
@@ -329,8 +329,9 @@ class _Daemon:
 
 
 def _admit(tx: Tx) -> None:
-    """Check the rules that hold for every transaction, whichever request it comes from."""
+    """Enforce the rules that hold for every transaction, whichever request it comes from."""
     admission.check_transaction(tx)
+    ports.update_affected(tx)
     failover_policy.check_transaction(tx)
     placement_groups.update_memberships(tx)
 

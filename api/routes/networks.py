@@ -9,7 +9,7 @@ import trio
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
-from lxdnode.api.permissions import Permission
+from lxdnode.api.permissions import Permission, networks_owner
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
@@ -23,22 +23,23 @@ from lxdnode.api.types.networks import (
     NetworksPost,
     NetworkState,
 )
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import interfaces
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid, NotFound, not_found
+from lxdnode.node.networks import allocations, used_by
 from lxdnode.node.networks import db as network_db
-from lxdnode.node.networks import used_by
-from lxdnode.node.networks.records import NETWORKS, find_network
+from lxdnode.node.networks.records import NETWORKS, OVERLAY, find_network, network_project
 from lxdnode.node.networks.records import Network as Record
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import container_url, get_project, profile_url, split_qualified
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.projects.records import container_url, get_project, profile_url, project_names, split_qualified
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 blueprint = ApiBlueprint("networks", __name__)
 
 _PUBLIC_KEYS = frozenset({"bridge.mtu", "dns.domain", "ipv4.address", "ipv4.nat", "ipv6.address", "ipv6.nat"})
-"""The keys that restricted clients see. Their containers can observe these values anyway."""
+"""The keys that restricted clients see of a shared network. Their containers can observe these values anyway."""
 
 
 @blueprint.api_route("GET", "/1.0/networks", permission=Permission.VIEW, extension="network", response=list[Network])
@@ -49,23 +50,23 @@ async def list_networks(request: ApiRequest) -> Response:
     """
     view = await request.view()
     is_visible = partial(_is_visible, request, view)
-    records = (record for _id, record in view.all(NETWORKS) if record.phase != "deleting")
+    records = (record for _id, record in view.in_project(NETWORKS, network_project(view, request.project)))
     managed = {record.name: record for record in records if is_visible(record.name)}
     host_interfaces = [one for one in await request.services.networks.interfaces.read() if is_visible(one.name)]
     others = {interface.name: interface for interface in host_interfaces if interface.name not in managed}
     if not request.recursion:
         return sync([_url(name) for name in [*sorted(managed), *others]])
-    used = await used_by.by_network(view)
+    used = await _used_by(request, view, [*managed, *others])
     return sync(
-        [_managed(request, view, managed[name], None, used.get(name, [])) for name in sorted(managed)]
-        + [_unmanaged(view, other, used.get(other.name, [])) for other in others.values()]
+        [_managed(request, view, managed[name], None, used[name]) for name in sorted(managed)]
+        + [_unmanaged(other, used[name]) for name, other in others.items()]
     )
 
 
 @blueprint.api_route(
     "POST",
     "/1.0/networks",
-    permission=Permission.ADMIN,
+    permission=Permission.EDIT_NETWORKS,
     extension="network",
     target=True,
     body=NetworksPost,
@@ -75,19 +76,22 @@ async def create_network(request: ApiRequest) -> Response:
     """Create a network on all members, or with `target`, define it as pending on one member."""
     body = await request.json(NetworksPost)
     node, view = request.node, request.node.store.view()
-    pending = find_network(view, body.name)
-    kind = body.type or (pending.type if pending and pending.phase == "defined" else "bridge")
-    network_db.check_new(body.name, kind, body.config)
-    record = Record(name=body.name, description=body.description, type=kind)
+    owner = networks_owner(request)
+    pending = find_network(view, body.name, owner)
+    default_kind = "bridge" if owner == DEFAULT_PROJECT else OVERLAY
+    kind = body.type or (pending.type if pending and pending.phase == "defined" else default_kind)
+    await compute(network_db.check_new, body.name, kind, body.config)
+    record = Record(name=body.name, description=body.description, type=kind, project=owner)
+    network_db.check_project(record)
     if (member := request.target(view)) is not None:
         await request.transact(lambda tx: network_db.define(tx, record, member, body.config))
         return created(_url(body.name))
-    if network_db.find_id(view, body.name) is None:
+    if pending is None and owner == DEFAULT_PROJECT:
         await request.services.networks.check_name_available(body.name)
-    config = await request.services.networks.fill_defaults(body.config, is_new=kind == "bridge")
+    config = await request.services.networks.fill_defaults(body.config, is_new=kind in ("bridge", OVERLAY))
     record = msgspec.structs.replace(record, config=config)
-    async with request.services.networks.idempotent(body.name):
-        id = await request.transact(lambda tx: network_db.begin(tx, record, node.member))
+    async with request.services.networks.idempotent(body.name, project=owner):
+        id = await request.transact(lambda tx: network_db.begin(tx, record, node.member), pure=True)
         await request.services.networks.await_created(id)
     return created(_url(body.name))
 
@@ -98,20 +102,19 @@ async def create_network(request: ApiRequest) -> Response:
 async def show_network(request: ApiRequest) -> Response:
     """Get a managed network or an unmanaged interface of this host, with its ETag."""
     view, name = await request.view(), _name(request)
-    used = (await used_by.by_network(view)).get(name, [])
-    if network_db.find_id(view, name) is not None:
+    used = (await _used_by(request, view, [name]))[name]
+    if record := find_network(view, name, request.project):
         target = request.target(view)
-        record = view.get_by_name(NETWORKS, name)[1]
-        etag = _etag(request, view, record, target) if request.caller.is_admin else None
+        etag = _etag(request, view, record, target) if _sees_all(request, record) else None
         return sync(_managed(request, view, record, target, used), etag=etag)
-    unmanaged = _unmanaged(view, await _interface(name, "Network not found"), used)
+    unmanaged = _unmanaged(await _interface(name, "Network not found"), used)
     return sync(unmanaged, etag=etag_of([unmanaged.name, False, unmanaged.type, "", {}]))
 
 
 @blueprint.api_route(
     "PUT",
     "/1.0/networks/<name>",
-    permission=Permission.ADMIN,
+    permission=Permission.EDIT_NETWORKS,
     extension="network",
     target=True,
     body=NetworkPut,
@@ -125,7 +128,7 @@ async def replace_network(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "PATCH",
     "/1.0/networks/<name>",
-    permission=Permission.ADMIN,
+    permission=Permission.EDIT_NETWORKS,
     extension="network",
     target=True,
     body=NetworkPut,
@@ -136,22 +139,32 @@ async def patch_network(request: ApiRequest) -> Response:
     return await _change(request, merges=True)
 
 
-@blueprint.api_route("POST", "/1.0/networks/<name>", permission=Permission.ADMIN, extension="network", body=NetworkPost)
+@blueprint.api_route(
+    "POST", "/1.0/networks/<name>", permission=Permission.EDIT_NETWORKS, extension="network", body=NetworkPost
+)
 async def rename_network(request: ApiRequest) -> Response:
-    """Rename a network. This is possible only on a server with a single member."""
+    """Rename an unused network. In a cluster, this is possible only for an overlay."""
     body = await request.json(NetworkPost)
     if not body.name:
         raise Invalid("New network name not provided")
-    await request.services.networks.rename(_name(request), body.name, request.caller.author)
+    view = await request.view()
+    owner = networks_owner(request)
+    name = _name(request)
+    if view.get_by_name(NETWORKS, name, owner)[1].type == OVERLAY:
+        id = await request.transact(lambda tx: network_db.rename(tx, name, body.name, owner), pure=True)
+        await request.services.networks.await_changed(id)
+    else:
+        await request.services.networks.rename(name, body.name, request.caller.author)
     return created(_url(body.name))
 
 
 @blueprint.api_route(
-    "DELETE", "/1.0/networks/<name>", permission=Permission.ADMIN, extension="network", idempotent=True
+    "DELETE", "/1.0/networks/<name>", permission=Permission.EDIT_NETWORKS, extension="network", idempotent=True
 )
 async def delete_network(request: ApiRequest) -> Response:
     """Delete an unused network from all members."""
-    id = await request.transact(lambda tx: network_db.remove(tx, _name(request)))
+    owner = networks_owner(request)
+    id = await request.transact(lambda tx: network_db.remove(tx, _name(request, tx.peek), owner), pure=True)
     await request.services.networks.await_removed(id)
     return empty()
 
@@ -164,8 +177,10 @@ async def delete_network(request: ApiRequest) -> Response:
     response=list[Lease],
 )
 async def list_leases(request: ApiRequest) -> Response:
-    """List a network's gateway addresses and the DHCP leases of all reachable members."""
-    await request.view()
+    """List a network's gateway addresses and the DHCP leases of all reachable members, or an overlay's ports."""
+    view = await request.view()
+    if (record := find_network(view, _name(request), request.project)) and record.type == OVERLAY:
+        return sync(await allocations.overlay_leases(view, record.name, request.project))
     networks = request.services.networks
     if request.caller.member is not None:
         return sync(await networks.dynamic_leases(_name(request), request.project))
@@ -188,7 +203,7 @@ async def show_state(request: ApiRequest) -> Response:
     if (target := request.other_target(await request.view())) is not None:
         return forward(request, target)
     name = _name(request)
-    if (record := find_network(request.node.store.view(), name)) and record.type != "bridge":
+    if (record := find_network(request.node.store.view(), name, request.project)) and record.type != "bridge":
         name = record.config_for(request.node.member).get("parent", "")
     interface = await _interface(name, f'Network interface "{name}" not found')
     addresses = [
@@ -205,23 +220,46 @@ async def show_state(request: ApiRequest) -> Response:
     return sync(NetworkState(addresses, counters, interface.hwaddr, interface.mtu, state, interface.kind, *details))
 
 
+@blueprint.api_route(
+    "GET",
+    "/1.0/network-allocations",
+    permission=Permission.PROJECT_LIST,
+    extension="network_allocations",
+    response=list[allocations.NetworkAllocation],
+)
+async def list_allocations(request: ApiRequest) -> Response:
+    """List the addresses of networks, instances, forwards and load balancers, in a project or with `all-projects`."""
+    view = await request.view()
+    found = []
+    for project in filter(request.includes, project_names(view)):
+        found += await allocations.of_project(
+            request.services.networks, view, project, is_admin=request.caller.is_admin
+        )
+    return sync(found)
+
+
 def _is_visible(request: ApiRequest, view: View, name: str) -> bool:
     """Return whether the request's project may use a network. Only administrators see the host's own interfaces."""
     is_allowed = restrictions.allows_network(view, get_project(view, request.project), name)
-    return is_allowed and (request.caller.is_admin or network_db.find_id(view, name) is not None)
+    sees_host = request.caller.is_admin and network_project(view, request.project) == DEFAULT_PROJECT
+    return is_allowed and (sees_host or find_network(view, name, request.project) is not None)
 
 
-def _name(request: ApiRequest) -> str:
+def _sees_all(request: ApiRequest, record: Record) -> bool:
+    return request.caller.is_admin or record.project != DEFAULT_PROJECT
+
+
+def _name(request: ApiRequest, view: View | None = None) -> str:
     """Return the name of the network in the URL, or raise NotFound if it is hidden from the request."""
-    view, name = request.node.store.view(), request.arguments["name"]
-    if not _is_visible(request, view, name):
+    name = request.arguments["name"]
+    if not _is_visible(request, view or request.node.store.view(), name):
         raise not_found("Network", name)
     return name
 
 
 async def _change(request: ApiRequest, *, merges: bool) -> Response:
     view = await request.view()
-    id, record = view.get_by_name(NETWORKS, _name(request))
+    id, record = view.get_by_name(NETWORKS, _name(request), networks_owner(request))
     target = request.target(view)
     request.check_etag_early(_etag(request, view, record, target))
     body = await request.json(NetworkPut)
@@ -244,8 +282,8 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
         request.check_etag(_etag(request, tx, tx.get(NETWORKS, id) or record, target))
         return change(tx)
 
-    async with request.services.networks.idempotent(record.name, change):
-        if await request.transact(rule):
+    async with request.services.networks.idempotent(record.name, change, record.project):
+        if await request.transact(rule, pure=True):
             await request.services.networks.await_applied(id)
     return empty()
 
@@ -266,24 +304,33 @@ def _url(name: str) -> str:
     return f"/1.0/networks/{quote(name, safe='')}"
 
 
-def _used_by(view: View, network: str, containers: list[str]) -> list[str]:
-    profiles = [profile_url(*profile) for profile in used_by.profiles(view, network)]
-    return [container_url(*split_qualified(name)) for name in containers] + profiles
+async def _used_by(request: ApiRequest, view: View, names: list[str]) -> dict[str, list[str]]:
+    """Return the URLs of the instances and profiles that use each of the named networks and host interfaces."""
+    owner = network_project(view, request.project)
+    overlays = {name for name in names if (record := find_network(view, name, owner)) and record.type == OVERLAY}
+    on_overlays = await used_by.urls_by_name(view, owner, "network") if overlays else {}
+    on_hosts = await used_by.by_network(view) if set(names) - overlays else {}
+
+    def urls(name: str) -> list[str]:
+        profiles = [profile_url(*profile) for profile in used_by.profiles(view, name)]
+        return [container_url(*split_qualified(user)) for user in on_hosts.get(name, [])] + profiles
+
+    return {name: on_overlays.get(name, []) if name in overlays else urls(name) for name in names}
 
 
 def _managed(request: ApiRequest, view: View, record: Record, target: int | None, used: list[str]) -> Network:
     config = network_db.visible_config(view, record, request.node.member, target)
     return Network(
-        config={key: value for key, value in config.items() if request.caller.is_admin or key in _PUBLIC_KEYS},
+        config={key: value for key, value in config.items() if _sees_all(request, record) or key in _PUBLIC_KEYS},
         description=record.description,
         name=record.name,
         type=record.type,
-        used_by=request.caller.visible_urls(_used_by(view, record.name, used)),
+        used_by=request.caller.visible_urls(used),
         managed=True,
         status=definition_db.status(record),
         locations=definition_db.locations(record, view),
     )
 
 
-def _unmanaged(view: View, interface: interfaces.Interface, used: list[str]) -> Network:
-    return Network({}, "", interface.name, interface.type, _used_by(view, interface.name, used), False, "", None)
+def _unmanaged(interface: interfaces.Interface, used: list[str]) -> Network:
+    return Network({}, "", interface.name, interface.type, used, False, "", None)

@@ -102,7 +102,7 @@ class NetworkAclsPost(NetworkAclPut):
 
 
 class NetworkAcl(NetworkAclsPost):
-    """A network ACL. `used_by` has the URLs of the networks that use it."""
+    """A network ACL. `used_by` has the URLs of the networks, instances and profiles that use it."""
 
     used_by: list[str] = []
 

@@ -196,11 +196,21 @@ def _ipv4(directory: Path, config: Mapping[str, str]) -> Iterator[str]:
     yield from _dhcp_options(directory)
     if gateway := config.get("ipv4.dhcp.gateway"):
         yield f"--dhcp-option=3,{gateway}"
+    yield from _nameservers(config, 4)
     if search := split_list(config.get("dns.search", "")):
         yield f"--dhcp-option-force=option:domain-search,{','.join(search)}"
     expiry = NETWORK.value(config, "ipv4.dhcp.expiry")
     for first, last in ranges(config.get("ipv4.dhcp.ranges", ""), interface):
         yield from ("--dhcp-range", f"{first},{last},{expiry}")
+
+
+def _nameservers(config: Mapping[str, str], version: int) -> Iterator[str]:
+    """Yield the option for `dns.nameservers`. If it has no server of this IP version, none is announced."""
+    if servers := [
+        ipaddress.ip_address(one.partition("%")[0]) for one in split_list(config.get("dns.nameservers", ""))
+    ]:
+        values = [str(server) if version == 4 else f"[{server}]" for server in servers if server.version == version]
+        yield ",".join([f"--dhcp-option={'option' if version == 4 else 'option6'}:dns-server", *values])
 
 
 def _ipv6(network: str, directory: Path, config: Mapping[str, str]) -> Iterator[str]:
@@ -209,6 +219,7 @@ def _ipv6(network: str, directory: Path, config: Mapping[str, str]) -> Iterator[
     interface = ipaddress.ip_interface(config["ipv6.address"])
     yield f"--listen-address={interface.ip}"
     yield "--enable-ra"
+    yield from _nameservers(config, 6)
     if search := split_list(config.get("dns.search", "")):
         yield f"--dhcp-option=option6:domain-search,{','.join(search)}"
     if is_false(config.get("ipv6.dhcp")) or is_false(config.get("ipv6.firewall")):

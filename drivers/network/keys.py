@@ -124,6 +124,8 @@ NETWORK = Table(
             doc="MTU of the bridge; 1500 by default, or 1400 with a tunnel."),
         Key("dns.domain", default="lxd", doc="Domain for DHCP clients and DNS resolution."),
         Key("dns.mode", one_of("dynamic", "managed", "none"), default="managed", doc="DNS registration mode."),
+        Key("dns.nameservers", list_of(address), extension="network_dns_nameservers",
+            doc="Comma-separated DNS servers announced by DHCP and router advertisements, instead of the gateway."),
         Key("dns.search", list_of(_domain), extension="network_dns_search",
             doc="Comma-separated search domains announced by DHCP."),
         Key("fan.overlay_subnet", network_address(4), default="240.0.0.0/8", doc="Overlay subnet of the fan."),

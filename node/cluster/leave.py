@@ -13,6 +13,7 @@ from lxdnode.node.cluster.bootstrap import FIRST_MEMBER_ID, new_cluster_id
 from lxdnode.node.cluster.raft_supervisor import RaftSupervisor
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.instances import ports
 from lxdnode.node.instances.failover import db as failover_db
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.local_state import StateKind
@@ -155,6 +156,7 @@ class ClusterLeave:
             if tx.get(CONTAINERS, id):
                 failover_db.keep_stopped(tx, id)
         member_db.make_standalone(tx, node.member)
+        ports.update_after_recovery(tx)
         change = tx.transaction("leave", "leave the cluster", node.member)
         fresh = await self._sessions.start_from(
             lambda target: recovery.start_new_epoch(target, contents, epoch, change)

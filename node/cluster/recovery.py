@@ -20,6 +20,7 @@ from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.cluster.restore import RestoredDatabase
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed
 from lxdnode.node.images import db as image_db
+from lxdnode.node.instances import ports
 from lxdnode.node.instances.backups import signing
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.local_state import log_recovery_errors
@@ -288,7 +289,10 @@ class Recovery:
 
     async def _remove_dropped_networks(self, before: View) -> None:
         for _id, network in before.all(NETWORKS):
-            if network.phase == "created" and self._node.store.view().find(NETWORKS.kind, network.name) is None:
+            if (
+                network.phase == "created"
+                and self._node.store.view().find(NETWORKS.kind, network.name, network.project) is None
+            ):
                 with log_recovery_errors(network=network.name):
                     await self._resources.networks.remove_from_host(network)
 
@@ -316,6 +320,7 @@ class Recovery:
 
     async def _begin(self, contents: Contents, epoch: int, tx: Tx) -> RaftSession:
         """Create the database of a new epoch next to the current one, with `tx` as its first transaction."""
+        ports.update_after_recovery(tx)
         change = tx.transaction("recovery", f"epoch {epoch}", contents.identity.member)
         return await self._sessions.start_from(lambda target: recovery.start_new_epoch(target, contents, epoch, change))
 

@@ -172,9 +172,10 @@ class RestoredDatabase:
         if is_witness(self.tx, self.member):
             return
         present = required_for_join(NOUN, self._present)
-        for name, saved in required_for_join(NOUN, self._backup).items():
-            id, network = self.tx.get_by_name(NETWORKS, name)
-            if name in present and present[name].type == saved.type:
+        for id, saved in self._backup.all(NETWORKS):
+            if saved.phase not in ("creating", "created") or (network := self.tx.get(NETWORKS, id)) is None:
+                continue
+            if (name := saved.name) in present and present[name].type == saved.type:
                 part = present[name].member_state(self._node.member)
             else:
                 # Another host's `bridge.external_interfaces` are not tried, because they could disconnect this one.

@@ -10,7 +10,7 @@ from lxdnode.node.cluster_resources.records import D, MemberState, PreviousConfi
 from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
 from lxdnode.node.members.db import check_not_witness, hosts, members, name_of
 from lxdnode.node.members.records import MEMBERS, is_witness
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 
 def active_member_ids(view: View) -> list[int]:
@@ -267,10 +267,9 @@ def status(record: D) -> str:
 
 
 def required_for_join(resource_type: ResourceType[D], view: View) -> dict[str, D]:
-    """Return the networks or storage pools that a joining member must have, by name."""
-    return {
-        record.name: record for _id, record in view.all(resource_type.table) if record.phase in ("creating", "created")
-    }
+    """Return the default project's networks or the storage pools that a joining member must have, by name."""
+    records = (record for _id, record in view.all(resource_type.table) if record.name_scope == DEFAULT_PROJECT)
+    return {record.name: record for record in records if record.phase in ("creating", "created")}
 
 
 def add_member(resource_type: ResourceType[D], tx: Tx, number: int, values: Callable[[str], Mapping[str, str]]) -> None:
@@ -281,7 +280,7 @@ def add_member(resource_type: ResourceType[D], tx: Tx, number: int, values: Call
     """
     for id, record in list(tx.all(resource_type.table)):
         if record.phase in ("creating", "created"):
-            config = without_empty(values(record.name))
+            config = without_empty(values(record.name)) if record.name_scope == DEFAULT_PROJECT else {}
             part = MemberState(config=resource_type.keys.member_keys(config))
             parts = {**record.parts, str(number): part}
             tx.put(resource_type.table, id, msgspec.structs.replace(record, parts=parts))

@@ -21,7 +21,7 @@ from lxdnode.node.members.db import is_clustered
 from lxdnode.node.members.join_request import JoinPayload, member_values
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
@@ -130,7 +130,8 @@ class ResourceReconciler(ABC, Generic[D]):
     def _check_name_released(self, id: str, record: D) -> None:
         """Raise DriverError while a deleted network or pool with the same name still exists on this member."""
         for other, old in self._node.store.view().all(self._resource_type.table):
-            if other != id and old.name == record.name and str(self._node.member) in old.parts:
+            is_namesake = other != id and (old.name_scope, old.name) == (record.name_scope, record.name)
+            if is_namesake and str(self._node.member) in old.parts:
                 raise DriverError(f"the deleted {self._resource_type.kind} {record.name} is still being removed")
 
     async def _remove(self, id: str, record: D) -> None:
@@ -233,7 +234,9 @@ class ResourceReconciler(ABC, Generic[D]):
             ) from error
 
     @asynccontextmanager
-    async def idempotent(self, name: str, change: Callable[[Tx], object] | None = None) -> AsyncIterator[None]:
+    async def idempotent(
+        self, name: str, change: Callable[[Tx], object] | None = None, project: str = DEFAULT_PROJECT
+    ) -> AsyncIterator[None]:
         """Handle a client's retry of a network or pool creation or update that has the same request ID.
 
         A committed transaction means only that the operation has started. AlreadyDone is therefore propagated only once
@@ -245,7 +248,7 @@ class ResourceReconciler(ABC, Generic[D]):
         try:
             yield
         except AlreadyDone:
-            id = self._node.store.view().find(self._resource_type.kind, name) or ""
+            id = self._node.store.view().find(self._resource_type.kind, name, project) or ""
             record = self._node.store.view().get(self._resource_type.table, id)
             if record is None or record.phase == "defined":
                 raise self._superseded_error(name) from None

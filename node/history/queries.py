@@ -20,6 +20,7 @@ from lxdnode.node.projects.records import (
     ALLOCATION_LOCKS,
     HELD_ALLOCATIONS,
     IMAGES_FEATURE,
+    NETWORKS_FEATURE,
     PROFILES_FEATURE,
     VOLUMES_FEATURE,
     effective_project,
@@ -47,11 +48,12 @@ ENTRY_ID = re.compile(r"([0-9]{1,18})(?:\.([0-9]{1,9}))?")
 _DIGITS = 18
 _FEATURES = {
     "/1.0/images/": IMAGES_FEATURE,
+    "/1.0/(networks|network-acls)/": NETWORKS_FEATURE,
     "/1.0/profiles/": PROFILES_FEATURE,
     "/1.0/storage-pools/[^/]+/volumes/custom/": VOLUMES_FEATURE,
 }
 """The project feature without which an object belongs to the default project, by the start of its URL."""
-_GLOBAL = re.compile(r"/1\.0/((projects|networks|network-acls|certificates|cluster)/.*|storage-pools/[^/]+)")
+_GLOBAL = re.compile(r"/1\.0/((projects|certificates|cluster)/.*|storage-pools/[^/]+)")
 _NAME_KINDS = {
     "containers/([^/]+)": "container",
     "containers/([^/]+)/snapshots/([^/]+)": "snapshot",

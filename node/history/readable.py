@@ -10,12 +10,13 @@ from lxdnode.node.history.edits import describe, name_of
 from lxdnode.node.history.queries import Entry, RecordChange
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.networks.records import PORT_BACKLOG, PORT_CURSORS, PORT_INDEX
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import PROJECTS, project_of_url
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.store.tables import CLAIMS, DEFAULT_PROJECT, NAMES, REFS, View
 
-_INDEXES = tuple(f"{table.name}/" for table in (NAMES, REFS, CLAIMS))
+_INDEXES = tuple(f"{table.name}/" for table in (NAMES, REFS, CLAIMS, PORT_BACKLOG, PORT_CURSORS, PORT_INDEX))
 _REVERT = re.compile(r" \(revert of [0-9.]+\)$")
 _COLLECTIONS = re.compile(
     r"^/1\.0(/cluster/\w+|/images/aliases|/[\w-]+)?/?|(?<=/)(snapshots|backups|volumes/custom|forwards)/"

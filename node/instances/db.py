@@ -25,6 +25,7 @@ from lxdnode.node.instances import (
     cloud_init,
     ip_allocations,
     name_reservations,
+    ports,
     snapshot_db,
     unsupported_keys,
     validation,
@@ -50,8 +51,7 @@ from lxdnode.node.instances.records import (
     overlay,
 )
 from lxdnode.node.members import db as member_db
-from lxdnode.node.networks import db as network_db
-from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.networks.records import NETWORKS, find_network_id
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.profiles.records import PROFILES
@@ -270,7 +270,8 @@ def update(
     if not is_restored:
         validation.check_volatile(volatile_keys, old.status.volatile)
         unsupported_keys.check_none_added(old, expanded, expanded_devices)
-        validation.check_addresses(tx, old.container.member, expanded_devices, old.devices)
+        validation.check_addresses(tx, old.container, expanded_devices, old.devices)
+        ports.check_new_macs(tx, id, volatile_keys)
     volatile_keys = volatile.fill(tx, id, volatile.merge_update(old.status.volatile, volatile_keys), expanded_devices)
     if cloud_init.differs(old, expanded, expanded_devices):
         volatile_keys |= cloud_init.new_id()
@@ -567,7 +568,7 @@ def _references(view: View, container: Instance) -> set[str]:
         targets.add(POOLS.reference(view.get_by_name(POOLS, container.pool)[0]))
     for device in container.devices.values():
         if device.get("type") == "nic" and (
-            network := network_db.find_id(view, expand_network(device).get("parent", ""))
+            network := find_network_id(view, expand_network(device).get("parent", ""), container.project)
         ):
             targets.add(NETWORKS.reference(network))
     return targets

@@ -13,7 +13,7 @@ from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux.idmap import IdMap, decode
 from lxdnode.node.errors import NotFound, instance_busy
-from lxdnode.node.networks.records import find_network
+from lxdnode.node.networks.records import find_network, network_project
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import qualify, split_qualified
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table, View
@@ -283,15 +283,27 @@ def expand(view: View, id: str) -> Expanded:
     local = container.config | status.volatile
     config, devices = overlay(profile_records, local, container.devices)
     names = [profile.name for profile in profile_records]
-    return Expanded(
-        id, container, status, local, names, config, devices, inherited_settings(view, container.member, devices)
-    )
+    return Expanded(id, container, status, local, names, config, devices, inherited_settings(view, container, devices))
 
 
-def inherited_settings(view: View, member: int, devices: Devices) -> Devices:
-    """Return the keys that each NIC on a member inherits from the network in its `network` key, by device name."""
-    networks = ((name, find_network(view, device.get("network", ""))) for name, device in devices.items())
-    return {name: network.nic_settings(member) for name, network in networks if network}
+def inherited_settings(view: View, instance: Instance, devices: Devices) -> Devices:
+    """Return the keys that each NIC of an instance inherits from the network in its `network` key, by device name."""
+    inherited = {}
+    for name, device in devices.items():
+        if network := find_network(view, device.get("network", ""), instance.project):
+            inherited[name] = network.nic_settings(instance.member)
+        elif device.get("network") and network_project(view, instance.project) != DEFAULT_PROJECT:
+            # No interface can have this name. The NIC would otherwise join a host bridge named like its lost overlay.
+            inherited[name] = {"parent": f"{instance.project}/{device['network']}"}
+    return inherited
+
+
+def devices_of(view: View, instance: Instance) -> Devices:
+    """Return an instance's devices with those of its profiles. `expand` would be too slow for all instances."""
+    devices: Devices = {}
+    for profile in filter(None, (view.get(PROFILES, id) for id in instance.profiles)):
+        devices |= profile.devices
+    return devices | instance.devices
 
 
 def overlay(

@@ -20,7 +20,7 @@ from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.node.errors import Invalid, NotFound, error_context, not_found
 from lxdnode.node.instances.records import Config, Devices, Expanded, Instance, overlay
-from lxdnode.node.networks.records import find_bridge, find_network
+from lxdnode.node.networks.records import find_bridge, find_network, is_on_overlay, network_project
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project, qualify
@@ -70,7 +70,7 @@ def validate_and_expand(
         validate_devices(without_kept_keys(expanded_devices, expanded_devices), expanded=True, pools=pools)
     for name, device in expanded_devices.items():
         if device["type"] == "nic":
-            _check_network_type(view, name, device)
+            _check_network_type(view, project, name, device)
         if device["type"] == "disk" and device.get("pool"):
             _check_pool(view, name, device, is_new)
             if device.get("source"):
@@ -93,9 +93,9 @@ def _as_invalid(prefix: str) -> Iterator[None]:
         raise Invalid(f"{prefix}{error}") from None
 
 
-def _check_network_type(view: View, name: str, nic: Device) -> None:
+def _check_network_type(view: View, project: str, name: str, nic: Device) -> None:
     """Raise Invalid if a NIC's managed network is pending, or if a key has no effect with the network's type."""
-    network = find_network(view, nic.get("network", ""))
+    network = find_network(view, nic.get("network", ""), project)
     if network and network.phase == "defined":
         raise Invalid(f'Device validation failed for "{name}": Specified network is not fully created')
     if network and (message := network_type_error(nic, network.type)):
@@ -192,7 +192,7 @@ def _check_pool(view: View, name: str, disk: Device, is_new: bool) -> None:
         view.get_by_name(POOLS, disk["pool"])
 
 
-def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> None:
+def check_addresses(view: View, instance: Instance, devices: Devices, old: Devices) -> None:
     """Validate the networks and static IP addresses of new or changed NICs.
 
     With a bad address, the NIC would get no address or a random one.
@@ -206,20 +206,21 @@ def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> 
         if (
             (network := device.get("network"))
             and network != old.get(name, {}).get("network")
-            and not find_network(view, network)
+            and not find_network(view, network, instance.project)
         ):
             message = (
                 f'Invalid devices: Device validation failed for "{name}": Failed loading device "{name}": '
-                f'Failed to load network "{network}" for project "default": Network not found'
+                f'Failed to load network "{network}" for project "{network_project(view, instance.project)}": '
+                "Network not found"
             )
             raise NotFound(with_remedy(message, "For an unmanaged interface, set nictype and parent instead"))
         if device != old.get(name) and (key := _missing_filter_address(view, device)):
             raise Invalid(f'Invalid devices: Device validation failed for "{name}": {missing_address_error(key)}')
-    given = [(nic["parent"], nic[key]) for _, nic, key in _static_addresses(devices)]
+    given = [(nic["parent"], nic[key]) for _, nic, key in _static_addresses(view, instance.project, devices)]
     for name, nic, key in _static_addresses(
-        {name: device for name, device in devices.items() if device != old.get(name)}
+        view, instance.project, {name: device for name, device in devices.items() if device != old.get(name)}
     ):
-        message = _address_error(view, member, nic, key) or _unserved(view, member, nic, key)
+        message = _address_error(view, instance.member, nic, key) or _unserved(view, instance.member, nic, key)
         if given.count((nic["parent"], nic[key])) > 1:
             message = f'IP address "{nic[key]}" already defined on another NIC'
         if message:
@@ -235,7 +236,7 @@ def _missing_filter_address(view: View, device: Device) -> str:
 
 def check_start(view: View, instance: Expanded) -> None:
     """Raise Invalid, with LXD's message, if a static address does not fit the current subnet of its network."""
-    for name, nic, key in _static_addresses(instance.devices):
+    for name, nic, key in _static_addresses(view, instance.project, instance.devices):
         if message := _address_error(view, instance.container.member, nic, key):
             raise Invalid(f'Failed start validation for device "{name}": {message}')
 
@@ -244,15 +245,15 @@ def unserved_addresses(view: View, instance: Expanded) -> list[str]:
     """Describe each static IP address of a container that neither DHCP nor an IP filter would use."""
     reasons = (
         (name, _unserved(view, instance.container.member, nic, key))
-        for name, nic, key in _static_addresses(instance.devices)
+        for name, nic, key in _static_addresses(view, instance.project, instance.devices)
     )
     return [f"{name}: {reason}" for name, reason in reasons if reason]
 
 
-def _static_addresses(devices: Devices) -> Iterator[tuple[str, Device, str]]:
+def _static_addresses(view: View, project: str, devices: Devices) -> Iterator[tuple[str, Device, str]]:
     """Yield (device name, device, config key) for each static IP address of a bridged NIC."""
     for name, nic in ((name, expand_network(device)) for name, device in devices.items()):
-        if nic["type"] == "nic" and nic.get("nictype") == "bridged":
+        if nic["type"] == "nic" and nic.get("nictype") == "bridged" and not is_on_overlay(view, nic, project):
             yield from ((name, nic, key) for key in ("ipv4.address", "ipv6.address") if is_set(nic, key))
 
 

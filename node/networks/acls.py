@@ -1,4 +1,4 @@
-"""Validation and transaction functions for network ACLs, which all projects share like the networks that use them."""
+"""Validation and transaction functions for network ACLs, which belong to the same projects as networks."""
 
 import uuid
 from collections.abc import Mapping, Sequence
@@ -10,89 +10,93 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import acl
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid
-from lxdnode.node.networks.records import ACLS, NETWORKS, NOUN, Acl, Network
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.networks import used_by
+from lxdnode.node.networks.records import ACLS, NETWORKS, NOUN, Acl, Network, find_network_id, get_acl
+from lxdnode.node.projects.records import NETWORKS_FEATURE, check_has_feature
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 
 def create(tx: Tx, record: Acl) -> None:
     """Create an ACL. Raises Invalid or AlreadyExists."""
     id = str(uuid.uuid4())
-    _register(tx, record.name, id)
+    check_has_feature(tx, record.project, NETWORKS_FEATURE)
+    _register(tx, record.project, record.name, id)
     tx.put(ACLS, id, _validated(record))
 
 
 def replace(tx: Tx, record: Acl) -> list[str]:
     """Replace the ACL with the name of `record`, and return the IDs of the networks that members must now update."""
-    id, old = tx.get_by_name(ACLS, record.name)
+    id, old = tx.get_by_name(ACLS, record.name, record.project)
     new = _validated(record)
     if new != old:
         tx.put(ACLS, id, new)
     if (new.ingress, new.egress) == (old.ingress, old.egress):
         return []
-    networks = list(users(tx, record.name))
+    names = {nic.get("network") or nic.get("parent", "") for _url, nic in _nics(tx, old)}
+    networks = sorted({*users(tx, old), *filter(None, (find_network_id(tx, name, old.project) for name in names))})
     for network in networks:
         definition_db.request_reapply(NOUN, tx, network)
     return networks
 
 
-def rename(tx: Tx, name: str, new: str) -> None:
-    """Rename an ACL that no network uses."""
-    id, record = _unused(tx, name, "rename")
-    _register(tx, new, id)
-    tx.release_name(ACLS.kind, name)
+def rename(tx: Tx, project: str, name: str, new: str) -> None:
+    """Rename an ACL that no network or NIC uses."""
+    id, record = _unused(tx, project, name, "rename")
+    _register(tx, project, new, id)
+    tx.release_name(ACLS.kind, name, project)
     tx.put(ACLS, id, msgspec.structs.replace(record, name=new))
 
 
-def delete(tx: Tx, name: str) -> None:
-    """Delete an ACL that no network uses."""
-    tx.delete(ACLS, _unused(tx, name, "delete")[0])
-    tx.release_name(ACLS.kind, name)
+def delete(tx: Tx, project: str, name: str) -> None:
+    """Delete an ACL that no network or NIC uses."""
+    tx.delete(ACLS, _unused(tx, project, name, "delete")[0])
+    tx.release_name(ACLS.kind, name, project)
 
 
-def users(view: View, name: str) -> dict[str, Network]:
+def users(view: View, record: Acl) -> dict[str, Network]:
     """Return the networks that use an ACL, or would do so again if their pending update were rolled back, by ID."""
     return {
         id: network
-        for id, network in view.all(NETWORKS)
-        if network.phase != "deleting" and name in _names(network.config) + _names((network.replaced or network).config)
+        for id, network in view.in_project(NETWORKS, record.project)
+        if record.name in _names(network.config) + _names((network.replaced or network).config)
     }
 
 
-def of_network(view: View, config: Mapping[str, str]) -> list[Acl]:
-    """Return the ACLs that a network's configuration names.
+def of_network(view: View, config: Mapping[str, str], project: str = DEFAULT_PROJECT) -> list[Acl]:
+    """Return the ACLs that the configuration of a project's network or NIC names.
 
     Raises:
         Invalid: One of them does not exist.
     """
-    names = _names(config)
-    if missing := [name for name in names if view.find(ACLS.kind, name) is None]:
-        raise Invalid(
-            with_remedy(f'Network ACL "{missing[0]}" does not exist', 'Create it with "lxc network acl create"')
-        )
-    return [view.get_by_name(ACLS, name)[1] for name in dict.fromkeys(names)]
+    return [get_acl(view, name, project) for name in dict.fromkeys(_names(config))]
 
 
 def _names(config: Mapping[str, str]) -> list[str]:
     return split_list(config.get(acl.KEY, ""))
 
 
-def _unused(view: View, name: str, action: str) -> tuple[str, Acl]:
-    id, record = view.get_by_name(ACLS, name)
-    if networks := sorted(network.name for network in users(view, name).values()):
-        raise Invalid(
-            with_remedy(
-                f"Cannot {action} an ACL that is in use", f'Remove it from "{acl.KEY}" of {", ".join(networks)}'
-            )
-        )
+def _nics(tx: Tx, record: Acl) -> list[tuple[str, Mapping[str, str]]]:
+    """Return (URL of the instance or profile, NIC) for each NIC that names an ACL."""
+    nics = used_by.configured_nics(used_by.guarded_view(tx), record.project)
+    return [(url, nic) for url, nic in nics if record.name in _names(nic)]
+
+
+def _unused(tx: Tx, project: str, name: str, action: str) -> tuple[str, Acl]:
+    id, record = tx.get_by_name(ACLS, name, project)
+    names = sorted(network.name for network in users(tx, record).values())
+    names += (url.removeprefix("/1.0/") for url in dict(_nics(tx, record)))
+    if names:
+        remedy = f'Remove it from "{acl.KEY}" of {", ".join(names[:5])}{" and more" if names[5:] else ""}'
+        raise Invalid(with_remedy(f"Cannot {action} an ACL that is in use", remedy))
     return id, record
 
 
-def _register(tx: Tx, name: str, id: str) -> None:
+def _register(tx: Tx, project: str, name: str, id: str) -> None:
     try:
         hostname(name)
     except ValueError as error:
         raise Invalid(str(error) if name else "Name is required") from None
-    tx.register_name(ACLS.kind, name, id, "The network ACL already exists")
+    tx.register_name(ACLS.kind, name, id, "The network ACL already exists", project=project)
 
 
 def _validated(record: Acl) -> Acl:

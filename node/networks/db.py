@@ -1,5 +1,6 @@
 """Validation and transaction functions for network records."""
 
+import secrets
 from collections.abc import Mapping
 
 import msgspec
@@ -9,16 +10,20 @@ from lxdnode.drivers.network import keys
 from lxdnode.drivers.network.addresses import is_within
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, error_context
-from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.members.db import hosts, is_clustered, members
-from lxdnode.node.networks import acls, forwards, used_by
-from lxdnode.node.networks.records import KIND, NETWORKS, NOUN, Network, find_network
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.networks import acls, forwards, port_addresses, used_by
+from lxdnode.node.networks.records import KIND, NETWORKS, NOUN, OVERLAY, Network, find_network
+from lxdnode.node.projects.records import ALLOCATION_LOCKS, NETWORKS_FEATURE, check_has_feature
+from lxdnode.node.store.schema_version import Feature, require_schema_version
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
+
+MAX_OVERLAYS = 4095
+_FIRST_VNI = 1 << 16
+"""Smaller identifiers are left to tunnels that administrators configure."""
 
 
 def find_id(view: View, name: str) -> str | None:
-    """Return the ID of the named network, or None if it is not a managed network."""
+    """Return the ID of the default project's network with a name, or None if it is not a managed network."""
     return view.find(KIND, name) if name else None
 
 
@@ -34,19 +39,27 @@ def check_new(name: str, kind: str, config: Mapping[str, str]) -> None:
 def define(tx: Tx, network: Network, member: int, config: Mapping[str, str]) -> None:
     """Define a pending network on one member with its member-specific configuration, as `--target` does."""
     _check_type(tx, network)
+    if network.type == OVERLAY:
+        raise Invalid("An overlay has no member-specific configuration: create it without --target")
     definition_db.define(NOUN, tx, network, member, config)
+
+
+def check_project(network: Network) -> None:
+    """Raise Invalid if a network would be a host interface, but does not belong to the default project."""
+    if network.project != DEFAULT_PROJECT and network.type != OVERLAY:
+        raise Invalid(f"Network type does not support non-default projects: use the type {OVERLAY}")
 
 
 def _check_type(tx: Tx, network: Network) -> None:
     """Raise Invalid if a new network's type differs from its pending definition."""
-    known = find_network(tx, network.name)
+    known = find_network(tx, network.name, network.project)
     if known and known.phase == "defined" and known.type != network.type:
         raise Invalid(f'Network "{network.name}" is pending with the type {known.type}, not {network.type}')
 
 
 def _check_parents(view: View, network: Network | None) -> None:
     """Raise Invalid unless a macvlan or physical network has a parent on each member that it is allowed to share."""
-    if network is None or network.type == "bridge":
+    if network is None or network.type in ("bridge", OVERLAY):
         return
     others = [other for _id, other in view.all(NETWORKS) if other.name != network.name and other.phase != "deleting"]
     for member in hosts(view):
@@ -66,10 +79,12 @@ def begin(tx: Tx, network: Network, local_member: int) -> str:
     If the request has no description, that of the pending network is kept.
     """
     _check_type(tx, network)
-    _check_no_member_in_subnet(tx, network.name, network.config)
-    acls.of_network(tx, network.config)
-    id = tx.find(KIND, network.name)
-    known = tx.get(NETWORKS, id) if id else None
+    check_has_feature(tx, network.project, NETWORKS_FEATURE)
+    _check_no_member_in_subnet(tx, network, network.config)
+    acls.of_network(tx, network.config, network.project)
+    if network.type == OVERLAY:
+        network = _numbered(tx, network)
+    known = find_network(tx, network.name, network.project)
     if known is not None and not network.description:
         network = msgspec.structs.replace(network, description=known.description)
     try:
@@ -80,16 +95,34 @@ def begin(tx: Tx, network: Network, local_member: int) -> str:
     return id
 
 
-def _check_no_member_in_subnet(view: View, name: str, config: Mapping[str, str]) -> None:
+def _numbered(tx: Tx, overlay: Network) -> Network:
+    """Return a new overlay with a number and VXLAN identifiers that no other has, including those being deleted."""
+    require_schema_version(tx, Feature.OVERLAYS)
+    # Reading all networks through the transaction would make it conflict with every member's reports.
+    tx.put(ALLOCATION_LOCKS, "overlays", Marker())
+    others = [other for _id, other in tx.peek.all(NETWORKS)]
+    free = set(range(1, MAX_OVERLAYS + 1)).difference(other.number for other in others)
+    if not free:
+        raise Invalid(f"A cluster can have at most {MAX_OVERLAYS} overlays: delete one first")
+    vni = 0
+    while vni < _FIRST_VNI or any(other.vni == vni for other in others):
+        vni = 2 * secrets.randbits(23)
+    return msgspec.structs.replace(overlay, number=min(free), vni=vni)
+
+
+def _check_no_member_in_subnet(view: View, network: Network, config: Mapping[str, str]) -> None:
     """Raise Invalid if a network's subnet contains the address of a cluster member.
 
-    Every member would route that address to its own bridge, which would partition the cluster.
+    Every member would route that address to its own bridge, which would partition the cluster. Hosts have no
+    route to an overlay.
     """
-    for key in ("ipv4.address", "ipv6.address") if is_clustered(view) else ():
+    for key in ("ipv4.address", "ipv6.address") if is_clustered(view) and network.type != OVERLAY else ():
         for member in members(view):
             host = member.address.rpartition(":")[0].strip("[]")
             if "/" in config.get(key, "") and is_within(host, config[key]):
-                raise Invalid(f"{key} of network {name} must not be in the subnet of member {member.name} ({host})")
+                raise Invalid(
+                    f"{key} of network {network.name} must not be in the subnet of member {member.name} ({host})"
+                )
 
 
 def visible_config(view: View, network: Network, local_member: int, target: int | None) -> dict[str, str]:
@@ -126,8 +159,8 @@ def replace(
     old = network.config_for(local_member)
     new |= member_config
     changed = {key for key in old.keys() | new.keys() if old.get(key) != new.get(key)}
-    _check_no_member_in_subnet(tx, network.name, {key: new[key] for key in changed if key in new})
-    acls.of_network(tx, new)
+    _check_no_member_in_subnet(tx, network, {key: new[key] for key in changed if key in new})
+    acls.of_network(tx, new, network.project)
     forwards.check_still_valid(tx, id, new)
     needs_apply = any(not key.startswith("user.") for key in changed)
     shared = {key: value for key, value in new.items() if key not in member_config}
@@ -142,41 +175,41 @@ def replace(
     return needs_apply
 
 
-def is_used(tx: Tx, name: str) -> bool:
-    """Return whether any container or profile uses a network.
-
-    A concurrent write to any container or profile makes the transaction conflict.
-    """
-    tx.raw_records(CONTAINERS.name, "")
-    tx.raw_records(PROFILES.name, "")
-    # Keep the thousands of records that the scan reads out of the transaction's read set.
-    return bool(used_by.containers(tx.peek, name) or used_by.profiles(tx.peek, name))
+def _is_used(tx: Tx, network: Network) -> bool:
+    """Return whether any container or profile uses a network."""
+    view = used_by.guarded_view(tx)
+    if network.type == OVERLAY:
+        return any(nic.get("network") == network.name for _url, nic in used_by.configured_nics(view, network.project))
+    return bool(used_by.containers(view, network.name) or used_by.profiles(view, network.name))
 
 
-def rename(tx: Tx, name: str, new: str) -> str:
-    """Rename an unused network and return its ID."""
-    if is_clustered(tx):
+def rename(tx: Tx, name: str, new: str, project: str = DEFAULT_PROJECT) -> str:
+    """Rename an unused network of a project and return its ID."""
+    id, network = tx.get_by_name(NETWORKS, name, project)
+    if network.type == OVERLAY:
+        definition_db.request_reapply(NOUN, tx, id)  # Refuses while another change is in progress.
+    elif is_clustered(tx):
         raise Invalid("Renaming a network not supported in LXD clusters")
-    id, network = tx.get_by_name(NETWORKS, name)
     check_new(new, network.type, network.config)
-    if is_used(tx, name):
+    if _is_used(tx, network):
         raise Invalid("Network is currently in use")
-    tx.register_name(KIND, new, id, f'Network "{new}" already exists')
-    tx.release_name(KIND, name)
+    tx.register_name(KIND, new, id, f'Network "{new}" already exists', project=project)
+    tx.release_name(KIND, name, project)
     tx.put(NETWORKS, id, msgspec.structs.replace(network, name=new, version=network.version + 1))
     return id
 
 
-def remove(tx: Tx, name: str) -> str:
+def remove(tx: Tx, name: str, project: str = DEFAULT_PROJECT) -> str:
     """Mark an unused network for deletion on all members, and return its ID.
 
     Raises:
         Invalid: A container or profile uses the network.
     """
     with error_context("Failed loading network"):
-        id, _network = tx.get_by_name(NETWORKS, name)
-    if is_used(tx, name):
+        id, network = tx.get_by_name(NETWORKS, name, project)
+    if _is_used(tx, network):
         raise Invalid("The network is currently in use")
     forwards.delete_all(tx, id)
+    port_addresses.forget(tx, id)
     definition_db.mark_deleting(NOUN, tx, id)
     return id

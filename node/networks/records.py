@@ -1,9 +1,13 @@
 """Database records of managed networks."""
 
+from collections.abc import Mapping
+
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import forwards
 from lxdnode.drivers.network.acl import Rule
 from lxdnode.drivers.network.keys import ANY_TYPE
 from lxdnode.node.cluster_resources.records import ClusterResource, ErrorMessages, ResourceType
+from lxdnode.node.errors import Invalid
 from lxdnode.node.projects.records import NETWORKS_FEATURE, effective_project
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table, View
 
@@ -58,6 +62,7 @@ class Port(Record, frozen=True):
         instance: ID of the instance, whose `name`, `project` and `member` follow.
         hwaddr: The MAC address in lower case. It is unique on the overlay.
         ipv4: The address in canonical form, or "" if the NIC has none. Likewise `ipv6`.
+        static: Those of the two addresses that the NIC's configuration sets.
         acls: The NIC's `security.acls` and `security.acls.*` keys.
     """
 
@@ -70,13 +75,38 @@ class Port(Record, frozen=True):
     hwaddr: str = ""
     ipv4: str = ""
     ipv6: str = ""
+    static: list[str] = []
     acls: dict[str, str] = {}
+
+    @property
+    def addresses(self) -> list[str]:
+        """The port's IP addresses."""
+        return [address for address in (self.ipv4, self.ipv6) if address]
 
 
 class PortIndex(Record, frozen=True):
-    """Database record of the overlays on which an instance has ports: their IDs by device. Keyed by instance ID."""
+    """Database record of an instance's ports, keyed by instance ID.
+
+    Attributes:
+        networks: The IDs of their overlays, by device.
+        released: The dynamic addresses that the instance gave up last, newest first, each as `NETWORK DEVICE ADDRESS`.
+            If that change is rolled back or reverted, the guest can go on using them.
+    """
 
     networks: dict[str, str] = {}
+    released: list[str] = []
+
+
+class PortCursor(Record, frozen=True):
+    """Database record of the address that was chosen last, grouped by network ID and keyed like `ipv4.address`."""
+
+    address: str = ""
+
+
+class PortBacklog(Record, frozen=True):
+    """Database record that exists while the ports of the instances from the ID `next_instance` on may be outdated."""
+
+    next_instance: str = ""
 
 
 class Forward(Record, frozen=True):
@@ -113,6 +143,8 @@ class FanLeases(Record, frozen=True):
 
 
 PORTS = Table("network_ports", Port)
+PORT_BACKLOG = Table("network_port_backlog", PortBacklog)
+PORT_CURSORS = Table("network_port_cursors", PortCursor)
 PORT_INDEX = Table("network_port_index", PortIndex)
 FAN_LEASES = Table("fan_leases", FanLeases)
 ACLS = Table("network_acls", Acl, "network_acl")
@@ -149,6 +181,19 @@ def find_network(view: View, name: str, project: str = DEFAULT_PROJECT) -> Netwo
     return view.get(NETWORKS, id) if id else None
 
 
+def find_nic_network(view: View, nic: Mapping[str, str], project: str) -> Network | None:
+    """Return the managed network that a NIC in a project names, with `network` or as its parent bridge, or None."""
+    if nic.get("network"):
+        return find_network(view, nic["network"], project)
+    return find_bridge(view, nic.get("parent", "")) if nic.get("nictype") == "bridged" else None
+
+
+def is_on_overlay(view: View, nic: Mapping[str, str], project: str) -> bool:
+    """Return whether a NIC in a project names an overlay."""
+    network = find_network(view, nic.get("network", ""), project)
+    return network is not None and network.type == OVERLAY
+
+
 def find_bridge(view: View, name: str) -> Network | None:
     """Return the managed bridge whose host interface has the given name, or None."""
     network = find_network(view, name)
@@ -159,6 +204,13 @@ def find_acl(view: View, name: str, project: str) -> Acl | None:
     """Return the ACL that a project knows by a name, or None."""
     id = view.find(ACLS.kind, name, network_project(view, project))
     return view.get(ACLS, id) if id else None
+
+
+def get_acl(view: View, name: str, project: str) -> Acl:
+    """Return the ACL that a project knows by a name, or raise Invalid."""
+    if (record := find_acl(view, name, project)) is None:
+        raise Invalid(with_remedy(f'Network ACL "{name}" does not exist', 'Create it with "lxc network acl create"'))
+    return record
 
 
 def port_key(instance: str, device: str) -> str:

@@ -12,11 +12,15 @@ from types import MappingProxyType
 import msgspec
 import trio
 
+from lxdnode.drivers.config import split_list
+from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.network.dnsmasq import StaticLease
-from lxdnode.node.instances.records import CONTAINERS, STOPPED, ChangedInstances, Expanded, expand
+from lxdnode.node.instances.records import CONTAINERS, STOPPED, ChangedInstances, Expanded, devices_of, expand
+from lxdnode.node.networks.records import Network, network_project
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.store.tables import View
+from lxdnode.node.projects.records import container_url, profile_url, project_names
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.node.trio_util import Sliced, take_turn
 from lxdnode.raft.node import RaftNode
 
@@ -82,7 +86,7 @@ def describe(container: str, name: str, device: Mapping[str, str], hwaddr: str) 
         hwaddr=(device.get("hwaddr") or hwaddr).lower(),
         ipv4=_canonical(device.get("ipv4.address", "")),
         ipv6=_canonical(device.get("ipv6.address", "")),
-        network=device.get("network") or parent,
+        network=parent if "/" in parent else device.get("network") or parent,  # See `inherited_settings`.
     )
 
 
@@ -99,12 +103,62 @@ def containers(view: View, network: str) -> list[str]:
 
 
 def profiles(view: View, network: str) -> list[tuple[str, str]]:
-    """Return the sorted (project, name) pairs of the profiles with a NIC that is attached to a network."""
+    """Return the sorted (project, name) pairs of the profiles with a NIC that is attached to a host's network."""
     return sorted(
         (profile.project, profile.name)
         for _id, profile in view.all(PROFILES)
-        if any((nic := describe("", "", device, "")) and nic.parent == network for device in profile.devices.values())
+        if any(
+            (nic := describe("", "", device, "")) and nic.parent == network
+            for device in profile.devices.values()
+            if not device.get("network") or network_project(view, profile.project) == DEFAULT_PROJECT
+        )
     )
+
+
+def _sharing(view: View, owner: str) -> list[str]:
+    """Return the projects that use the networks and ACLs of the project `owner`."""
+    names = project_names(view) if owner == DEFAULT_PROJECT else [owner]
+    return [name for name in names if network_project(view, name) == owner]
+
+
+def configured_nics(view: View, owner: str) -> Iterator[tuple[str, Device]]:
+    """Yield (URL of the instance or profile, NIC) for each NIC that can name the networks and ACLs of `owner`."""
+    projects = _sharing(view, owner)
+    for project in projects:
+        for _id, instance in view.in_project(CONTAINERS, project):
+            url = container_url(project, instance.name)
+            yield from ((url, nic) for nic in devices_of(view, instance).values() if nic.get("type") == "nic")
+    for project in projects:
+        for _id, profile in view.in_project(PROFILES, project):
+            url = profile_url(project, profile.name)
+            yield from ((url, nic) for nic in profile.devices.values() if nic.get("type") == "nic")
+
+
+async def urls_by_name(view: View, owner: str, key: str) -> dict[str, list[str]]:
+    """Return the URLs of the instances and profiles by each name in their NICs' key `network` or `security.acls`."""
+    urls: dict[str, dict[str, None]] = {}
+    async for url, nic in Sliced(configured_nics(view, owner)):
+        for name in split_list(nic.get(key, "")):
+            urls.setdefault(name, {})[url] = None
+    return {name: list(found) for name, found in urls.items()}
+
+
+def overlay_instances(view: View, network: Network) -> Iterator[str]:
+    """Yield the IDs of the instances with a NIC that names an overlay, whether or not it has a port."""
+    for project in _sharing(view, network.project):
+        for id, instance in view.in_project(CONTAINERS, project):
+            if any(nic.get("network") == network.name for nic in devices_of(view, instance).values()):
+                yield id
+
+
+def guarded_view(tx: Tx) -> View:
+    """Return a view for scanning NICs. A concurrent write to any instance or profile makes the transaction conflict.
+
+    The thousands of records that a scan reads stay out of the transaction's read set.
+    """
+    tx.raw_records(CONTAINERS.name, "")
+    tx.raw_records(PROFILES.name, "")
+    return tx.peek
 
 
 async def by_network(view: View) -> dict[str, list[str]]:

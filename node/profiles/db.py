@@ -13,7 +13,7 @@ from lxdnode.drivers.devices.registry import root_disk, validate_devices, withou
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.instances.records import CONTAINERS, Instance, expand, profile_users
-from lxdnode.node.networks.records import find_network
+from lxdnode.node.networks.records import find_nic_network
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import DEFAULT, KIND, PROFILES, Profile
@@ -44,13 +44,13 @@ def check_content(profile: Profile, previous: Profile) -> None:
     validate_devices(without_kept_keys(profile.devices, previous.devices))
 
 
-def _check_nics(view: View, devices: Devices, previous: Devices) -> None:
+def _check_nics(view: View, project: str, devices: Devices, previous: Devices) -> None:
     """Raise ValueError if a new or changed NIC does not fit its managed network, which need not exist yet."""
     for name, device in sorted(devices.items()):
         nic = expand_network(device)
         if device == previous.get(name) or nic.get("nictype") != "bridged":
             continue
-        if network := find_network(view, nic["parent"]):
+        if network := find_nic_network(view, device, project):
             messages = [static_address_error(nic, key, network.config) for key in ("ipv4.address", "ipv6.address")]
             messages += [network_type_error(device, network.type)] if device.get("network") else []
             for message in filter(None, messages):
@@ -64,7 +64,7 @@ def create(tx: Tx, profile: Profile) -> str:
     bounds.check(f'Profile "{profile.name}"', bounds.measure(profile.config, profile.devices))
     try:
         check_content(profile, Profile(name=profile.name))
-        _check_nics(tx, profile.devices, {})
+        _check_nics(tx, profile.project, profile.devices, {})
     except ValueError as error:
         raise Invalid(str(error)) from None
     check_has_feature(tx, profile.project, PROFILES_FEATURE)
@@ -83,7 +83,7 @@ def replace(tx: Tx, project: str, name: str, description: str, config: Mapping[s
     _check_bounds(tx, id, profile, changed)
     try:
         check_content(changed, profile)
-        _check_nics(tx, changed.devices, profile.devices)
+        _check_nics(tx, profile.project, changed.devices, profile.devices)
     except ValueError as error:
         raise Invalid(str(error)) from None
     if changed != profile:

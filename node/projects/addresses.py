@@ -15,9 +15,9 @@ from lxdnode.drivers.config import split_list
 from lxdnode.drivers.network import fan
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.http.destinations import DestinationFilter, Subnet
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Devices, Instance, Status, profile_users
+from lxdnode.node.instances.records import CONTAINERS, STATUS, Devices, Instance, Status, devices_of, profile_users
 from lxdnode.node.members.db import members
-from lxdnode.node.networks.records import FORWARDS, NETWORKS
+from lxdnode.node.networks.records import FORWARDS, NETWORKS, OVERLAY, is_on_overlay
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import ALLOCATION_LOCKS, PROJECTS, find_project
 from lxdnode.node.projects.restrictions import is_restricted
@@ -109,11 +109,9 @@ def _gains(tx: Tx, id: str) -> Iterator[tuple[Instance, str, _Address]]:
 
 
 def _devices(view: View, container: Instance) -> Devices:
-    """Return a container's expanded devices. `expand` would be too slow for all containers."""
-    devices: Devices = {}
-    for profile in filter(None, (view.get(PROFILES, id) for id in container.profiles)):
-        devices |= profile.devices
-    return devices | container.devices
+    """Return a container's expanded devices, except for NICs on overlays, whose ports have unique addresses."""
+    devices = devices_of(view, container).items()
+    return {name: device for name, device in devices if not is_on_overlay(view, device, container.project)}
 
 
 def _of_container(view: View, id: str, container: Instance) -> dict[_Address, str]:
@@ -178,7 +176,8 @@ def destination_filter(view: View) -> DestinationFilter:
 def _container_subnets(view: View) -> Iterable[Subnet | None]:
     """Yield the subnets of managed networks, and the other addresses that are known to lead to a container."""
     for id, network in view.all(NETWORKS):
-        yield from (_subnet(item) for key in _IP_KEYS for item in split_list(network.config.get(key, "")))
+        if network.type != OVERLAY:  # Hosts have no route to its subnets, which a restricted client may choose.
+            yield from (_subnet(item) for key in _IP_KEYS for item in split_list(network.config.get(key, "")))
         yield from (_subnet(forward.listen_address) for _key, forward in view.all(FORWARDS, id))
         if fan.is_fan(network.config):
             yield fan.overlay_of(network.config)

@@ -12,9 +12,9 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.node.errors import Forbidden, Invalid
 from lxdnode.node.images.records import IMAGES
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Config, Devices, Expanded, expand, overlay
-from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.networks.records import ACLS, NETWORKS
 from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.projects import addresses, limits, record_budget, restrictions
+from lxdnode.node.projects import addresses, limits, network_restrictions, record_budget, restrictions
 from lxdnode.node.projects.records import (
     ALLOCATION_LOCKS,
     HELD_ALLOCATIONS,
@@ -100,6 +100,7 @@ class _Admission:
             (VOLUMES, self._check_volume),
             (IMAGES, self._check_image),
             (NETWORKS, self._check_network),
+            (ACLS, self._check_acl),
             (PROJECTS, self._check_project),
         ):
             for group, id in written[table.name]:
@@ -178,8 +179,18 @@ class _Admission:
 
     def _check_network(self, _group: str, id: str) -> None:
         new = self._tx.get(NETWORKS, id)
-        if new and not self._before.get(NETWORKS, id) and (project := self._governed(DEFAULT_PROJECT)):
+        if new is None or (project := self._governed(new.project)) is None:
+            return
+        old = self._before.get(NETWORKS, id)
+        if old is None:
             self._allocate(project, [], [limits.of_network(new.name)])
+            network_restrictions.check_count(self._before, project)
+        if old is None or (old.replaced is None and (old.name, old.config) != (new.name, new.config)):
+            network_restrictions.check_network(self._tx, project, new)
+
+    def _check_acl(self, _group: str, id: str) -> None:
+        if (new := self._tx.get(ACLS, id)) and (project := self._governed(new.project)):
+            network_restrictions.check_acl(project, new)
 
     def _check_project(self, _group: str, id: str) -> None:
         """Check the contents of a project whose limits or restrictions have changed."""
@@ -207,6 +218,8 @@ class _Admission:
             restrictions.check_pool(project, f'container "{container.name}"', container.pool)
         for pool, volume in custom_volumes(view, project.name):
             restrictions.check_pool(project, f'custom volume "{volume.name}"', pool.name)
+        for _id, network in view.in_project(NETWORKS, project.name):
+            network_restrictions.check_network(view, project, network)
         for allocation in limits.of_project(view, project.name):
             if allocation.limit in maximums:
                 totals[allocation.limit] += allocation.require_amount(project)

@@ -14,6 +14,7 @@ from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, error_context
 from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances.records import CONTAINERS, PLACEMENT_GROUPS
 from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP
+from lxdnode.node.networks.records import ACLS, NETWORKS
 from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects import limits, restrictions
@@ -145,11 +146,13 @@ def remove(tx: Tx, name: str) -> None:
 
 
 def used_by(view: View, name: str) -> list[str]:
-    """Return the URLs of a project's containers, profiles, images and custom volumes, including unfinished ones."""
+    """Return the URLs of a project's objects, including unfinished ones."""
     paths = [f"/1.0/instances/{container}" for container in _names(view, CONTAINERS.kind, name)]
     paths += [f"/1.0/profiles/{quote(profile, safe='')}" for profile in _names(view, PROFILES.kind, name)]
     paths += [f"/1.0/placement-groups/{group}" for group in _names(view, PLACEMENT_GROUPS.kind, name)]
     paths += [f"/1.0/images/{id}" for id, image in view.all(IMAGES, image_group(name)) if image.phase == "created"]
+    for collection, kind in (("networks", NETWORKS.kind), ("network-acls", ACLS.kind)):
+        paths += [f"/1.0/{collection}/{quote(one, safe='')}" for one in _names(view, kind, name)]
     volumes = sorted(custom_volume_url(view, pool, volume) for pool, volume in custom_volumes(view, name))
     return [with_project(path, name) for path in paths] + volumes
 
@@ -171,13 +174,13 @@ def _check_config(project: Project) -> None:
         PROJECT_KEYS.validate(project.config)
     except InvalidKey as error:
         raise Invalid(str(error)) from None
-    if project.has(NETWORKS_FEATURE) and project.name != DEFAULT_PROJECT:
-        raise Invalid(f'"{NETWORKS_FEATURE}" is not supported: all projects use the networks of the default project')
 
 
 def _check_schema_version(tx: Tx, project: Project) -> None:
     if project.config.keys() & {budgets.RECORDS.key, budgets.LOGS.key}:
         require_schema_version(tx, Feature.BUDGETS)
+    if project.has(NETWORKS_FEATURE) and project.name != DEFAULT_PROJECT:
+        require_schema_version(tx, Feature.PROJECT_NETWORKS)
     if restrictions.SPOOFING in project.config:
         require_schema_version(tx, Feature.REQUIRED_FILTERS)
 

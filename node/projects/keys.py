@@ -11,6 +11,9 @@ from lxdnode.node.settings.keys import SERVER_KEYS
 FEATURES = (IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE)
 """The `features.*` keys that are enabled in a new project, unless the request sets them."""
 
+RESTRICTED_NETWORKS = 10
+"""The default of `limits.networks` in a restricted project. Each overlay costs every member a process."""
+
 _SERVER_OVERRIDES = {
     "backups.compression_algorithm": "projects_compression",
     "images.auto_update_cached": "projects_images_auto_update",
@@ -61,7 +64,7 @@ PROJECT_KEYS = Table(
         Key(IMAGES_FEATURE, boolean, doc="Use separate images and aliases. Enabled in a new project"),
         Key(PROFILES_FEATURE, boolean, doc="Use separate profiles. Enabled in a new project"),
         Key(VOLUMES_FEATURE, boolean, doc="Use separate custom volumes. Enabled in a new project"),
-        Key(NETWORKS_FEATURE, boolean, doc="Cannot be enabled: all projects use the networks of the default project"),
+        Key(NETWORKS_FEATURE, boolean, extension="projects_networks", doc="Use separate overlay networks and ACLs"),
         *(
             replace(
                 key, default="", extension=_SERVER_OVERRIDES[key.name], doc=f"{key.doc}. Overrides the server's key"
@@ -94,7 +97,11 @@ PROJECT_KEYS = Table(
             )
             for budget in (RECORDS, LOGS)
         ),
-        Key("limits.networks", uint32, doc="Maximum number of networks. Only the default project has networks"),
+        Key(
+            "limits.networks",
+            uint32,
+            doc=f"Maximum number of networks. {RESTRICTED_NETWORKS} if unset in a restricted project",
+        ),
         Key(
             "limits.processes",
             uint32,

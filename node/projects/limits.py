@@ -15,7 +15,7 @@ from lxdnode.node.instances.records import CONTAINERS, Config, Expanded, expand
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.projects.records import HELD_ALLOCATIONS, Project, find_project
 from lxdnode.node.storage.records import Volume, custom_volumes
-from lxdnode.node.store.tables import DEFAULT_PROJECT, View
+from lxdnode.node.store.tables import View
 
 DISK = "limits.disk"
 POOL_PREFIX = "limits.disk.pool."
@@ -143,8 +143,7 @@ def of_project(view: View, project: str) -> Iterator[Allocation]:
 def _of_other_objects(view: View, project: str) -> Iterator[Allocation]:
     for pool, volume in custom_volumes(view, project):
         yield from of_volume(pool.name, volume)
-    if project == DEFAULT_PROJECT:
-        yield from (of_network(network.name) for _id, network in view.all(NETWORKS))
+    yield from (of_network(network.name) for _id, network in view.in_project(NETWORKS, project))
 
 
 def usage(view: View, project: str) -> dict[str, int]:

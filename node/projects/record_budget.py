@@ -9,6 +9,7 @@ from lxdnode.node.budgets import RECORDS, Budget
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.images.records import ALIASES, IMAGES, image_group
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, PLACEMENT_GROUPS, SNAPSHOTS, STATUS
+from lxdnode.node.networks.records import ACLS, NETWORKS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import ALLOCATION_LOCKS, find_project, project_id
 from lxdnode.node.projects.restrictions import is_restricted
@@ -17,6 +18,7 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Marker, Table, Tx,
 from lxdnode.raft.fsm.state import RawRecord
 
 _COUNTED: tuple[Table[Any], ...] = (
+    *(NETWORKS, ACLS),
     *(CONTAINERS, SNAPSHOTS, BACKUPS, PLACEMENT_GROUPS),
     *(VOLUMES, VOLUME_SNAPSHOTS, VOLUME_BACKUPS),
     *(PROFILES, IMAGES, ALIASES),
@@ -53,7 +55,7 @@ def _cost(record: RawRecord | None) -> int:
 
 def _records(view: View, project: str) -> Iterator[RawRecord | None]:
     yield from view.raw_records(IMAGES.name, image_group(project)).values()
-    for table in (PROFILES, ALIASES, PLACEMENT_GROUPS, CONTAINERS):
+    for table in (NETWORKS, ACLS, PROFILES, ALIASES, PLACEMENT_GROUPS, CONTAINERS):
         for _name, entry in view.all(NAMES, names_group(table.kind, project)):
             yield view.raw_record(table.name, "", entry.id)
             if table is CONTAINERS:
@@ -98,6 +100,13 @@ def _growth(tx: Tx) -> Counter[str]:
                 growth[new.project] += sum(map(_cost, _children(before, id, SNAPSHOTS, BACKUPS)))
             elif old.member != new.member or "moving" in (old.phase, new.phase):
                 return Counter()
+        if (
+            table is NETWORKS
+            and old
+            and new
+            and (old.replaced or (old.description, old.config) == (new.description, new.config))
+        ):
+            continue  # A member's report, or a rollback.
         is_temporary = table is VOLUME_SNAPSHOTS and new and not new.name
         if is_temporary or getattr(new, "phase", "") == "deleting" or not (new or old):
             continue

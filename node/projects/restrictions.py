@@ -10,19 +10,25 @@ from pathlib import Path
 
 from lxdnode.drivers.config import Key, Table, is_false, is_true, parse_integer, split_list
 from lxdnode.drivers.devices.disk import is_root
-from lxdnode.drivers.devices.nic.keys import expand_network
+from lxdnode.drivers.devices.nic.keys import ACL_KEYS, expand_network
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.linux.idmap import parse_raw
 from lxdnode.drivers.linux.limits import HARMLESS_RLIMITS
+from lxdnode.drivers.network import acl
 from lxdnode.drivers.storage.keys import without_unsafe_options
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.members.records import settings_of
-from lxdnode.node.networks.records import NETWORKS, find_network
+from lxdnode.node.networks.records import (
+    OVERLAY,
+    find_network_id,
+    find_nic_network,
+    network_project,
+)
 from lxdnode.node.projects.keys import PROJECT_KEYS, parse_id_ranges
 from lxdnode.node.projects.records import Project, find_project
-from lxdnode.node.store.tables import View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 LOWLEVEL, _VM_LOWLEVEL = "restricted.containers.lowlevel", "restricted.virtual-machines.lowlevel"
 _PRIVILEGE, _INTERCEPTION = "restricted.containers.privilege", "restricted.containers.interception"
@@ -37,6 +43,8 @@ BACKUPS, SNAPSHOTS, TARGET = "restricted.backups", "restricted.snapshots", "rest
 _MIN_REPLICATION_INTERVAL = 60
 _MAX_AUTOSTART_DELAY = 30
 """Seconds for which a container may delay the autostart of other projects' containers. A slow start can do the same."""
+MAX_ACLS = 8
+"""ACLs per network or NIC."""
 _MAX_NICS = 16
 """NICs per container. A bridge has 1023 ports for all projects."""
 
@@ -297,7 +305,7 @@ def allows_network(view: View, project: Project, name: str) -> bool:
     if not is_restricted(project):
         return True
     mode, listed = _setting(project, _NIC), split_list(_setting(project, _NETWORKS))
-    is_usable = mode == "allow" or (mode == "managed" and view.find(NETWORKS.kind, name) is not None)
+    is_usable = mode == "allow" or (mode == "managed" and find_network_id(view, name, project.name) is not None)
     return is_usable and (not listed or name in listed)
 
 
@@ -331,21 +339,24 @@ def allowed_disk_path(project: Project, source: str) -> Path | None:
 def _check_nic(view: View, project: Project, device: Device) -> None:
     nic, mode = expand_network(device), _setting(project, _NIC)
     parent = nic.get("parent", "")
+    network = find_nic_network(view, device, project.name)
     if mode == "block":
         raise _Violation("Network devices are forbidden", _NIC)
     if mode == "managed":
-        network = find_network(view, parent) if nic.get("nictype") == "bridged" else None
-        if network is None or (network.type != "bridge" and not device.get("network")):
+        if network is None or network.project != network_project(view, project.name):
             raise _Violation("Only managed network devices are allowed", _NIC)
         if network.type == "physical":
             raise _Violation("Physical networks are forbidden, because a NIC takes the interface from the host", _NIC)
+        if network.project == DEFAULT_PROJECT and any(map(nic.get, ACL_KEYS)):
+            raise _Violation("ACLs on the NICs of a shared network are forbidden, as they could override its own", _NIC)
+        if len(split_list(nic.get(acl.KEY, ""))) > MAX_ACLS:
+            raise _Violation(f"More than {MAX_ACLS} ACLs are forbidden", _NIC)
     if parent and not allows_network(view, project, parent):
         raise _Violation("Network not allowed in project", _NETWORKS)
     # A routed NIC needs no parent to reach, and to take addresses from, any network of the host.
     if nic.get("nictype") == "routed" and not parent and _setting(project, _NETWORKS):
         raise _Violation("A routed NIC must have an allowed network as its parent", _NETWORKS)
-    if _blocks(project, SPOOFING):
-        network = find_network(view, parent)
+    if _blocks(project, SPOOFING) and not (network and network.type == OVERLAY):  # An overlay filters every port.
         is_bridged = nic.get("nictype") == "bridged" and (network is None or network.type == "bridge")
         if not is_bridged or not all(is_true(nic.get(key)) for key in IP_FILTERS.values()):
             raise _Violation(f"Only bridged NICs with {' and '.join(IP_FILTERS.values())} are allowed", SPOOFING)
@@ -415,7 +426,7 @@ DEVICE_RULES = {
     "nic": _DeviceRule(
         _NIC,
         _check_nic,
-        frozenset(_NIC_KEYS.split()),
+        frozenset((*_NIC_KEYS.split(), *ACL_KEYS)),
         frozenset(_NIC_HOST_KEYS.split()),
     ),
     "gpu": _all_or_nothing("gpu", "GPU"),

@@ -155,12 +155,12 @@ def _cluster_resource(collection: str, _view: View, _group: str, _id: str, recor
     settled = record.replaced or record
     by_member = record.replaced.own if record.replaced else {id: part.config for id, part in record.parts.items()}
     content = (settled.description, settled.config, {id: config for id, config in by_member.items() if config})
-    return _Visible(url(collection, record.name), record.name, content)
+    return _Visible(url(collection, record.name, project=record.name_scope), record.name, content)
 
 
 def _acl(_view: View, _group: str, _id: str, record: Acl) -> _Visible:
     content = (record.description, record.ingress, record.egress, record.config)
-    return _Visible(url("network-acls", record.name), record.name, content)
+    return _Visible(url("network-acls", record.name, project=record.project), record.name, content)
 
 
 def _forward(view: View, network_id: str, _id: str, record: Forward) -> _Visible | None:

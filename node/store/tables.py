@@ -6,7 +6,7 @@ Also maintains the indexes of names, references and claims on unique resources (
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cache
 from typing import Any, Generic, TypeVar, get_args, get_origin
 
@@ -344,13 +344,20 @@ class Tx(View):
         self._events.append(Event(action, source, context))
 
     @property
-    def written_keys(self) -> Iterable[tuple[str, str, str]]:
+    def written_keys(self) -> Collection[tuple[str, str, str]]:
         """The (table, group, name) of each record that was written or deleted, in order."""
         return self._writes.keys()
 
     def preview(self) -> View:
         """Return a view that includes this transaction's writes, and whose reads cause no conflicts."""
         return _Preview(self.state, self._by_group, self._on_read)
+
+    def fork(self) -> "Tx":
+        """Return a transaction with the same writes, in which to try further ones. It must not be committed."""
+        fork = Tx(self.state, self._on_read)
+        for key, value in self._writes.items():
+            fork._set(*key, value)
+        return fork
 
     @property
     def is_empty(self) -> bool:

@@ -1,6 +1,7 @@
 """Configuration keys of NICs and their validation, with LXD's error messages."""
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from ipaddress import ip_address
 
 from lxdnode.drivers.config import (
@@ -26,17 +27,14 @@ from lxdnode.drivers.config import (
 )
 from lxdnode.drivers.devices.device import INVALID_OPTION, UNKNOWN_OPTION, Device
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
+from lxdnode.drivers.network import acl
 from lxdnode.drivers.network.addresses import is_within
 from lxdnode.drivers.network.allocation import NONE
 
 NIC_TYPES = ("bridged", "ipvlan", "macvlan", "p2p", "physical", "routed", "sriov")
 ADDRESSED_TYPES = ("ipvlan", "routed")
 """The NIC types whose addresses are configured in the container, instead of being offered by DHCP."""
-UNSUPPORTED = {
-    "ipv*.routes.external": "BGP",
-    "security.acls": "OVN, which ACLs on NICs require,",
-    "security.acls.*": "OVN, which ACLs on NICs require,",
-}
+UNSUPPORTED = {"ipv*.routes.external": "BGP"}
 """LXD's NIC keys that are not implemented, with the feature that each belongs to."""
 IGNORED = (only_off("GVRP", "gvrp"), only_off("OVN", "acceleration", off="none"))
 
@@ -113,6 +111,17 @@ def _family_keys(version: int, default_host_address: str) -> Iterator[Key]:
     )
 
 
+def _acl_keys() -> Iterator[Key]:
+    key = partial(Key, live=True, extension="network_bridge_acl_devices")
+    yield key(acl.KEY, doc="Comma-separated network ACLs that filter the NIC's traffic (managed bridges and overlays)")
+    for direction in ("egress", "ingress"):
+        prefix = f"{acl.KEY}.default.{direction}"
+        unmatched = f"{direction} traffic that matches no ACL rule"
+        yield key(f"{prefix}.action", one_of("allow", "drop", "reject"), "reject", doc=f"Action for {unmatched}")
+        yield key(f"{prefix}.logged", boolean, "false", doc=f"Whether to log {unmatched}")
+
+
+ACL_KEYS = tuple(key.name for key in _acl_keys())
 NIC_KEYS = Table(
     UNKNOWN_OPTION,
     (
@@ -146,6 +155,7 @@ NIC_KEYS = Table(
         Key("limits.max", bits, live=True, doc="Bandwidth limit for both directions"),
         *_family_keys(4, "169.254.0.1"),
         *_family_keys(6, "fe80::1"),
+        *_acl_keys(),
         Key(
             "security.port_isolation",
             boolean,

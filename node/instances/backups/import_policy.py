@@ -18,7 +18,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.backups.format import BackupInstance, Index
 from lxdnode.node.instances.records import Devices, Expanded
 from lxdnode.node.instances.validation import default_profile
-from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.networks.records import NETWORKS, OVERLAY, is_on_overlay, network_project
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project
 from lxdnode.node.store.tables import View
@@ -97,6 +97,8 @@ def _is_harmless(device: Mapping[str, str], bridges: Bridges) -> bool:
     nic = expand_network(device)
     bridge, vlan = _bridge_and_vlan(nic)
     is_known = (bridge, vlan) in bridges or (bridge, None) in bridges
+    if (bridge, OVERLAY) in bridges and not is_known:  # As a parent, the name would be that of a host bridge.
+        is_known = bool(device.get("network"))
     is_allowed = nic.get("nictype") == "p2p" or (nic.get("nictype") == "bridged" and is_known)
     return is_allowed and not any(map(nic.get, ("host_name", *_SUBNETS, *_ROUTES_AND_VLANS)))
 
@@ -109,11 +111,13 @@ def _allowed_bridges(view: View, project: str) -> Bridges:
     """Return the bridges that imported containers may use: managed bridges and those of the default profile.
 
     Any other host bridge or VLAN may lead to the management network. An Open vSwitch port without a VLAN is a member of
-    all VLANs.
+    all VLANs. The project's overlays are included, with `OVERLAY` in place of a VLAN.
     """
     default = map(expand_network, default_profile(view, project).devices.values())
-    return {(network.name, None) for _, network in view.all(NETWORKS) if network.type == "bridge"} | {
-        _bridge_and_vlan(nic) for nic in default if nic.get("parent")
+    networks = [network for _, network in view.in_project(NETWORKS, network_project(view, project))]
+    overlays: Bridges = {(network.name, OVERLAY) for network in networks if network.type == OVERLAY}
+    return {*overlays, *((network.name, None) for network in networks if network.type == "bridge")} | {
+        _bridge_and_vlan(nic) for nic in default if nic.get("parent") and not is_on_overlay(view, nic, project)
     }
 
 

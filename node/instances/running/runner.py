@@ -23,7 +23,7 @@ from lxdnode.drivers.storage.base import POOLS, STATE
 from lxdnode.node.auth.identity import current_requestor
 from lxdnode.node.errors import NodeError, Unavailable, error_message, first_exception, is_internal_error
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import unsupported_keys, volatile
+from lxdnode.node.instances import ports, unsupported_keys, volatile
 from lxdnode.node.instances.availability.lease import LeaseHolder
 from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle, InstancePaths
 from lxdnode.node.instances.driver.instance import RunningInstance
@@ -335,14 +335,16 @@ class Runner:
         await self._networks.write_static_leases(instance)
         await trio.to_thread.run_sync(self.paths(instance.qualified_name).create_directories)
 
+    def _allocate(self, id: str, tx: Tx) -> None:
+        instance_db.fill_volatile(tx, id, self.host)
+        ports.require_all(tx, id)
+
     async def _fill_volatile(self, id: str) -> None:
         """Allocate any volatile keys that a container lacks for a start. Quorum is needed only if some are missing."""
         tx = Tx(self._node.log.state)
-        instance_db.fill_volatile(tx, id, self.host)
+        self._allocate(id, tx)
         if not tx.is_empty:
-            await self._reports.transact(
-                f"start container {self._reports.name(id)}", lambda tx: instance_db.fill_volatile(tx, id, self.host)
-            )
+            await self._reports.transact(f"start container {self._reports.name(id)}", partial(self._allocate, id))
 
     async def apply(self, id: str) -> None:
         """Apply the configured confinement, limits and devices to a running container.
@@ -405,10 +407,12 @@ class Runner:
     async def _complete_nics(self, id: str) -> Expanded:
         """Allocate missing NIC names and addresses, such as for a NIC added by a profile, and return the container."""
         instance = expand(self._node.store.view(), id)
-        if volatile.has_missing_keys(instance.status.volatile, instance.devices):
+        if volatile.has_missing_keys(instance.status.volatile, instance.devices) or ports.has_backlog(
+            self._node.store.view()
+        ):
             await self._reports.transact(
                 f"attach devices to container {instance.qualified_name}",
-                lambda tx: instance_db.fill_volatile(tx, id, self.host),
+                partial(self._allocate, id),
             )
         return await self.addresses.allocate(id, in_use=True)
 

@@ -49,7 +49,7 @@ def test_create_edit_rename_and_delete(cluster: Cluster) -> None:
         ("POST", "", {"name": "a$b"}, 400, "Invalid project name"),
         ("POST", "", {"name": "default"}, 409, "already exists"),
         ("POST", "", {"name": "a", "config": {"garbage": "1"}}, 400, 'configuration key "garbage"'),
-        ("POST", "", {"name": "a", "config": {"features.networks": "true"}}, 400, "not supported"),
+        ("POST", "", {"name": "a", "config": {"features.networks": "maybe"}}, 400, "features.networks"),
         ("PATCH", "/default", {"config": {"features.images": "false"}}, 400, "can't change the features"),
         ("POST", "/default", {"name": "a"}, 403, "cannot be renamed"),
         ("DELETE", "/default", None, 403, "cannot be deleted"),

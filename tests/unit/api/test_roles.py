@@ -33,7 +33,7 @@ NEEDS = {
     Entitlement.SNAPSHOTS: r"(?!GET)\w+ /1.0/.*/snapshots.*",
     Entitlement.CHANGE_STATE: r"PUT /1.0/instances(/x/state)?",
     Entitlement.VIEW: r"GET /1.0/((instances|images|placement-|profiles|storage-|projects/).*|events|operations"
-    r"|networks(/x(/leases|/state)?)?)",
+    r"|network-allocations|networks(/x(/leases|/state)?)?)",
     Entitlement.EDIT: rf"\w+ (/1.0/instances(/x(/rebuild|/replica\w*)?)?|(/1.0/(images|place|profiles)|{VOLUMES}).*)",
 }
 """The first match applies. A route that matches nothing is for administrators."""

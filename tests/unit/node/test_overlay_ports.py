@@ -1,0 +1,264 @@
+"""The ports of overlays follow every change of a NIC, and projects have their own networks."""
+
+from collections.abc import Callable
+from itertools import count
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from lxdnode.drivers.network.acl import Rule
+from lxdnode.drivers.network.overlay.layout import GATEWAY_HWADDR
+from lxdnode.node.cluster_resources import db as definition_db
+from lxdnode.node.cluster_resources.records import MemberState
+from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import ports
+from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.networks import acls, used_by
+from lxdnode.node.networks import db as network_db
+from lxdnode.node.networks.records import NETWORKS, NOUN, OVERLAY, PORT_BACKLOG, PORTS, Acl, Network, Port, ports_of
+from lxdnode.node.profiles import db as profile_db
+from lxdnode.node.projects import addresses, admission
+from lxdnode.node.projects import db as project_db
+from lxdnode.node.store.tables import Tx
+from lxdnode.raft.fsm.state import apply
+from lxdnode.raft.fsm.transaction import SCHEMA_VERSION, TRANSACTION_LIMIT, Conflict, encode
+from tests.harness.fakes.container_db import HOST, ROOT, ContainerDatabase
+
+SUBNETS = {"ipv4.address": "10.0.0.1/16", "ipv6.address": "fd00::1/64"}
+MAC = "volatile.eth0.hwaddr"
+
+
+def nic(keys: dict[str, str] | None = None) -> dict[str, dict[str, str]]:
+    return {"eth0": {"type": "nic", "network": "net", **(keys or {})}}
+
+
+class Database(ContainerDatabase):
+    """A database with the overlay `net` and the bridge `lxdbr0`, and the restricted project `p` without networks."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.transact(lambda tx: setattr(tx, "level", SCHEMA_VERSION))
+        self.net = self.add_network("net", SUBNETS)
+        self.add_network("lxdbr0", {}, kind="bridge")
+        self.transact(lambda tx: project_db.create(tx, "p", "", {"features.networks": "true", "restricted": "true"}))
+        self.set_profile({}, "p")
+
+    def transact(self, rule: Callable[[Tx], Any]) -> Any:
+        def admitted(tx: Tx) -> None:
+            rule(tx)
+            admission.check_transaction(tx)
+            ports.update_affected(tx)
+            assert len(encode(tx.transaction("", "", 1))) < TRANSACTION_LIMIT
+
+        super().transact(admitted)
+
+    def add_network(self, name: str, config: dict[str, str], project: str = "default", kind: str = OVERLAY) -> str:
+        self.transact(lambda tx: network_db.begin(tx, Network(name=name, type=kind, config=config, project=project), 1))
+        id = self.view.get_by_name(NETWORKS, name, project)[0]
+        self.transact(lambda tx: definition_db.finalize(NOUN, tx, id, []))
+        return id
+
+    def configure(self, config: dict[str, str], failure: str = "") -> None:
+        self.transact(lambda tx: network_db.replace(tx, self.net, "", SUBNETS | config, 1))
+        part = MemberState(state="created", reason=failure, seen=self.view.get_by_name(NETWORKS, "net")[1].version)
+        self.transact(lambda tx: definition_db.report(NOUN, tx, self.net, 1, part))
+        self.transact(lambda tx: definition_db.finalize(NOUN, tx, self.net, [1]))
+
+    def set_profile(self, devices: dict[str, dict[str, str]], project: str = "default") -> None:
+        self.transact(lambda tx: profile_db.replace(tx, project, "default", "", {}, ROOT | devices))
+
+    def port(self, id: str) -> Port:
+        return ports_of(self.view, id)["eth0"]
+
+    def prepare_creation(self, name: str, on_read: Callable[[], Any] | None = None) -> Tx:
+        tx = Tx(self.state, on_read)
+        instance_db.reserve(tx, name, instance_db.InstanceSpec(name, devices=nic()), HOST, "")
+        admission.check_transaction(tx)
+        ports.update_affected(tx)
+        return tx
+
+
+@pytest.fixture
+def db() -> Database:
+    return Database()
+
+
+def test_port_follows_its_instance_until_deletion(db: Database) -> None:
+    db.create("a", devices=nic({"hwaddr": "00:16:3E:00:00:01"}))
+    port = db.port("a")
+    assert (port.hwaddr, port.ipv4, port.ipv6) == ("00:16:3e:00:00:01", "10.0.0.2", "fd00::216:3eff:fe00:1")
+    db.transact(lambda tx: instance_db.rename(tx, "a", "b"))
+    db.transact(lambda tx: tx.put(CONTAINERS, "a", replace(expand(tx, "a").container, member=2)))
+    assert db.port("a") == replace(port, name="b", member=2)
+    ports.require_all(tx := Tx(db.state), "a")
+    assert tx.is_empty, "a start needs no quorum"
+    with pytest.raises(Invalid, match="in use"):
+        db.transact(lambda tx: network_db.remove(tx, "net"))
+    db.transact(lambda tx: instance_db.delete_records(tx, "a"))
+    db.transact(lambda tx: network_db.remove(tx, "net"))
+    assert db.remaining_records() == []
+    assert [table for table in db.state.tables if table.startswith("network_port") and db.state.groups(table)] == []
+
+
+def test_addresses_rotate_until_the_range_is_full(db: Database) -> None:
+    db.configure({"ipv4.dhcp.ranges": "10.0.0.9-10.0.0.9,10.0.0.0-10.0.0.3"})
+    db.create("gone", devices=nic())
+    db.transact(lambda tx: instance_db.delete_records(tx, "gone"))
+    for name in "abc":
+        db.create(name, devices=nic())
+    assert [db.port(name).ipv4 for name in "abc"] == ["10.0.0.3", "10.0.0.9", "10.0.0.2"]
+    with pytest.raises(Invalid, match="no free IPv4 address"):
+        db.create("d", devices=nic())
+
+
+def test_concurrent_allocations_conflict(db: Database) -> None:
+    changes = [db.prepare_creation(name).transaction("", "", 1) for name in "ab"]
+    assert isinstance(apply(db.state, db.state.index + 1, changes).outcomes[1], Conflict)
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"ipv4.address": "10.0.0.2"}, "already defined on another NIC, of a"),
+        ({"ipv6.address": "FD00:0::5"}, "already defined on another NIC, of a"),
+        ({"hwaddr": "02:00:00:00:00:AA"}, "already defined on another NIC, of a"),
+        ({"hwaddr": GATEWAY_HWADDR}, "is reserved"),
+        ({"ipv4.address": "10.0.0.1"}, "assigned to parent"),
+        ({"ipv4.address": "10.0.255.255"}, "not a host address"),
+        ({"ipv4.address": "10.1.0.2"}, "not within"),
+        ({"security.acls": "missing"}, "does not exist"),
+    ],
+)
+def test_unusable_nic_is_refused(db: Database, keys: dict[str, str], message: str) -> None:
+    db.create("a", devices=nic({"hwaddr": "02:00:00:00:00:aa", "ipv6.address": "fd00::5"}))
+    db.create("b")
+    changes: list[Callable[[], None]] = [
+        lambda: db.create("c", devices=nic(keys)),
+        lambda: db.update("b", devices=nic(keys)),
+        lambda: db.set_profile(nic(keys)),
+    ]
+    for change in changes:
+        with pytest.raises((Invalid, AlreadyExists), match=message):
+            change()
+
+
+def test_copy_cannot_start_with_the_static_address_of_its_original(db: Database) -> None:
+    db.create("a", devices=nic({"ipv4.address": "10.0.0.7"}))
+    db.create("b", devices=nic({"ipv4.address": "10.0.0.7"}), trigger="copy")
+    db.update("b", description="other changes pass")
+    with pytest.raises(AlreadyExists, match="of a"):
+        db.transact(lambda tx: ports.require_all(tx, "b"))
+    db.transact(lambda tx: instance_db.delete_records(tx, "a"))
+    db.transact(lambda tx: ports.require_all(tx, "b"))
+    assert db.port("b").ipv4 == "10.0.0.7"
+
+
+def test_imported_and_refreshed_copy_has_its_own_mac(db: Database) -> None:
+    db.create("a", devices=nic())
+    original = expand(db.view, "a").local
+    db.create("b", devices=nic(), config=original)
+    port = db.port("b")
+    db.update("b", config=original)
+    assert db.port("b") == port
+    assert expand(db.view, "b").local[MAC] == port.hwaddr != original[MAC]
+    db.create("c", devices=nic())
+    with pytest.raises(AlreadyExists, match="MAC address"):
+        db.update("c", config={MAC: original[MAC]})
+
+
+@pytest.mark.parametrize("devices", [{}, nic({"ipv4.address": "10.0.0.9"})])
+def test_rollback_restores_addresses(db: Database, devices: dict[str, dict[str, str]]) -> None:
+    db.create("a", devices=nic())
+    port = db.port("a")
+    old = expand(db.view, "a")
+    db.update("a", devices=devices)
+    db.transact(lambda tx: instance_db.roll_back_update(tx, old, expand(db.view, "a"), HOST))
+    assert db.port("a") == port
+
+
+def test_subnet_change_renumbers_only_what_it_must(db: Database) -> None:
+    db.configure({"ipv4.dhcp.ranges": "10.0.0.50-10.0.0.60"})
+    for name in "ab":
+        db.create(name, devices=nic())
+    port = db.port("b")
+    db.configure({"ipv4.address": "10.0.0.1/24"})
+    db.configure({"ipv4.address": "10.9.0.1/24"}, failure="a member fails")
+    assert db.port("b") == port
+    with pytest.raises(Invalid, match="no free IPv4"):
+        db.configure({"ipv4.address": "10.9.0.1/30"})
+    db.configure({"ipv4.address": "10.8.0.1/24", "ipv6.address": "none"})
+    assert db.port("b").addresses == ["10.8.0.3"]
+    db.update("a", devices=nic({"ipv4.address": "10.8.0.9"}))
+    with pytest.raises(Invalid, match=r'instance "a".*not within'):
+        db.configure({})
+
+
+def test_large_profile_change_is_completed_and_does_not_slow_allocation(db: Database) -> None:
+    def reads() -> int:
+        counter = count()
+        db.prepare_creation("new", lambda: next(counter))
+        return next(counter)
+
+    for number in range(300):
+        db.create(f"c{number}")
+    few = reads()
+    db.configure({"ipv4.address": "10.0.0.1/24"})
+    with pytest.raises(Invalid, match="no free IPv4"):
+        db.set_profile(nic())
+    db.configure({})
+    db.set_profile(nic())
+    while db.view.raw_records(PORT_BACKLOG.name, ""):
+        db.transact(ports.continue_backlog)
+    assert len({port.ipv4 for _key, port in db.view.all(PORTS, db.net)}) == 300
+    assert reads() < 1.2 * few < 300
+
+
+def test_profile_may_name_an_overlay_in_advance(db: Database) -> None:
+    db.set_profile(nic({"network": "later"}))
+    db.create("a")
+    assert db.add_network("later", SUBNETS) == db.port("a").network
+
+
+def test_projects_share_neither_names_nor_addresses(db: Database) -> None:
+    own = db.add_network("net", SUBNETS, "p")
+    devices = nic({"ipv4.address": "10.0.0.7", "hwaddr": "02:00:00:00:00:aa"})
+    db.create("a", devices=devices)
+    db.create("b", devices=devices, project="p")
+    db.create("c", devices=nic())
+    db.transact(lambda tx: instance_db.rename(tx, "c", "c", "p"))
+    assert [db.port(name).network for name in "abc"] == [db.net, own, own]
+    assert sorted(network.number for _id, network in db.view.all(NETWORKS)) == [0, 1, 2]
+    assert addresses.destination_filter(db.view) == addresses.destination_filter(ContainerDatabase().view)
+
+
+def test_overlay_named_like_a_bridge_gives_no_access_to_it(db: Database) -> None:
+    with pytest.raises(Forbidden, match="Only managed"):
+        db.create("a", devices=nic({"network": "lxdbr0"}), project="p")
+    own = db.add_network("lxdbr0", SUBNETS, "p")
+    with pytest.raises(Forbidden, match="Only managed"):
+        db.create("a", devices={"eth0": {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}}, project="p")
+    db.set_profile(nic({"network": "lxdbr0"}), "p")
+    db.create("a", project="p")
+    assert used_by.containers(db.view, "lxdbr0") == []
+    db.transact(lambda tx: definition_db.mark_deleting(NOUN, tx, own))  # As when its creation is rolled back.
+    assert ports_of(db.view, "a") == {}
+    assert "lxdbr0" not in [one.parent for one in used_by.nics(db.view)]
+    db.transact(lambda tx: network_db.remove(tx, "lxdbr0"))
+
+
+def test_restricted_project_has_default_bounds(db: Database) -> None:
+    for number in range(10):
+        db.add_network(f"n{number}", SUBNETS, "p")
+    with pytest.raises(Forbidden, match="maximum number of networks"):
+        db.add_network("more", SUBNETS, "p")
+    rules = [Rule("allow", protocol="tcp", destination_port=str(port), state="enabled") for port in range(1, 258)]
+    with pytest.raises(Forbidden, match="too large"):
+        db.transact(lambda tx: acls.create(tx, Acl(name="big", project="p", ingress=rules)))
+
+
+def test_restricted_project_cannot_weaken_the_acls_of_a_shared_network(db: Database) -> None:
+    db.transact(lambda tx: project_db.create(tx, "q", "", {"restricted": "true"}))
+    with pytest.raises(Forbidden, match="shared network"):
+        db.set_profile(nic({"security.acls.default.egress.action": "allow"}), "q")
