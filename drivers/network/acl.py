@@ -1,7 +1,7 @@
 """Rules of network ACLs: their validation, and their translation to nftables for a bridge.
 
 As in LXD, a bridge's ACLs filter the traffic that enters or leaves the bridge through the host, not the traffic between
-its ports. Replies, DHCP, DNS and the ICMP messages that IP needs are always allowed.
+its ports. The ACLs of a NIC filter both. Replies, DHCP, DNS and the ICMP messages that IP needs are always allowed.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -54,6 +54,21 @@ class Rule(msgspec.Struct, frozen=True, omit_defaults=True):
     icmp_code: str = ""
     description: str = ""
     state: str = ""
+
+
+class NicRules(msgspec.Struct, frozen=True):
+    """The ACLs of a NIC on a bridge.
+
+    Attributes:
+        addresses: The comma-separated addresses and subnets to which its IP filters confine the NIC.
+        config: The NIC's keys, for the default actions.
+    """
+
+    hwaddr: str
+    addresses: str
+    config: Mapping[str, str]
+    ingress: Sequence[Rule]
+    egress: Sequence[Rule]
 
 
 def normalize(rule: Rule) -> Rule:
@@ -162,3 +177,34 @@ def _protocol_matches(rule: Rule) -> Iterator[str]:
         for name, text in (("sport", rule.source_port), ("dport", rule.destination_port)):
             if ranges := parse_port_ranges(text):
                 yield f"th {name} {{ {', '.join(f'{ports[0]}-{ports[-1]}' for ports in ranges)} }}"
+
+
+def nic_chains(network: str, nics: Sequence[NicRules]) -> dict[str, list[str]]:
+    """Return the nftables rules that enforce the ACLs of a bridge's NICs, by chain name and, if any, hook.
+
+    NICs are told apart by address, because the `inet` family cannot see bridge ports, and not every kernel can track
+    connections in the `bridge` family. Each direction has its own chains, so a packet between NICs must pass both.
+    """
+    result: dict[str, list[str]] = {}
+    for direction, interface, side, local_hook, always in (
+        (
+            ("egress", "iifname", "saddr", "input", _ALWAYS_FROM_BRIDGE),
+            ("ingress", "oifname", "daddr", "output", _ALWAYS_TO_BRIDGE),
+        )
+        if nics
+        else ()
+    ):
+        jumps = []
+        for number, nic in enumerate(nics):
+            chain = f"nic{number}_{direction}"
+            rules = nic.egress if direction == "egress" else nic.ingress
+            result[chain] = list(_direction(f"{network}-{nic.hwaddr}", nic.config, direction, rules))
+            for version, own in _addresses(nic.addresses).items():
+                jumps.append(f"{_FAMILY[version]} {side} {{ {', '.join(own)} }} jump {chain}")
+        for hook, allowed in ((local_hook, always), ("forward", ("icmpv6 type { 135, 136 }",))):
+            matches = (f'{interface} != "{network}"', "ct state established,related", *allowed)
+            result[f"nics_{direction}_{hook} hook {hook} priority filter"] = [
+                *(f"{one} accept" for one in matches),
+                *jumps,
+            ]
+    return result

@@ -12,7 +12,7 @@ from typing import Any
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.config import is_false, is_true
-from lxdnode.drivers.network import acl, forwards
+from lxdnode.drivers.network import acl, bridge_netfilter, forwards
 from lxdnode.drivers.network.keys import is_set
 
 FAMILY = {4: "ip", 6: "ip6"}
@@ -34,6 +34,7 @@ class Policy:
     ingress: Sequence[acl.Rule] = ()
     egress: Sequence[acl.Rule] = ()
     forwarded: Sequence[forwards.Forward] = ()
+    nics: Sequence[acl.NicRules] = ()
 
 
 def table(network: str) -> str:
@@ -49,6 +50,8 @@ async def read() -> Ruleset:
 
 async def apply(network: str, config: Mapping[str, str], policy: Policy) -> None:
     """Atomically replace a network's nftables table. A network that needs no rules gets no table."""
+    if policy.nics:
+        await bridge_netfilter.enable(network)
     await run("nft", "-f", "-", stdin=(_delete_script(network) + ruleset(network, config, policy)).encode())
 
 
@@ -77,14 +80,17 @@ def ruleset(network: str, config: Mapping[str, str], policy: Policy = Policy()) 
 def _chains(network: str, config: Mapping[str, str], policy: Policy) -> dict[str, list[str]]:
     """Return a network's rules, keyed by chain name and hook."""
     filtered = acl.chains(network, config, policy.ingress, policy.egress)
+    unrouted = _reject_rules(network, config)
     translated = list(forwards.destination_rules(policy.forwarded))
     return {
         **{f"acl_{hook} hook {hook} priority filter": rules for hook, rules in filtered.items()},
+        **acl.nic_chains(network, policy.nics),
         **{f"nat_{hook} hook {hook} priority -100": translated for hook in ("prerouting", "output")},
         "nat_hairpin hook postrouting priority srcnat": list(forwards.hairpin_rules(config, policy.forwarded)),
         **{f"{hook} hook {hook} priority filter": _accept_rules(network, config, hook) for hook in _PORTS},
         "forward hook forward priority filter": _accept_rules(network, config, "forward")
-        + _reject_rules(network, config),
+        + ([f'iifname "{network}" oifname "{network}" accept'] if unrouted else [])  # Seen here with br_netfilter.
+        + unrouted,
         # The first matching NAT rule wins. "before" and "after" are relative to the host's own rules at priority
         # srcnat.
         "before hook postrouting priority srcnat - 1": list(_masquerade(network, config, after=False)),
@@ -93,10 +99,11 @@ def _chains(network: str, config: Mapping[str, str], policy: Policy) -> dict[str
 
 
 def _chain(head: str, rules: list[str]) -> Iterator[str]:
-    name, hook = head.split(" ", 1)
+    name, _, hook = head.partition(" ")
     kind = "nat" if "postrouting" in hook or name.startswith("nat_") else "filter"
     yield f"  chain {name} {{"
-    yield f"    type {kind} {hook}; policy accept;"
+    if hook:
+        yield f"    type {kind} {hook}; policy accept;"
     yield from (f"    {rule}" for rule in rules)
     yield "  }"
 

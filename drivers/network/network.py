@@ -67,6 +67,10 @@ class Network:
         else:
             await dnsmasq.stop(self.directory)
 
+    async def apply_policy(self) -> None:
+        """Replace only the firewall rules of the running network."""
+        await firewall.apply(self.name, await trio.to_thread.run_sync(lambda: self.effective_config), self.policy)
+
     async def open_firewalls(self) -> None:
         """Add rules that allow the network's traffic to the host's other firewalls, such as Docker's or ufw's.
 

@@ -1,6 +1,4 @@
-"""Dump, check and apply LXD preseeds. The order is configuration, networks, storage pools, projects, profiles,
-clustering.
-"""
+"""Dump, check and apply LXD preseeds."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,10 +13,11 @@ from lxdnode.node.projects.records import with_project
 Preseed = dict[str, Any]
 _COMMON_FIELDS = {"name", "description", "config", "project", "used_by"}
 _ENTRY_FIELDS = {
+    "network_acls": _COMMON_FIELDS | {"ingress", "egress"},
     "networks": _COMMON_FIELDS | {"type", "managed", "status", "locations"},
     "storage_pools": _COMMON_FIELDS | {"driver", "status", "locations"},
-    "profiles": _COMMON_FIELDS | {"devices"},
     "projects": _COMMON_FIELDS,
+    "profiles": _COMMON_FIELDS | {"devices"},
 }
 """The fields of each list section's entries. Read-only ones are ignored, so that the output of `lxc ... show` works."""
 _CLUSTER_FIELDS = {
@@ -26,25 +25,27 @@ _CLUSTER_FIELDS = {
     *("cluster_address", "cluster_certificate", "cluster_certificate_path", "cluster_password", "cluster_token"),
 }
 _MEMBER_CONFIG_FIELDS = {"entity", "name", "key", "value", "description"}
-_DUMPED_FIELDS = ("name", "description", "type", "driver", "config", "devices")
+_DUMPED_FIELDS = ("name", "description", "type", "driver", "config", "devices", "ingress", "egress")
+_FEATURES = {"network_acls": "features.networks", "networks": "features.networks", "profiles": "features.profiles"}
+"""The sections whose entries can belong to a project, if that has the feature."""
 
 
 def dump(client: Client) -> Preseed:
-    """Return the server's configuration, managed networks, storage pools, projects and profiles as a preseed."""
+    """Return the server's configuration, managed networks, ACLs, storage pools, projects and profiles as a preseed."""
     preseed: Preseed = {"config": _without_hidden(client.request("GET", "/1.0")["config"])}
-    preseed |= {
-        section: [
-            _dump_entry(item)
-            for item in client.request("GET", f"/1.0/{section.replace('_', '-')}?recursion=1")
-            if item.get("managed", True)
-        ]
-        for section in ("networks", "storage_pools", "projects", "profiles")
-    }
+    preseed |= {section: _dump_section(client, section, "default") for section in _ENTRY_FIELDS}
     for project in preseed["projects"]:
-        if project["name"] != "default" and is_true(project["config"].get("features.profiles")):
-            profiles = client.request("GET", f"/1.0/profiles?recursion=1&project={project['name']}")
-            preseed["profiles"] += [_dump_entry(item) | {"project": project["name"]} for item in profiles]
+        for section, feature in _FEATURES.items():
+            if (name := project["name"]) != "default" and is_true(project["config"].get(feature)):
+                preseed[section] += [item | {"project": name} for item in _dump_section(client, section, name)]
+    if not preseed["network_acls"]:  # LXD has no such section.
+        del preseed["network_acls"]
     return preseed
+
+
+def _dump_section(client: Client, section: str, project: str) -> list[dict[str, Any]]:
+    items = client.request("GET", f"/1.0/{section.replace('_', '-')}?recursion=1&project={project}")
+    return [_dump_entry(item) for item in items if item.get("managed", True)]
 
 
 def _dump_entry(item: dict[str, Any]) -> dict[str, Any]:
@@ -65,12 +66,12 @@ def apply(client: Client, preseed: Preseed) -> None:
     undo: list[Callable[[], object]] = []
     try:
         _apply_config(client, preseed.get("config") or {}, undo)
-        for item in preseed.get("networks") or []:
-            _apply_object(client, "/1.0/networks", {"type": "bridge", **item}, undo)
+        _apply_networks(client, preseed, undo, are_shared=True)
         for item in preseed.get("storage_pools") or []:
             _apply_object(client, "/1.0/storage-pools", item, undo)
         for item in preseed.get("projects") or []:
             _apply_object(client, "/1.0/projects", item, undo)
+        _apply_networks(client, preseed, undo, are_shared=False)
         for item in preseed.get("profiles") or []:
             _apply_object(client, "/1.0/profiles", item, undo)
         _apply_cluster(client, preseed.get("cluster") or {})
@@ -104,8 +105,8 @@ def _entry_problems(section: str, item: object) -> Iterator[str]:
         return
     entry = f'entry "{item["name"]}" of section "{section}"'
     yield from _unknown_fields(entry, item, _ENTRY_FIELDS[section])
-    if section != "profiles" and (item.get("project") or "default") != "default":
-        yield f'{entry} is in project "{item["project"]}", but only profiles belong to a project'
+    if section not in _FEATURES and (item.get("project") or "default") != "default":
+        yield f'{entry} is in project "{item["project"]}", but only profiles, networks and ACLs belong to a project'
     config, devices = item.get("config") or {}, item.get("devices") or {}
     if not isinstance(devices, dict) or not all(isinstance(device, dict) for device in devices.values()):
         yield f'{entry} must have a map of maps as "devices"'
@@ -140,8 +141,17 @@ def _apply_config(client: Client, config: dict[str, Any], undo: list[Callable[[]
     client.request("PATCH", "/1.0", {"config": _texts(_without_hidden(config))})
 
 
+def _apply_networks(client: Client, preseed: Preseed, undo: list[Callable[[], object]], *, are_shared: bool) -> None:
+    """Apply the ACLs and networks of the default project, which other projects' keys can name, or else the rest."""
+    for section in ("network_acls", "networks"):
+        for item in preseed.get(section) or []:
+            if ((item.get("project") or "default") == "default") == are_shared:
+                defaults = {"type": "bridge"} if are_shared and section == "networks" else {}
+                _apply_object(client, f"/1.0/{section.replace('_', '-')}", defaults | item, undo)
+
+
 def _apply_object(client: Client, collection: str, item: dict[str, Any], undo: list[Callable[[], object]]) -> None:
-    """Create a network, pool, project or profile from a preseed entry, or merge the entry into an existing one."""
+    """Create an object from a preseed entry, or merge the entry into an existing one."""
     project = _text(item.get("project")) or "default"
     url = with_project(f"{collection}/{quote(item['name'], safe='')}", project)
     wanted = {**item, "config": _texts(item.get("config"))}
@@ -161,6 +171,7 @@ def _apply_object(client: Client, collection: str, item: dict[str, Any], undo: l
         "config": before["config"] | wanted["config"],
         "description": item.get("description", before["description"]),
     }
+    changed |= {rules: item.get(rules, before[rules]) for rules in ("ingress", "egress") if rules in before}
     if "devices" in before:
         changed["devices"] = before["devices"] | wanted.get("devices", {})
     client.request("PUT", url, changed)

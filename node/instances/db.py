@@ -51,6 +51,7 @@ from lxdnode.node.instances.records import (
     overlay,
 )
 from lxdnode.node.members import db as member_db
+from lxdnode.node.networks import nic_acls
 from lxdnode.node.networks.records import NETWORKS, find_network_id
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
@@ -166,6 +167,7 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
             tx, project, own, local, [profile for _, profile in profiles], wanted.source_config, host.pools, is_new=True
         )
         validation.check_device_types(wanted.type, local)
+        nic_acls.check_changed(tx, project, devices, wanted.source_config[1])
     volatile_keys |= {"volatile.apply_template": wanted.trigger} if wanted.trigger else {}
     volatile_keys = volatile.without_foreign_macs(tx.peek, project, volatile_keys)
     volatile_keys = volatile.fill(tx, id, cloud_init.new_id() | volatile_keys, devices)
@@ -271,6 +273,7 @@ def update(
         validation.check_volatile(volatile_keys, old.status.volatile)
         unsupported_keys.check_none_added(old, expanded, expanded_devices)
         validation.check_addresses(tx, old.container, expanded_devices, old.devices)
+        nic_acls.check_changed(tx, old.project, expanded_devices, old.devices)
         ports.check_new_macs(tx, id, volatile_keys)
     volatile_keys = volatile.fill(tx, id, volatile.merge_update(old.status.volatile, volatile_keys), expanded_devices)
     if cloud_init.differs(old, expanded, expanded_devices):

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
+from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, with_implied
 from lxdnode.drivers.network.allocation import NONE, DhcpServer
 from lxdnode.node.instances.records import CONTAINERS, STATUS, Allocation, Expanded, Status, expand
 from lxdnode.node.networks import used_by
@@ -21,7 +21,7 @@ _CLAIMS = "ip"
 def nics_needing_addresses(instance: Expanded) -> Iterator[tuple[used_by.Nic, list[str]]]:
     """Yield each bridged NIC that has IP filtering but no static address, with its unset address keys."""
     for nic in used_by.nics_of(instance):
-        device = instance.devices[nic.device]
+        device = with_implied(instance.devices[nic.device])
         keys = [key for key, switch in IP_FILTERS.items() if is_true(device.get(switch)) and not device.get(key)]
         if keys and nic.type == "bridged":
             yield nic, keys

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
+from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, with_implied
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux.idmap import IdMap, decode
@@ -239,7 +239,7 @@ class Expanded:
     @property
     def effective_devices(self) -> Devices:
         """The expanded devices, with allocated addresses filled in for IP filters that have no static address."""
-        devices = dict(self.devices)
+        devices = {name: with_implied(device) for name, device in self.devices.items()}
         for name, allocation in self.status.allocations.items():
             nic = devices.get(name, {})
             if (nic.get("network") or nic.get("parent")) == allocation.network:

@@ -12,7 +12,7 @@ from lxdnode.drivers.config import hostname, is_false, is_true
 from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.keys import expand_network, network_type_error, static_address_error
-from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, missing_address_error
+from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, missing_address_error, with_implied
 from lxdnode.drivers.devices.registry import DEVICE_TYPES, root_disk, validate_devices, without_kept_keys
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network.dnsmasq import dns_label
@@ -20,6 +20,7 @@ from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.node.errors import Invalid, NotFound, error_context, not_found
 from lxdnode.node.instances.records import Config, Devices, Expanded, Instance, overlay
+from lxdnode.node.networks import nic_acls
 from lxdnode.node.networks.records import find_bridge, find_network, is_on_overlay, network_project
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -235,7 +236,8 @@ def _missing_filter_address(view: View, device: Device) -> str:
 
 
 def check_start(view: View, instance: Expanded) -> None:
-    """Raise Invalid, with LXD's message, if a static address does not fit the current subnet of its network."""
+    """Raise Invalid if a NIC's ACLs or static addresses do not fit the current state of its network."""
+    nic_acls.check(view, instance.project, instance.devices)
     for name, nic, key in _static_addresses(view, instance.project, instance.devices):
         if message := _address_error(view, instance.container.member, nic, key):
             raise Invalid(f'Failed start validation for device "{name}": {message}')
@@ -252,7 +254,7 @@ def unserved_addresses(view: View, instance: Expanded) -> list[str]:
 
 def _static_addresses(view: View, project: str, devices: Devices) -> Iterator[tuple[str, Device, str]]:
     """Yield (device name, device, config key) for each static IP address of a bridged NIC."""
-    for name, nic in ((name, expand_network(device)) for name, device in devices.items()):
+    for name, nic in ((name, expand_network(with_implied(device))) for name, device in devices.items()):
         if nic["type"] == "nic" and nic.get("nictype") == "bridged" and not is_on_overlay(view, nic, project):
             yield from ((name, nic, key) for key in ("ipv4.address", "ipv6.address") if is_set(nic, key))
 

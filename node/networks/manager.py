@@ -30,7 +30,7 @@ from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
 from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, expand, pause_between_scans
 from lxdnode.node.members.db import name_of
-from lxdnode.node.networks import acls, db, forwards, used_by
+from lxdnode.node.networks import acls, db, forwards, nic_acls, used_by
 from lxdnode.node.networks.fan_names import FanNames
 from lxdnode.node.networks.records import FAN_LEASES, FORWARDS, NETWORKS, NOUN, Network, find_bridge
 from lxdnode.node.networks.repairs import NetworkRepairer
@@ -61,6 +61,7 @@ class Networks(ResourceReconciler[Network]):
         """The bridges that this process has started, by name, with their applied configuration."""
         self._hosts: dict[str, list[StaticLease]] = {}
         """The static leases last written for each network."""
+        self._nic_acls = nic_acls.NicAcls()
         self._static_leases = used_by.StaticLeases()
         self.held_addresses: Callable[[], used_by.HeldAddresses] = dict
         """Returns the addresses in use by running containers. Set by the container runner, which is created later."""
@@ -81,6 +82,8 @@ class Networks(ResourceReconciler[Network]):
         async with self._dnsmasq_lock:  # Otherwise the static lease writer could also start its dnsmasq.
             hosts = (await self._static_leases.by_network(self._node.log, self.held_addresses())).get(record.name, [])
             hosts = await self._without_foreign_leases(bridge, hosts)
+            nics = await self._nic_acls.by_network(self._node.log, self.held_addresses())
+            bridge = replace(bridge, policy=replace(bridge.policy, nics=nics.get(record.name, ())))
             await bridge.start(hosts)
             self._running[record.name], self._hosts[record.name] = bridge, hosts
         with suppress(DriverError):  # The repair task detects and logs a firewall that is still closed.
@@ -143,13 +146,14 @@ class Networks(ResourceReconciler[Network]):
         await self._running[name].open_firewalls()
 
     async def sync_static_leases(self, raft: RaftNode) -> None:
-        """Update the static DHCP leases whenever containers or profiles change, until cancelled."""
+        """Update the static DHCP leases and NIC ACLs whenever containers or profiles change, until cancelled."""
         async with raft.watch(*_TRIGGERS) as changes:
             async for _ in changes:
                 # A pass costs 0.5 s of CPU with 10,000 leases. Without jitter, all members would be busy at once.
                 await trio.sleep(random.uniform(0, pause_between_scans(sum(map(len, self._hosts.values())), 0)))
                 changes.discard_pending()  # One pass covers them all.
                 await self._write_hosts()
+                await self._write_nic_acls()
                 await trio.sleep(_MIN_LEASE_WRITE_INTERVAL)
 
     async def write_static_leases(self, container: Expanded) -> None:
@@ -159,6 +163,28 @@ class Networks(ResourceReconciler[Network]):
             if host is not None and known is not None and host not in known:
                 await self._write_hosts()
                 return
+
+    async def enforce_nic_acls(self, container: Expanded) -> None:
+        """Put the ACLs of a local container's bridged NICs into effect, or raise NodeError or DriverError."""
+        nic_acls.check(self._node.store.view(), container.project, container.devices)
+        bridges = nic_acls.filtered_bridges(container)
+        for name in bridges - self._running.keys():  # It is in the middle of an update, or has failed.
+            await self.reconcile(db.find_id(self._node.store.view(), name) or "")
+        if bridges or any(bridge.policy.nics for bridge in self._running.values()):
+            await self._write_nic_acls()
+
+    async def _write_nic_acls(self) -> None:
+        async with self._dnsmasq_lock:
+            by_network = await self._nic_acls.by_network(self._node.log, self.held_addresses())
+            for name, bridge in list(self._running.items()):
+                if (nics := by_network.get(name, ())) == bridge.policy.nics:
+                    continue
+                changed = replace(bridge, policy=replace(bridge.policy, nics=nics))
+                await changed.apply_policy()
+                if self._running.get(name) is bridge:
+                    self._running[name] = changed
+                    self.repairs.request_check()
+                    self.fan_names.request_update()
 
     async def _write_hosts(self) -> None:
         """Rewrite the static leases under a lock, so that an older state cannot overwrite a newer one."""

@@ -6,18 +6,20 @@ from functools import cache
 
 import msgspec
 
-from lxdnode.drivers.config import without_empty
+from lxdnode.drivers.config import split_list, without_empty
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.keys import expand_network, network_type_error, static_address_error
 from lxdnode.drivers.devices.registry import root_disk, validate_devices, without_kept_keys
 from lxdnode.drivers.errors import with_remedy
+from lxdnode.drivers.network import acl
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.instances.records import CONTAINERS, Instance, expand, profile_users
-from lxdnode.node.networks.records import find_nic_network
+from lxdnode.node.networks.records import find_nic_network, get_acl
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import DEFAULT, KIND, PROFILES, Profile
 from lxdnode.node.projects.records import PROFILES_FEATURE, check_has_feature
+from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 Devices = Mapping[str, Mapping[str, str]]
@@ -44,13 +46,16 @@ def check_content(profile: Profile, previous: Profile) -> None:
     validate_devices(without_kept_keys(profile.devices, previous.devices))
 
 
-def _check_nics(view: View, project: str, devices: Devices, previous: Devices) -> None:
+def _check_nics(tx: Tx, project: str, devices: Devices, previous: Devices) -> None:
     """Raise ValueError if a new or changed NIC does not fit its managed network, which need not exist yet."""
     for name, device in sorted(devices.items()):
         nic = expand_network(device)
+        for acl_name in split_list(nic.get(acl.KEY, "")) if device != previous.get(name) else ():
+            require_schema_version(tx, Feature.NIC_ACLS)
+            get_acl(tx, acl_name, project)
         if device == previous.get(name) or nic.get("nictype") != "bridged":
             continue
-        if network := find_nic_network(view, device, project):
+        if network := find_nic_network(tx, device, project):
             messages = [static_address_error(nic, key, network.config) for key in ("ipv4.address", "ipv6.address")]
             messages += [network_type_error(device, network.type)] if device.get("network") else []
             for message in filter(None, messages):

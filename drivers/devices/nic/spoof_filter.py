@@ -12,6 +12,7 @@ from lxdnode.drivers.config import is_true, split_list
 from lxdnode.drivers.devices import nftables
 from lxdnode.drivers.devices.device import Device, DeviceContext
 from lxdnode.drivers.errors import DriverError, InvalidSetting
+from lxdnode.drivers.network import acl
 from lxdnode.drivers.network.allocation import NONE, eui64
 
 IP_FILTERS = {"ipv4.address": "security.ipv4_filtering", "ipv6.address": "security.ipv6_filtering"}
@@ -28,6 +29,14 @@ _CHAINS = """\
     iifname "{interface}" jump checks
   }}
 """
+_DESTINATION_CHAINS = """\
+  chain deliveries {{
+{rules}  }}
+  chain destination {{
+    type filter hook postrouting priority filter; policy accept;
+    oifname "{interface}" jump deliveries
+  }}
+"""
 # Raw offsets into a neighbour solicitation or advertisement: nftables has no names for these fields before 1.0.9.
 _TARGET, _OPTION_MAC = "@th,64,128", "@th,208,48"
 
@@ -35,6 +44,11 @@ _TARGET, _OPTION_MAC = "@th,64,128", "@th,208,48"
 def is_enabled(nic: Device) -> bool:
     """Return whether a NIC has any filter enabled. Each IP filter includes the MAC filter."""
     return any(is_true(nic.get(key)) for key in KEYS)
+
+
+def with_implied(nic: dict[str, str]) -> dict[str, str]:
+    """Return a bridged NIC with the IP filters that its ACLs need, since those recognize it by its addresses."""
+    return nic | dict.fromkeys(IP_FILTERS.values(), "true") if nic.get(acl.KEY) else nic
 
 
 def apply(context: DeviceContext, interface: str, hwaddr: str) -> None:
@@ -52,6 +66,9 @@ def apply(context: DeviceContext, interface: str, hwaddr: str) -> None:
         raise DriverError(f"Cannot filter interface '{interface}' by MAC address '{hwaddr}': invalid name or address")
     rules = "".join(f"    {rule}\n" for rule in _rules(context, hwaddr))
     chains = _CHAINS.format(interface=interface, rules=rules)
+    if context.entry.get(acl.KEY):
+        rules = "".join(f"    {rule}\n" for rule in _destination_rules(context, hwaddr))
+        chains += _DESTINATION_CHAINS.format(interface=interface, rules=rules)
     nftables.apply(context.state_path(nftables.KIND, interface), f"bridge lxd-node-nic-{interface}", chains)
 
 
@@ -74,6 +91,18 @@ def _rules(context: DeviceContext, hwaddr: str) -> Iterator[str]:
     if ipv6:
         yield from _ipv6_rules(IPv6Address(ipv6), hwaddr, _routed(context, "ipv6")) if ipv6 != NONE else ()
         yield "ether type ip6 drop"
+
+
+def _destination_rules(context: DeviceContext, hwaddr: str) -> Iterator[str]:
+    """Yield rules that keep from a NIC what its ACLs do not see: packets for other addresses, such as broadcasts."""
+    yield "ether type arp accept"
+    yield f"ip6 daddr {eui64(_LINK_LOCAL, hwaddr)} accept"
+    for family, header in (("ipv4", "ip"), ("ipv6", "ip6")):
+        own = (_allowed_address(context, f"{family}.address"), *_routed(context, family))
+        yield from (f"{header} daddr {ip_network(one)} accept" for one in own if one not in ("", NONE))
+    yield "udp sport . udp dport { 67 . 68, 547 . 546 } accept"
+    yield "icmpv6 type { mld-listener-query, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert } accept"
+    yield "drop"
 
 
 def _allowed_address(context: DeviceContext, key: str) -> str:

@@ -333,6 +333,7 @@ class Runner:
         await self._storage.make_ready(instance.container.pool, instance.qualified_name)
         await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
         await self._networks.write_static_leases(instance)
+        await self._networks.enforce_nic_acls(instance)
         await trio.to_thread.run_sync(self.paths(instance.qualified_name).create_directories)
 
     def _allocate(self, id: str, tx: Tx) -> None:
@@ -400,6 +401,7 @@ class Runner:
         await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
         with self.addresses.changing(instance, live):
             await self._networks.write_static_leases(instance)  # Before a new NIC asks for its address.
+            await self._networks.enforce_nic_acls(instance)
             await self.driver(live.type).update_devices(instance, live)
         if not live.held:
             await self._reports.report_host_names(instance, live.host_names)
@@ -407,9 +409,8 @@ class Runner:
     async def _complete_nics(self, id: str) -> Expanded:
         """Allocate missing NIC names and addresses, such as for a NIC added by a profile, and return the container."""
         instance = expand(self._node.store.view(), id)
-        if volatile.has_missing_keys(instance.status.volatile, instance.devices) or ports.has_backlog(
-            self._node.store.view()
-        ):
+        is_incomplete = volatile.has_missing_keys(instance.status.volatile, instance.devices)
+        if is_incomplete or ports.has_backlog(self._node.store.view()):
             await self._reports.transact(
                 f"attach devices to container {instance.qualified_name}",
                 partial(self._allocate, id),

@@ -127,12 +127,15 @@ def import_with(server: Daemon, directory: Path, config: dict[str, str], devices
 def test_unsupported_restrictions_block_start_of_imported_container(container: Daemon, tmp_path: Path) -> None:
     swappiness = Path("/proc/sys/vm/swappiness").read_text()
     config = {"limits.hugepages.16GB": "1GB", "cluster.future": "stop", "linux.sysctl.vm.swappiness": "13"}
-    nic = {"type": "nic", "network": "lxdbr0", "name": "eth0", "security.acls": "web"}
+    nic = {"type": "nic", "network": "lxdbr0", "name": "eth0", "security.acls": "web", "security.future": "true"}
     import_with(container, tmp_path, config | {"security.secureboot": "false"}, {"eth0": nic})
     container.lxc("config", "set", "c1", "user.note=edited", "security.privileged=true")
-    with pytest.raises(ApiError, match='cannot enforce "limits.hugepages.16GB", "security.acls" of device "eth0"'):
+    with pytest.raises(ApiError, match='cannot enforce "limits.hugepages.16GB", "security.future" of device "eth0"'):
         container.put(f"{URL}/state", {"action": "start"})
     container.lxc("config", "unset", "c1", "limits.hugepages.16GB")
+    container.lxc("config", "device", "unset", "c1", "eth0", "security.future")
+    with pytest.raises(ApiError, match='Network ACL "web" does not exist'):
+        container.put(f"{URL}/state", {"action": "start"})
     container.lxc("config", "device", "unset", "c1", "eth0", "security.acls")
     for _ in range(2):
         logged = len(container.output())

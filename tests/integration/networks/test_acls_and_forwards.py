@@ -142,6 +142,48 @@ def test_acls_filter_traffic_into_and_out_of_the_bridge(site: Site) -> None:
     assert api.get(ACLS) == [f"{ACLS}/other"]
 
 
+@pytest.mark.extension("network_bridge_acl_devices")
+def test_nic_acls_filter_traffic_between_containers_too(site: Site) -> None:
+    api, one, two = site.api, site.one, site.two
+    url = "/1.0/instances/g2"
+    nic = NIC | {"ipv4.address": one.address, "ipv6.address": one.address6, "security.acls": "db"}
+    site.host.run("sysctl -qew net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0")
+    with pytest.raises(ApiError, match='"db" does not exist'):
+        api.patch(url, {"devices": {"eth0": nic}})
+    api.post(ACLS, {"name": "db", "ingress": [rule("allow", protocol="tcp", destination_port="80")]})
+    with pytest.raises(ApiError, match="managed bridge or an overlay"):
+        api.patch(url, {"devices": {"eth1": {"type": "nic", "nictype": "p2p", "security.acls": "db"}}})
+    api.patch(url, {"devices": {"eth0": nic}})
+    try:
+        for client, address in (
+            (two, one.address),
+            (two, one.address6),
+            (site.host, one.address),
+            (site.outside, one.address),
+        ):
+            assert [client.connect(one, address, port) for port in (80, 81)] == ["accepted", "rejected"], address
+        assert one.connect(two, two.address, 80) == one.connect(site.host, site.host.address, 80) == "rejected"
+        assert two.connect(site.host, site.host.address, 80) == "accepted"
+        assert b"obtained" in api.lxc("exec", "g2", "--", "sh", "-c", "udhcpc -i lan0 -nqft9 -s /bin/true 2>&1").stdout
+
+        api.put(f"{ACLS}/db", {"ingress": [rule("allow", destination=one.address)], "egress": [rule("allow")]})
+        within(30, "the new rules apply", lambda: one.connect(two, two.address, 80) == "accepted")
+        with one.socket("", socket.SOCK_DGRAM) as server, two.socket("", socket.SOCK_DGRAM) as sender:
+            server.bind(("", 82))
+            sender.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+            sender.sendto(b"broadcast", ("10.97.0.255", 82))
+            sender.sendto(b"allowed", (one.address, 82))
+            assert server.recv(99) == b"allowed"
+        assert api.get(f"{ACLS}/db")["used_by"] == [url]
+        assert ("10.97.0.2/32", url) in [
+            (row["addresses"], row["used_by"]) for row in api.get("/1.0/network-allocations")
+        ]
+    finally:
+        api.patch(url, {"devices": {"eth0": NIC}})
+        api.delete(f"{ACLS}/db")
+    assert two.connect(one, one.address6, 81) == "accepted"
+
+
 def ports(target: str, listen: str, to: str = "", protocol: str = "tcp") -> dict[str, str]:
     return {"protocol": protocol, "listen_port": listen, "target_address": target, "target_port": to}
 

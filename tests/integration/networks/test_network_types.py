@@ -135,7 +135,7 @@ def test_nat_address_and_order_decide_the_source_address(cluster: Cluster, make:
     cluster[2].delete(url)
 
 
-@pytest.mark.extension("network_dns_search")
+@pytest.mark.extension("network_dns_search", "network_dns_nameservers")
 @pytest.mark.extension("network_hwaddr")
 @pytest.mark.extension("network_state_bond_bridge")
 @pytest.mark.extension("network_vxlan_ttl")
@@ -144,12 +144,13 @@ def test_bridge_keys_reach_dhcp_clients_and_the_kernel(cluster: Cluster, tmp_pat
     config = {"ipv4.address": "10.78.0.1/24", "ipv6.address": "fd78::1/64", "dns.search": "one.example, two.example"}
     config |= {"bridge.hwaddr": "00:16:3e:00:00:78", "tunnel.t.protocol": "vxlan", "tunnel.t.ttl": "7"}
     config |= {"tunnel.t.local": "192.0.2.1", "tunnel.t.remote": "192.0.2.2"}
+    config |= {"dns.nameservers": "192.0.2.53, 2001:db8::53,192.0.2.54"}
     cluster[2].post(NETWORKS, {"name": "keys", "config": config})
     configure(netns(member), "link add client0 up type veth peer port0", "link set port0 master keys up")
-    script.write_text('#!/bin/sh\n[ "$1" != bound ] || echo "search $search"\n')
+    script.write_text('#!/bin/sh\n[ "$1" != bound ] || echo "search $search, servers $dns."\n')
     script.chmod(0o755)
     lease = inside(member, "busybox", "udhcpc", "-i", "client0", "-fqn", "-t", "60", "-T", "1", "-s", str(script))
-    assert "search one.example two.example" in lease
+    assert "search one.example two.example, servers 192.0.2.53 192.0.2.54." in lease
     (tunnel,) = json.loads(inside(member, "ip", "-j", "-d", "link", "show", "keys-t"))
     assert tunnel["linkinfo"]["info_data"]["ttl"] == 7
 

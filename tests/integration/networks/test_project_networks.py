@@ -1,0 +1,126 @@
+"""Projects with their own overlays and ACLs, as a restricted client manages them through any member."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.harness.daemons import ApiError, Cluster, within
+from tests.harness.projects import create, delete_containers, lxc
+from tests.harness.restricted import Client
+from tests.harness.servers import PROFILE
+
+NETWORKS = "/1.0/networks"
+ACLS = "/1.0/network-acls"
+SUBNET = {"ipv4.address": "10.50.0.1/24", "ipv6.address": "none"}
+NIC = {"type": "nic", "network": "lxdbr0"}
+"""Each project names its overlay like the host's bridge."""
+PROJECTS = ("red", "blue")
+
+
+@pytest.fixture(scope="module")
+def tenant(cluster: Cluster, cluster_fingerprint: str, directory: Path) -> Client:
+    """A client restricted to `red`. That project and `blue` have equal overlays in their default profiles."""
+    config = {"features.networks": "true", "features.images": "false", "restricted": "true", "limits.networks": "2"}
+    config |= {"restricted.snapshots": "allow", "restricted.backups": "allow"}
+    for name in PROJECTS:
+        cluster[1].post("/1.0/projects", {"name": name, "config": config})
+        cluster[1].post(f"{NETWORKS}?project={name}", {"name": "lxdbr0", "config": SUBNET})
+        cluster[1].put(f"/1.0/profiles/default?project={name}", {"devices": {**PROFILE["devices"], "eth0": NIC}})
+    return Client.generate(directory / "tenant").trust(cluster.members, ["red"])
+
+
+@pytest.fixture(autouse=True)
+def without_leftovers(cluster: Cluster, tenant: Client) -> Iterator[None]:
+    yield
+    for name in PROJECTS:
+        delete_containers(cluster[1], name)
+
+
+def leases(cluster: Cluster, project: str) -> dict[str, Any]:
+    listed = cluster[1].get(f"{NETWORKS}/lxdbr0/leases?project={project}")
+    return {lease["hostname"]: lease for lease in listed if lease["type"] != "gateway"}
+
+
+@pytest.mark.extension("projects_networks")
+def test_tenant_manages_its_own_networks_and_acls(cluster: Cluster, tenant: Client) -> None:
+    def call(method: str, path: str, body: object = None) -> Any:
+        return tenant.call(cluster[2], method, f"{path}?project=red", body)
+
+    with pytest.raises(ApiError, match="does not support non-default projects"):
+        call("POST", NETWORKS, {"name": "own", "type": "bridge"})
+    with pytest.raises(ApiError, match=r"raw\.dnsmasq"):
+        call("POST", NETWORKS, {"name": "own", "config": SUBNET | {"raw.dnsmasq": "dhcp-script=/bin/sh"}})
+    with tenant.events(cluster[2], "project=red&type=lifecycle") as events:
+        call("POST", ACLS, {"name": "web"})
+        call("POST", NETWORKS, {"name": "eth0", "config": SUBNET | {"security.acls": "web"}})
+        assert f"{NETWORKS}/eth0?project=red" in (event["metadata"]["source"] for event in events)
+    with pytest.raises(ApiError, match="maximum number of networks"):
+        call("POST", NETWORKS, {"name": "third", "config": SUBNET})
+    assert call("GET", "/1.0/projects/red/state")["resources"]["networks"] == {"Limit": 2, "Usage": 2}
+    call("POST", f"{NETWORKS}/eth0", {"name": "own"})
+    call("PATCH", f"{NETWORKS}/own", {"config": {"dns.search": "red.example"}})
+    assert call("GET", f"{NETWORKS}/own")["config"]["dns.search"] == "red.example"
+    assert call("GET", NETWORKS) == [f"{NETWORKS}/lxdbr0", f"{NETWORKS}/own"]
+    assert cluster[2].get(ACLS) == cluster[2].get(f"{ACLS}?project=blue") == []
+    for project in ("blue", "default"):
+        assert tenant.request(cluster[2], "DELETE", f"{NETWORKS}/lxdbr0?project={project}")[0] == 403
+
+    call("POST", "/1.0/profiles", {"name": "guarded", "devices": {"eth0": NIC | {"security.acls": "web"}}})
+    users = [f"{NETWORKS}/own", "/1.0/profiles/guarded"]
+    assert call("GET", f"{ACLS}/web")["used_by"] == [f"{url}?project=red" for url in users]
+    dumped = yaml.safe_load(cluster[2].command("init", "--dump").stdout)
+    for url in users:
+        with pytest.raises(ApiError, match="in use"):
+            call("DELETE", f"{ACLS}/web")
+        call("DELETE", url)
+    call("DELETE", f"{ACLS}/web")
+    with pytest.raises(ApiError, match="networks/lxdbr0"):
+        cluster[2].delete("/1.0/projects/red")
+
+    sections = ("network_acls", "networks", "profiles")
+    preseed = {name: [item for item in dumped[name] if item.get("project") == "red"] for name in sections}
+    cluster[2].command("init", "--preseed", stdin=yaml.safe_dump(preseed).encode())
+    for url in [*users, f"{ACLS}/web"]:
+        call("DELETE", url)
+
+
+@pytest.mark.extension("network_allocations")
+def test_equal_addresses_run_side_by_side(cluster: Cluster, cluster_fingerprint: str, tenant: Client) -> None:
+    nic = NIC | {"ipv4.address": "10.50.0.99", "hwaddr": "02:00:00:00:00:99"}
+    for project in PROJECTS:
+        create(cluster[1], project, "web", cluster_fingerprint, "m2", devices={"eth0": nic}, start=True)
+    for project in PROJECTS:
+        url = f"/1.0/instances/web/state?project={project}"
+        within(60, "the guest has its address", lambda url=url: "10.50.0.99" in str(cluster[1].get(url)["network"]))
+    assert cluster[1].get(f"{NETWORKS}/lxdbr0")["used_by"] == ["/1.0/profiles/default"]
+    listed = tenant.call(cluster[1], "GET", "/1.0/network-allocations?all-projects=true")
+    assert [(one["type"], one["addresses"], one["used_by"], one["hwaddr"], one["nat"]) for one in listed] == [
+        ("network", "10.50.0.1/24", f"{NETWORKS}/lxdbr0?project=red", "", True),
+        ("instance", "10.50.0.99/32", "/1.0/instances/web?project=red", nic["hwaddr"], True),
+    ]
+
+
+def test_ports_follow_copies_imports_restores_and_moves(cluster: Cluster, tmp_path: Path) -> None:
+    member = cluster[1]
+    create(member, "red", "a", target="m1")
+    first = leases(cluster, "red")["a"]
+    for command in ("snapshot a", "copy a b", f"export a {tmp_path}/a.tar.gz", f"import {tmp_path}/a.tar.gz c"):
+        lxc(member, "red", command)
+    before = leases(cluster, "red")
+    assert len({lease[field] for lease in before.values() for field in ("address", "hwaddr")}) == 6
+    for command in ("copy a b --refresh", "restore c snap0", "config device add a eth0 none"):
+        lxc(member, "red", command)
+    assert leases(cluster, "red") == {name: before[name] for name in "bc"}
+    for command in (
+        "restore a snap0",
+        "rename a d",
+        "move d --target m2",
+        "move b b --target-project blue",
+        "delete c",
+    ):
+        lxc(member, "red", command)
+    assert leases(cluster, "red") == {"d": first | {"hostname": "d", "location": "m2"}}
+    assert list(leases(cluster, "blue")) == ["b"]
