@@ -318,6 +318,9 @@ ADDITIONAL = (
     Extension("clustering_image_replication", "full"),
     Extension("clustering_evacuation", "full"),
     Extension("clustering_evacuation_live", "full"),
+    Extension("clustering_evacuation_mode", "full"),
+    Extension("clustering_evacuation_stop_options", "full"),
+    Extension("clustering_restore_skip_mode", "full"),
     Extension("cluster_migration_inconsistent_copy", "full"),
     Extension("cluster_healing", "full"),
 )

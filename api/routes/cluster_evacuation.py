@@ -5,14 +5,16 @@ from quart.wrappers import Response
 from lxdnode.api.forward import forward
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import empty, operation
+from lxdnode.api.responses import empty, operation, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.cluster import MemberStatePost
 from lxdnode.node.errors import Forbidden, Invalid
 from lxdnode.node.instances.evacuation import db as evacuation_db
+from lxdnode.node.instances.evacuation import plan
 from lxdnode.node.instances.evacuation.manager import Job
-from lxdnode.node.instances.evacuation.policy import MODES
+from lxdnode.node.instances.evacuation.policy import MODES, SKIP
 from lxdnode.node.instances.evacuation.steps import Relocation, Resumption
+from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members import db as member_db
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.store.lifecycle_events import attribute_to
@@ -33,8 +35,7 @@ async def change_member_state(request: ApiRequest) -> Response:
     actions = {"evacuate": ("Evacuating", evacuations.evacuate), "restore": ("Restoring", evacuations.restore)}
     if body.action not in actions:
         raise Invalid(f'Unknown action "{body.action}": use evacuate or restore')
-    if body.mode not in ("", *MODES):
-        raise Invalid(f'Invalid evacuation mode "{body.mode}": use one of {", ".join(MODES)}')
+    _check_mode(body.mode, (*MODES, SKIP) if body.action == "restore" else MODES)
     member = member_db.get_by_name(await request.view(), request.arguments["name"]).number
     request.node.store.dry_run(lambda tx: evacuation_db.set_evacuated(tx, member, body.action == "evacuate"))
     if member != request.node.member:
@@ -42,11 +43,40 @@ async def change_member_state(request: ApiRequest) -> Response:
     (verb, work), requestor = actions[body.action], request.caller.author
 
     async def run(running: Operation) -> None:
-        await work(Job(requestor, running.progress("evacuation_progress"), body.mode))
+        stopped = []
+
+        def report(**metadata: object) -> None:
+            running.update(metadata={**(running.metadata or {}), **metadata})
+
+        def on_stopped(instance: Expanded, reason: str) -> None:
+            stopped.append({"name": instance.name, "project": instance.project, "reason": reason})
+            report(evacuation_stopped=list(stopped))
+
+        await work(Job(requestor, lambda text: report(evacuation_progress=text), body.mode, on_stopped))
 
     return operation(
-        request.node.operations.create(kind="task", description=f"{verb} cluster member", run=run, requestor=requestor)
+        request.node.operations.create(
+            kind="task", description=f"{verb} cluster member", run=run, requestor=requestor, deferred_cancel=True
+        )
     )
+
+
+@blueprint.api_route(
+    "GET", "/1.0/cluster/members/<name>/evacuation", permission=Permission.ADMIN, extension="clustering_evacuation"
+)
+async def preview_evacuation(request: ApiRequest) -> Response:
+    """Show what an evacuation with the optional `mode` would do with a member's instances and external addresses."""
+    mode = request.query.get("mode", "")
+    _check_mode(mode, MODES)
+    view = await request.view()
+    member = member_db.get_by_name(view, request.arguments["name"]).number
+    request.node.store.dry_run(lambda tx: evacuation_db.set_evacuated(tx, member, True))
+    return sync({"instances": await plan.preview(view, request.node, member, mode), "addresses": []})
+
+
+def _check_mode(mode: str, known: tuple[str, ...]) -> None:
+    if mode not in ("", *known):
+        raise Invalid(f'Invalid evacuation mode "{mode}": use one of {", ".join(known)}')
 
 
 @blueprint.api_route(

@@ -91,9 +91,7 @@ async def receive_replica(request: ApiRequest) -> Response:
     """Fetch the changes to a container's volumes from the calling member. Responds when the replica is updated."""
     if request.caller.member is None:
         raise Forbidden()
-    await request.services.containers.failover.standby.receive(
-        request.arguments["id"], await request.json(ReplicaRequest)
-    )
+    await request.services.containers.failover.receive(request.arguments["id"], await request.json(ReplicaRequest))
     return empty()
 
 

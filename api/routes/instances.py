@@ -44,7 +44,9 @@ from lxdnode.node.instances import (
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.evacuation.manager import Job
+from lxdnode.node.instances.evacuation.policy import LIVE_MIGRATE
 from lxdnode.node.instances.moves import db as move_db
+from lxdnode.node.instances.moves import volumes as move_volumes
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
@@ -472,17 +474,27 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
 
 
 def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Response:
-    """Move a container and its data to another member. A running one is restarted, unless the move is `live`."""
-    view, requestor = request.node.store.view(), request.caller.author
-    target = placement.resolve_target(
-        view, request.node, placement.Workload.of(container), request.query["target"], exclude={request.node.member}
-    )
+    """Move a container and its data to another member. A running one is restarted, unless it can move `live`."""
+    view = request.node.store.view()
+    requestor = request.caller.author
+    obstacles = move_volumes.obstacles(view, container)
+    workload = move_volumes.workload(view, container)
+    try:
+        target = placement.resolve_target(
+            view, request.node, workload, request.query["target"], exclude={request.node.member, *obstacles}
+        )
+    except placement.NoMemberFits as error:
+        raise NodeError(". ".join(dict.fromkeys([str(error), *obstacles.values()]))) from None
     if target == request.node.member:
         raise Invalid(f"Container {container.name} is on member {request.query['target']} already")
     if target not in request.node.members.reachable():
         raise Invalid(with_remedy("Target node is offline", "Start that cluster member, or choose another target"))
     own = request.services.containers
     is_running = container.status.state != STOPPED
+    has_volumes = bool(move_volumes.carried(view, container, target))
+    # Clients ask for a live move by default, so only the container's key says that a restart is not acceptable.
+    if container.config.get("cluster.evacuate") != LIVE_MIGRATE:
+        live = live and own.runner.can_checkpoint(container.type) and not has_volumes
     if is_running and live and not own.runner.can_checkpoint(container.type):
         raise Invalid(
             "Unable to perform container live migration. CRIU isn't installed on the source server. Install the "

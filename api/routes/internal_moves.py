@@ -30,12 +30,15 @@ async def receive_container(request: ApiRequest) -> Response:
 
 @blueprint.api_route("GET", "/internal/containers/<id>/volume", permission=Permission.ADMIN)
 async def send_volume(request: ApiRequest) -> Response:
-    """Stream the volume of a container that is being moved, or that of its snapshot `snapshot`."""
+    """Stream the volume of a container that is being moved, or that of its snapshot `snapshot`.
+
+    `custom` selects a custom volume that moves along. It and `snapshot` are then IDs.
+    """
     if request.caller.member is None:
         raise Forbidden()
     return raw(
         request.services.containers.move_source.stream_volume(
-            request.arguments["id"], request.query.get("snapshot", "")
+            request.arguments["id"], request.query.get("snapshot", ""), request.query.get("custom", "")
         )
     )
 
@@ -45,6 +48,7 @@ async def send_files(request: ApiRequest) -> None:
     """Send the volume of a container that is being moved, or that of its snapshot `snapshot`, by rsync.
 
     `last=1` marks the final pass over these files. `in_place=1` means that the caller overwrites changed files.
+    `custom` selects a custom volume that moves along.
     """
     if request.caller.member is None:
         raise Forbidden()
@@ -53,6 +57,7 @@ async def send_files(request: ApiRequest) -> None:
         request.arguments["id"],
         request.socket,
         request.query.get("snapshot", ""),
+        request.query.get("custom", ""),
         is_last=request.query.get("last") == "1",
         in_place=request.query.get("in_place") == "1",
     )

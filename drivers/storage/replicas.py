@@ -64,6 +64,14 @@ class Replicas(ABC):
         """Create a copy from the output of `send` on a trusted host. It is on disk when this returns."""
 
     @abstractmethod
+    async def mark_received(self, set_name: str, name: str) -> None:
+        """Make a captured copy, sent or not, equal to a received one. It then outlives its volume. Can be repeated."""
+
+    @abstractmethod
+    async def rename(self, set_name: str, new: str) -> None:
+        """Rename a set if it exists. Copies that the set `new` has may then be deleted. Repeat this after a crash."""
+
+    @abstractmethod
     async def promote(self, set_name: str, name: str, volume: Volume) -> None:
         """Create a writable volume from a received copy. After a crash, delete the volume and repeat the call."""
 

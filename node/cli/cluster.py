@@ -59,6 +59,21 @@ def show_member(directory: str | None, name: str, style: str) -> None:
     show(matches, _LIST, style)
 
 
+@cluster.command("evacuation-plan")
+@directory_option
+@click.option("--action", default="", help="Override cluster.evacuate of all instances.")
+@click.argument("name")
+@format_option
+def evacuation_plan(directory: str | None, action: str, name: str, style: str) -> None:
+    """Show what "lxc cluster evacuate NAME" would do with each instance and external address. Nothing is changed."""
+    url = f"/1.0/cluster/members/{quote(name, safe='')}/evacuation?mode={quote(action, safe='')}"
+    plan = Client(state_directory(directory)).request("GET", url)
+    rows = [row | {"volumes": " ".join(row["volumes"])} for row in plan["instances"]]
+    for row in plan["addresses"]:
+        rows.append(row | {"name": row["address"], "action": "migrate" if row["target"] else "fail"})
+    show(rows, ("project", "name", "status", "action", "target", "volumes", "reason"), style)
+
+
 @cluster.command()
 @directory_option
 @format_option

@@ -26,6 +26,7 @@ from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.backups.format import BackupInstance
 from lxdnode.node.instances.failover.db import DIVERGED
+from lxdnode.node.instances.intents import is_receiving
 from lxdnode.node.instances.records import CONTAINERS, KIND, Devices, find_qualified, overlay
 from lxdnode.node.instances.validation import find_profiles_for_create, profile_ids
 from lxdnode.node.instances.volatile import UUID
@@ -138,7 +139,7 @@ class Orphans:
                     "Cannot confirm which volumes are orphaned without quorum: try again when a majority of "
                     "the members is online"
                 )
-            if self._node.locks.is_any_object_held:
+            if self._node.locks.is_any_object_held or is_receiving(self._node):
                 # A volume that is being renamed has a name with no record yet.
                 raise NodeError("Containers or volumes of this member are being changed: try again when that is done")
             chosen = [orphan for orphan in await self._find_all() if orphan.name in names]

@@ -13,6 +13,7 @@ from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.drivers.storage.usage import of_file_system
 from lxdnode.node.health.findings import Context, Finding, Skip
+from lxdnode.node.instances.intents import is_receiving
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.usage_monitor import WARN_THRESHOLD
@@ -79,7 +80,8 @@ async def check_orphans(context: Context) -> list[Finding]:
     if not daemon.node.ready.is_set():
         raise Skip("the daemon is starting")
     orphans = await daemon.storage.local_orphans(context.view)
-    if orphans and daemon.node.locks.is_any_object_held:  # A volume that is being renamed has no record yet.
+    # A volume that is being renamed or received has no record yet.
+    if orphans and (daemon.node.locks.is_any_object_held or is_receiving(daemon.node)):
         raise Skip("containers or volumes are being changed")
     return [
         Finding(

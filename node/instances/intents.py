@@ -12,6 +12,7 @@ from typing import Any, Literal
 import msgspec
 
 from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.instances.availability.records import VolumeRef
 from lxdnode.node.instances.records import CONTAINERS, Instance, expand
 from lxdnode.node.local_state import LocalState, N, StateKind
 from lxdnode.node.state import Node
@@ -94,6 +95,8 @@ class MoveIntent(msgspec.Struct):
             "pool", the container stays on this member and moves from `pool` to `target`, and the unused copy is
             deleted.
         operation: ID of the move operation that brought the data.
+        volumes: The custom volumes that move along, and their snapshots.
+        is_replicated: Some of the data moves as a replica.
     """
 
     side: Literal["send", "receive", "take", "pool"]
@@ -103,6 +106,8 @@ class MoveIntent(msgspec.Struct):
     backups: list[str] = []
     target: str = ""
     operation: str = ""
+    volumes: list[VolumeRef] = []
+    is_replicated: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -224,3 +229,19 @@ def check_no_pending_intent(local_state: LocalState, id: str) -> None:
             "An operation on this container was interrupted when the daemon stopped. Recovering it requires "
             "cluster quorum. Start the other members before starting the container"
         )
+
+
+def has_replicated_move(local_state: LocalState, id: str) -> bool:
+    """Return whether a move is using this member's replica or parent copies of a container."""
+    intent = local_state.get(MOVES, id)
+    return intent is not None and intent.is_replicated
+
+
+def is_receiving(node: Node) -> bool:
+    """Return whether a move to this member is in progress. Nothing is locked here between its passes."""
+    view = node.store.view()
+    return any(
+        (container := view.get(CONTAINERS, id)) and container.operation == intent.operation
+        for id, intent in node.local_state.all(MOVES)
+        if intent.operation
+    )

@@ -5,7 +5,7 @@ runner, volumes to `RootVolumes`, and database writes to transaction functions.
 """
 
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -282,7 +282,7 @@ class Lifecycle:
         async with self.exclusive(id, Action.STOP):
             live = self._require_running(id, "The instance is already stopped")
             if stateful:
-                await self._stop_stateful(id, live)
+                await self.stop_stateful(id, live)
             else:
                 await self._stop_running(id, live, timeout, force)
             await self._delete_ephemeral(id)
@@ -366,13 +366,14 @@ class Lifecycle:
 
     async def shut_down_or_kill(self, id: str, live: InstanceHandle, timeout: int) -> str:
         """Shut down a container, or kill it after `timeout` seconds, and return the lifecycle event that applies."""
-        try:
-            await self.shut_down(id, live, timeout)
-        except NodeError:
-            await live.running.kill()
-            await live.ended.wait()
-            return "instance-stopped"
-        return "instance-shutdown"
+        if timeout:
+            with suppress(NodeError):
+                await self.shut_down(id, live, timeout)
+                return "instance-shutdown"
+        await self._thaw(id, live)
+        await live.running.kill()
+        await live.ended.wait()
+        return "instance-stopped"
 
     async def freeze(self, id: str) -> None:
         """Freeze all processes of a running container."""
@@ -444,8 +445,12 @@ class Lifecycle:
             logger.error("failed to delete ephemeral container", container=self._reports.name(id), exc_info=error)
         done.set()
 
-    async def _stop_stateful(self, id: str, live: InstanceHandle) -> None:
-        """Checkpoint and stop a container. It keeps running if the checkpoint fails."""
+    async def stop_stateful(self, id: str, live: InstanceHandle, power: str = "") -> None:
+        """Checkpoint and stop a locked container. It keeps running if the checkpoint fails.
+
+        Args:
+            power: `RUNNING` if the container is to be started again.
+        """
         await self._thaw(id, live)
         live.busy = True
         try:
@@ -454,7 +459,7 @@ class Lifecycle:
             await live.ended.wait()
         finally:
             live.busy = live.ended.is_set()
-        await self._reports.report(id, STOPPED, "instance-stopped", stateful=True)
+        await self._reports.report(id, STOPPED, "instance-stopped", power=power, stateful=True)
         await self.runner.checkpoints(live.type).clear_intent(id)
 
     async def shut_down(self, id: str, live: InstanceHandle, timeout: int) -> None:

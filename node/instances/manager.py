@@ -26,7 +26,6 @@ from lxdnode.node.instances.intents import (
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.migrations.manager import Migrations
-from lxdnode.node.instances.moves.recovery import MoveRecovery
 from lxdnode.node.instances.moves.source import MoveSource
 from lxdnode.node.instances.moves.target import MoveTarget
 from lxdnode.node.instances.placement import Launches
@@ -72,13 +71,13 @@ class InstanceManager:
         self.scheduler = Scheduler(node, self.snapshots, self.backups)
         self.runner.before_start = self.scheduler.before_start
         self.recovery_writer = RecoveryWriter(node, storage)
-        self._move_recovery = MoveRecovery(node, storage, self.lifecycle)
+        self.failover = Failover(node, storage, self.lifecycle, self.reports, self.lease, self._maas)
+        self._move_recovery = self.failover.move_recovery
         self.move_source = MoveSource(node, storage, self.lifecycle, self._move_recovery)
         self.move_target = MoveTarget(node, storage, self.lifecycle, self._move_recovery, self._maas)
         self.evacuations = Evacuations(node, EvacuationSteps(node, self.lifecycle, self.move_source, self.reports))
         self.refreshes = Refreshes(node, storage, self.lifecycle, self.reports)
         self.migrations = Migrations(node, storage, self.lifecycle, self.refreshes, self.reports)
-        self.failover = Failover(node, storage, self.lifecycle, self.reports, self.lease, self._maas)
 
     async def run(
         self,

@@ -156,6 +156,7 @@ def choose_member(
     exclude: Collection[int] = (),
     among: Collection[int] | None = None,
     planned: Iterable[tuple[int, Workload]] = (),
+    preferred: Collection[int] = (),
     needs_memory: bool = True,
 ) -> int:
     """Return the ID of the best member for a container.
@@ -170,6 +171,7 @@ def choose_member(
         exclude: IDs of members not to consider.
         among: IDs of the only members to consider.
         planned: Containers that have been assigned to a member ID, but are not yet recorded there.
+        preferred: IDs of the members that have a replica. They come first among those that the placement group leaves.
         needs_memory: Reject members with less available memory than `limits.memory`, instead of ranking them last.
 
     Raises:
@@ -205,6 +207,7 @@ def choose_member(
     candidates = sorted(node.members.reachable().intersection(candidates)) or candidates
     if placement_group:
         candidates = placement_groups.best_members(placement_group, peers, candidates)
+    candidates = [number for number in candidates if number in preferred] or candidates
     return candidates[0] if len(candidates) == 1 else _least_loaded(view, node, workload, candidates, planned)
 
 

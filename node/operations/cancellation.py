@@ -30,12 +30,15 @@ class Cancellation:
         self.allowed = allowed
         self.requested = False
         self.scopes: set[trio.CancelScope] = set()
+        self.step: Cancellation | None = None
 
     def request(self) -> None:
         """Interrupt the `interruptible` blocks that are running, and make the next cancellation point fail."""
         self.requested = True
         for scope in self.scopes:
             scope.cancel()
+        if self.step and self.step.allowed:
+            self.step.request()
 
 
 current: ContextVar[Cancellation | None] = ContextVar("cancellation", default=None)
@@ -77,3 +80,32 @@ def point_of_no_return() -> None:
         if state.requested:
             raise OperationCancelled
         state.allowed = False
+
+
+@contextmanager
+def step() -> Iterator[None]:
+    """Limit a `point_of_no_return` to the block. A client may still cancel after it, which prevents the next step.
+
+    Raises:
+        OperationCancelled: The operation was cancelled before the block.
+    """
+    state = current.get() or Cancellation(allowed=False)
+    if state.requested:
+        raise OperationCancelled
+    state.step = Cancellation(state.allowed)
+    token = current.set(state.step)
+    try:
+        yield
+    finally:
+        current.reset(token)
+        state.step = None
+
+
+@contextmanager
+def shielded() -> Iterator[None]:
+    """Ignore a client's cancellation in the block, which undoes earlier work."""
+    token = current.set(None)
+    try:
+        yield
+    finally:
+        current.reset(token)

@@ -110,7 +110,7 @@ CONTAINER_KEYS = Table(
         Key("cloud-init.vendor-data", live=True, extension="cloud_init", doc="cloud-init's vendor data"),
         Key(
             "cluster.evacuate",
-            one_of("auto", "migrate", "live-migrate", "stop"),
+            one_of("auto", "migrate", "live-migrate", "stop", "stateful-stop", "force-stop"),
             "auto",
             live=True,
             extension="clustering_evacuation",

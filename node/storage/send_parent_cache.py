@@ -22,7 +22,7 @@ _EXPIRY_KEY = "cluster.move_cache_expiry"
 _HOUR = 3600.0
 _MAX_POOL_USAGE = 0.5
 """Maximum fraction of a pool that may be in use while it keeps cached parents."""
-_POLL_INTERVAL = 30.0
+POLL_INTERVAL = 30.0
 """Seconds between checks. There is no notification when a pool fills up."""
 
 
@@ -34,7 +34,7 @@ class MoveCache:
         self._pools = pools
         self._containers: set[str] = set()
         """IDs of the containers that had a cached parent at the last check."""
-        self.task = Task("move-cache", self._remove_expired, after=node.ready, interval=_POLL_INTERVAL)
+        self.task = Task("move-cache", self._remove_expired, after=node.ready, interval=POLL_INTERVAL)
 
     def last_move(self, pool: str, container: str) -> str:
         """Return the ID of the move that cached a container's parent snapshot, or "" if none is cached."""
@@ -83,6 +83,10 @@ class MoveCache:
         container = self._node.store.view().get(CONTAINERS, base.container)
         if container is None or container.pool != pool.pool:
             return False
-        if abs(time.time() - base.created_at) / _HOUR >= self._node.settings.number(_EXPIRY_KEY):
+        return await self.may_keep(pool, time.time() - base.created_at)
+
+    async def may_keep(self, pool: Driver, age: float) -> bool:
+        """Return whether a pool may keep data that a move has cached `age` seconds ago."""
+        if abs(age) / _HOUR >= self._node.settings.number(_EXPIRY_KEY):
             return False
         return all(gauge.fraction <= _MAX_POOL_USAGE for gauge in await pool.gauges())

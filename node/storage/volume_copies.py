@@ -215,7 +215,7 @@ class VolumeCopies:
         async def make(driver: Driver, id: str) -> None:
             await self._snapshots.reserve(id, gained, target.author)
             try:
-                await content.fill(driver, _driver_snapshots(gained, target.volume), to_driver_volume(target.volume))
+                await content.fill(driver, driver_snapshots(gained, target.volume), to_driver_volume(target.volume))
                 point_of_no_return()
             except OperationCancelled:  # Unlike a failure, cancellation can arrive after the volume is complete.
                 await driver.delete_volume(to_driver_volume(target.volume))
@@ -263,7 +263,7 @@ class VolumeCopies:
             await self._snapshots.reserve(id, gained | {stage: staged}, target.author)
             driver = self._pools.driver(target.pool)
             await content.fill(
-                driver, _driver_snapshots(gained, volume), to_driver_snapshot(stage, volume.config, volume.content_type)
+                driver, driver_snapshots(gained, volume), to_driver_snapshot(stage, volume.config, volume.content_type)
             )
             point_of_no_return()
             await self._snapshots.restore_locked(
@@ -279,7 +279,7 @@ class VolumeCopies:
         return {str(uuid.uuid4()): snapshot for snapshot in kept}
 
 
-def _driver_snapshots(snapshots: Mapping[str, VolumeSnapshot], volume: Volume) -> dict[str, HostVolume]:
+def driver_snapshots(snapshots: Mapping[str, VolumeSnapshot], volume: Volume) -> dict[str, HostVolume]:
     """Return the driver volumes for new snapshots, by name.
 
     They use their volume's configuration except for `size`. Their own keys, including mount options, may come from an

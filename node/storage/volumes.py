@@ -174,6 +174,8 @@ class Volumes:
 
         async with self._node.locks.hold(id, Action.CHANGE), Rollback() as undo:
             volume = volumes_db.get(self._node.store.view(), pool_id, id)
+            if not driver.is_shared:  # It may have left with its instance.
+                volumes_db.locate_on_member(self._node.store.view(), id, self._node.member)
             await self._node.store.dry_run_pure(replace)
             changed = msgspec.structs.replace(volume, config=dict(content(volume)[1]))
             await self._node.local_state.put(_CHANGES, id, _UpdateIntent())

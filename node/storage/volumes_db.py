@@ -298,7 +298,7 @@ def rename(tx: Tx, pool: tuple[str, Pool], id: str, name: str) -> None:
 
 
 def change_member(tx: Tx, pool_id: str, id: str, member: int) -> None:
-    """Assign a volume in a shared pool to another member.
+    """Assign a volume to another member, which has or can reach its data.
 
     Raises:
         NodeError: That member already has a volume of this name.

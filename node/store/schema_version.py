@@ -21,6 +21,7 @@ class Feature(Enum):
     NIC_ACLS = 5, "ACLs on NICs"
     OVERLAYS = 5, "Overlay networks"
     PLACEMENT_GROUPS = 5, "Placement groups"
+    PLANNED_MOVES = 5, "Moves with volumes or replicas"
     POOL_LIMITS = 5, "Project limits and restrictions for storage pools"
     PROJECT_NETWORKS = 5, "Networks in projects"
     REQUIRED_FILTERS = 5, "Required IP filters"

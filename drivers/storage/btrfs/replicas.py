@@ -6,7 +6,7 @@ parent there. Each copy is a directory in it, with the volume's subvolume and it
 
 import json
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Collection
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
@@ -66,16 +66,31 @@ class BtrfsReplicas(Replicas):
     async def receive(self, set_name: str, name: str, parent: str, chunks: AsyncIterator[bytes]) -> None:
         area = await self._created_area(set_name)
         _paths, [nested] = await streams.receive(chunks, area.path, name, 1)
-        unfinished = trio.Path(area.path, name, f".{_LAYOUT}")
-        await unfinished.write_text(json.dumps(nested))
-        await trio.to_thread.run_sync(subvolumes.sync, area.path)
-        await unfinished.rename(unfinished.with_name(_LAYOUT))
-        await fsutil.sync_directories(area.path / name)
+        await _complete(area.path / name, nested)
+
+    async def mark_received(self, set_name: str, name: str) -> None:
+        area = self._area(set_name)
+        top = area.path / name / _TOP
+        if await trio.Path(area.path, name, _LAYOUT).exists():
+            nested = await _nested(area.path / name)
+        elif await trio.to_thread.run_sync(lambda: any(top.parent.glob(f"{_TOP}.*"))):
+            raise _incomplete(name)
+        else:
+            nested = list((await area.split([top], lambda _layout: True))[0])
+        for path in (top, *(staging.extracted_path(top, subvolume) for subvolume in nested)):
+            await trio.to_thread.run_sync(subvolumes.mark_received, path)
+            await trio.to_thread.run_sync(subvolumes.make_read_only, path)  # A crash may have left it writable.
+        await _complete(area.path / name, nested)
+
+    async def rename(self, set_name: str, new: str) -> None:
+        if (path := self._area(set_name).path).exists():
+            await self.prune(new)
+            await trio.to_thread.run_sync(subvolumes.rename, path, self._area(new).path)
+            await fsutil.sync_directories(path.parent)
 
     async def promote(self, set_name: str, name: str, volume: Volume) -> None:
         area = self._area(set_name)
-        listed = json.loads(await trio.Path(area.path, name, _LAYOUT).read_text())
-        nested = [NestedSubvolume(*fields) for fields in listed]
+        nested = await _nested(area.path / name)
         path = await self._pool.copy_volume(area.volume(Path(name, _TOP)), volume)
         parts = {subvolume: staging.extracted_path(area.path / name / _TOP, subvolume) for subvolume in nested}
         await trio.to_thread.run_sync(nesting.insert_nested, path, parts)
@@ -83,10 +98,7 @@ class BtrfsReplicas(Replicas):
     @asynccontextmanager
     async def opened(self, set_name: str, name: str) -> AsyncIterator[Path]:
         clone = self._area(set_name).volume(Path(uuid.uuid4().hex, _TOP))
-        try:
-            await self.promote(set_name, name, clone)
-        except json.JSONDecodeError:  # The sender does not sync the list.
-            raise DriverError(f'The copy "{name}" was left incomplete by a crash') from None
+        await self.promote(set_name, name, clone)
         yield self._pool.path(clone)
 
     async def prune(self, set_name: str, kept: Collection[str] = ()) -> None:
@@ -125,3 +137,23 @@ class BtrfsReplicas(Replicas):
         if (path := self._move_path(parent)).exists():
             async with staging.staging_area(self._pool, existing=path):
                 pass
+
+
+async def _complete(copy: Path, nested: Sequence[NestedSubvolume]) -> None:
+    """Flush the copy in a directory to disk, and then mark it as complete."""
+    unfinished = trio.Path(copy, f".{_LAYOUT}")
+    await unfinished.write_text(json.dumps(nested))
+    await trio.to_thread.run_sync(subvolumes.sync, copy)
+    await unfinished.rename(unfinished.with_name(_LAYOUT))
+    await fsutil.sync_directories(copy)
+
+
+async def _nested(copy: Path) -> list[NestedSubvolume]:
+    try:
+        return [NestedSubvolume(*fields) for fields in json.loads(await trio.Path(copy, _LAYOUT).read_text())]
+    except json.JSONDecodeError:  # The sender does not sync the list.
+        raise _incomplete(copy.name) from None
+
+
+def _incomplete(name: str) -> DriverError:
+    return DriverError(f'The copy "{name}" was left incomplete by a crash')

@@ -96,6 +96,21 @@ class ZfsReplicas(Replicas):
             quota = await streams.feed(process, first[1:], chunks)
         await zfs("set", quota.assignment, dataset_of(snapshot))
 
+    async def mark_received(self, set_name: str, name: str) -> None:
+        if (set_name, name) not in await self._received():  # This clone inherits the snapshot from a deleted volume.
+            snapshot = await self._snapshot(set_name, name)
+            quota = (await quotas.read(snapshot)).for_copy()
+            holder = self._datasets.path(dataset_name(_holder(set_name, name)))
+            await zfs("clone", "-o", quota.assignment, snapshot, holder)
+
+    async def rename(self, set_name: str, new: str) -> None:
+        for (own, name), snapshot in (await self._snapshots()).items():
+            if own == set_name:
+                await zfs("rename", snapshot, f"{dataset_of(snapshot)}@replica-{new}.{name}")
+        for own, name in await self._received():
+            if own == set_name:
+                await self._datasets.rename(dataset_name(_holder(own, name)), dataset_name(_holder(new, name)))
+
     async def promote(self, set_name: str, name: str, volume: Volume) -> None:
         datasets = self._datasets
         snapshot = await self._snapshot(set_name, name)

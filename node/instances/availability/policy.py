@@ -163,7 +163,7 @@ def volume_obstacle(view: View, instance: Expanded) -> str:
     for name, disk in volume_disks(instance):
         if (id := attached_volume(view, instance, disk)) is None:
             return f'the volume of its device "{name}" does not exist on its member'
-        if others := [other.name for other in _volume_users(view, id) if other.id != instance.id]:
+        if others := [other.name for other in volume_users(view, id) if other.id != instance.id]:
             return f'its volume "{disk["source"]}" is also attached to {", ".join(others)}'
     return ""
 
@@ -175,7 +175,7 @@ def attached_volume(view: View, instance: Expanded, disk: Mapping[str, str]) -> 
     return next(iter(ids.values())) if is_shared else ids.get(instance.container.member)
 
 
-def _volume_users(view: View, id: str) -> Iterator[Expanded]:
+def volume_users(view: View, id: str) -> Iterator[Expanded]:
     """Yield the containers to which a custom volume is attached, directly or through a profile."""
     pool, volume = volumes_db.locate(view, id)
     for user in (expand(view, user_id) for user_id, _record in volumes_db.potential_users(view, pool, volume)):
@@ -241,7 +241,7 @@ def _check_volumes_unprotected(view: View, instance: Expanded) -> None:
     """Raise Invalid if a container attaches a volume that would leave with another container's failover."""
     for _name, disk in volume_disks(instance):
         id = attached_volume(view, instance, disk)
-        for user in _volume_users(view, id) if id else ():
+        for user in volume_users(view, id) if id else ():
             if user.id != instance.id and is_requested(view, user.container):
                 raise Invalid(
                     f'Cannot attach volume "{disk["source"]}" to container "{instance.name}": it fails over together '

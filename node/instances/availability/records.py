@@ -114,12 +114,12 @@ class Replica(Record, frozen=True):
         copies: The last complete set of volumes and snapshots, or none during the first transfer.
         taken_at: Unix time of the state that they hold.
         state: A `superseded` replica is no longer updated, but is kept until the `current` one is complete. The
-            standby deletes a `discarded` one.
+            standby deletes a `discarded` one. A `cached` one only makes a move back to its member incremental.
     """
 
     copies: tuple[Copy, ...] = ()
     taken_at: float = 0.0
-    state: Literal["current", "superseded", "discarded"] = "current"
+    state: Literal["current", "superseded", "discarded", "cached"] = "current"
 
 
 class Divergence(Record, frozen=True):
@@ -161,9 +161,10 @@ def pending_handover(view: View, id: str) -> Handover | None:
 
 
 def replicas_of(view: View, id: str) -> Iterator[tuple[int, Replica]]:
-    """Yield (member ID, record) for the replicas of a container that are not discarded, newest first."""
-    kept = ((int(member), replica) for member, replica in view.all(REPLICAS, id) if replica.state != "discarded")
-    return iter(sorted(kept, key=lambda pair: (pair[1].state != "current", -pair[1].taken_at)))
+    """Yield (member ID, record) for a container's replicas that serve a failover: any empty one, then newest first."""
+    pairs = ((int(member), replica) for member, replica in view.all(REPLICAS, id))
+    kept = (pair for pair in pairs if pair[1].state in ("current", "superseded"))
+    return iter(sorted(kept, key=lambda pair: (bool(pair[1].copies), -pair[1].taken_at)))
 
 
 def has_diverged(view: View, member: int, id: str) -> bool:

@@ -2,11 +2,15 @@
 
 from msgspec.structs import replace
 
+from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.records import STATUS, Expanded, expand
+from lxdnode.node.instances.availability.policy import pool_driver
+from lxdnode.node.instances.availability.records import FAILING_OVER
+from lxdnode.node.instances.moves import db as move_db
+from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.tables import Tx
+from lxdnode.node.store.tables import Tx, View
 
 ORIGIN_KEY = "volatile.evacuate.origin"
 
@@ -50,3 +54,16 @@ def set_stopped_for(tx: Tx, id: str, member: int) -> None:
     """Record that a container must be started again after a member's evacuation or restore. 0 removes the record."""
     if (status := expand(tx, id).status).stopped_for != member:
         tx.put(STATUS, id, replace(status, stopped_for=member))
+
+
+def is_copying(view: View, id: str) -> bool:
+    """Return whether a container is being moved, and has not been asked to shut down for that."""
+    container = view.get(CONTAINERS, id)
+    is_moving = container is not None and container.phase == "moving" and container.operation != FAILING_OVER
+    return is_moving and not expand(view, id).status.stopped_for
+
+
+def abort_copy(tx: Tx, id: str, source: int) -> None:
+    """Roll back a container's move from the member `source`, if `is_copying` and its pool is not shared."""
+    if is_copying(tx, id) and not registry.find(pool_driver(tx, expand(tx, id).container.pool)).is_shared:
+        move_db.roll_back(tx, id, source)

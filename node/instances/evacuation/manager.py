@@ -1,10 +1,11 @@
 """Evacuate this member, and restore it (doc/maintenance.md).
 
-An evacuation has no plan or journal. What remains to be done follows from the records of the containers: where they
+An evacuation stores no plan. What remains to be done follows from the records of the containers: where they
 are, where they came from, and whether they are waiting to be started. Running it again therefore finishes it.
 """
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -14,14 +15,15 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import placement
-from lxdnode.node.instances.autostart import int_config
 from lxdnode.node.instances.availability.policy import is_protected
-from lxdnode.node.instances.evacuation import db, policy
+from lxdnode.node.instances.evacuation import db, plan, policy
 from lxdnode.node.instances.evacuation.steps import EvacuationSteps, Relocation, Resumption
+from lxdnode.node.instances.moves import volumes
 from lxdnode.node.instances.records import CONTAINERS, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.members.records import settings_of
+from lxdnode.node.operations import cancellation
 from lxdnode.node.state import Node
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx
@@ -42,11 +44,13 @@ class Job:
     Attributes:
         report: Receives progress messages.
         mode: Overrides `cluster.evacuate` unless it is "".
+        on_stopped: Receives each container that an evacuation leaves stopped, and the reason.
     """
 
     requestor: str
     report: Callable[[str], None]
     mode: str = ""
+    on_stopped: Callable[[Expanded, str], None] = lambda _instance, _reason: None
 
 
 class Evacuations:
@@ -60,14 +64,15 @@ class Evacuations:
         """Mark this member as evacuated, and move or stop its containers in `boot.stop.priority` order.
 
         Raises:
-            NodeError: Some containers failed. The others have been handled, and the member stays evacuated.
+            NodeError: Some containers failed, or were stopped although their mode did not ask for that. The others
+                have been handled, and the member stays evacuated, as it does after a cancellation.
         """
         member = self._node.member
 
         def is_due(instance: Expanded) -> bool:
             return member in (instance.container.member, instance.status.stopped_for)
 
-        await self._run(job, "evacuate", is_due, "boot.stop.priority", self._evacuate_container)
+        await self._run(job, "evacuate", is_due, plan.STOP_PRIORITY, self._evacuate_container)
 
     async def restore(self, job: Job) -> None:
         """Put this member back into service, and bring back its containers in `boot.autostart.priority` order.
@@ -78,7 +83,8 @@ class Evacuations:
         member = self._node.member
 
         def is_due(instance: Expanded) -> bool:
-            return member in (instance.container.member, instance.status.stopped_for, db.origin_of(instance))
+            related = (instance.container.member, instance.status.stopped_for, db.origin_of(instance))
+            return job.mode != policy.SKIP and member in related
 
         await self._run(job, "restore", is_due, "boot.autostart.priority", self._restore_container)
 
@@ -141,7 +147,7 @@ class Evacuations:
             # A container that was already on its way to this member shows up in a later round.
             while due := [instance for instance in self._containers(seen) if is_due(instance)]:
                 seen.update(instance.id for instance in due)
-                for instance in sorted(due, key=lambda one: (-int_config(one, priority), one.qualified_name)):
+                for instance in plan.in_order(due, priority):
                     if failure := await self._attempt(job, instance, is_due, handle):
                         failures.append(f"\n - {_label(instance)}: {failure}")
             if failures:
@@ -167,9 +173,13 @@ class Evacuations:
         """Handle one container once it is idle, and return why that failed, or "" if it succeeded."""
         id = instance.id
         try:
-            await self._wait_until_settled(id)
-            if is_due(instance := self._get(id)):
-                await handle(job, instance)
+            with cancellation.step():
+                with cancellation.interruptible():
+                    await self._wait_until_settled(id)
+                if is_due(instance := self._get(id)):
+                    await handle(job, instance)
+        except cancellation.OperationCancelled:
+            raise
         except (NodeError, DriverError, OSError) as error:
             if self._node.store.view().get(CONTAINERS, id) is not None:  # Otherwise a client has deleted it.
                 logger.warning("failed to evacuate or restore", container=instance.qualified_name, error=str(error))
@@ -186,49 +196,67 @@ class Evacuations:
         raise NodeError("It is still being created, moved or deleted")
 
     async def _evacuate_container(self, job: Job, instance: Expanded) -> None:
-        id, member, view = instance.id, self._node.member, self._node.store.view()
-        mode = policy.mode_of(view, instance, job.mode)
+        id = instance.id
+        member = self._node.member
+        view = self._node.store.view()
         if instance.container.member != member:
             await self._start_or_return(job, id, member)
-        elif mode == policy.STOP:
-            job.report(f"Stopping {_label(instance)}")
-            await self.steps.stop(id, job.requestor)
-        else:
-            target = await self._choose_target(job, instance)
-            job.report(f'Migrating {_label(instance)} to "{self._name(target)}"')
-            # A container that is here because another member was evacuated still returns to that member.
-            if db.origin_of(instance) not in (other.number for other in members(view)):
-                await self._set_origin(job, instance, member)
-            await self._relocate(job, id, target, mode)
-            await self._start_or_return(job, id, member)
-
-    async def _choose_target(self, job: Job, instance: Expanded) -> int:
-        view, workload = self._node.store.view(), placement.Workload.of(instance)
-        needs_memory = instance.status.state != STOPPED or policy.should_run(instance)
-        try:
-            return placement.choose_member(
-                view, self._node, workload, exclude=[self._node.member], needs_memory=needs_memory
-            )
-        except placement.NoMemberFits as error:
+            return
+        decision = plan.decide(view, self._node, instance, job.mode)
+        if decision.mode == plan.FAIL:
             if instance.status.stopped_for:
-                await self.steps.start(instance.id, job.requestor)
-            raise NodeError(f"{error}. To stop the container instead, set cluster.evacuate=stop") from None
+                await self.steps.start(id, job.requestor)
+            raise NodeError(decision.reason)
+        if not decision.target:
+            await self._stop(job, instance, decision)
+            return
+        job.report(f'Migrating {_label(instance)} to "{self._name(decision.target)}"')
+        # A container that is here because another member was evacuated still returns to that member.
+        if db.origin_of(instance) not in (other.number for other in members(view)):
+            await self._set_origin(job, instance, member)
+        await self._relocate(job, id, decision.target, decision.mode)
+        await self._start_or_return(job, id, member)
+
+    async def _stop(self, job: Job, instance: Expanded, decision: plan.Decision) -> None:
+        """Stop a container. Raise NodeError unless that is what was asked for, because `lxc` shows only errors."""
+        job.report(f"Stopping {_label(instance)}")
+        await self.steps.stop(instance.id, job.requestor, decision.mode)
+        status = self._get(instance.id).status
+        if not status.stopped_for:
+            return
+        job.on_stopped(instance, decision.reason)
+        if policy.requested_mode(instance, job.mode) == policy.AUTO:
+            raise NodeError(
+                f"It is stopped until the member is restored. {decision.reason}. To accept the stop, set "
+                "cluster.evacuate=stop"
+            )
+        if decision.mode == policy.STATEFUL_STOP and instance.status.state != STOPPED and not status.stateful:
+            raise NodeError("It was shut down, because CRIU is missing or cannot checkpoint it. See the daemon's log")
 
     async def _restore_container(self, job: Job, instance: Expanded) -> None:
         id, member, source = instance.id, self._node.member, instance.container.member
         is_returning = db.origin_of(instance) == member
         if source != member and is_returning:
             job.report(f'Migrating {_label(instance)} from "{self._name(source)}"')
-            placement.resolve_target(
-                self._node.store.view(), self._node, placement.Workload.of(instance), self._name(member)
-            )
-            mode = policy.mode_of(self._node.store.view(), instance, job.mode)
-            await self._relocate(job, id, member, policy.MIGRATE if mode == policy.STOP else mode)
+            view = self._node.store.view()
+            placement.resolve_target(view, self._node, volumes.workload(view, instance), self._name(member))
+            volumes.carried(view, instance, member, needs_all=policy.requested_mode(instance, job.mode) == policy.AUTO)
+            relocate = partial(self._relocate, job, id, member, policy.move_mode(view, instance, job.mode))
+            await run_until(relocate, partial(self._abort_if_cancelled, job, id, source))
             await self._start_or_return(job, id, source)
         else:
             await self._start(job, id)
         if is_returning:
             await self._set_origin(job, instance, 0)
+
+    async def _abort_if_cancelled(self, job: Job, id: str, source: int) -> None:
+        """Once a client cancels, roll back a move that the member `source` carries out. This never returns."""
+        with suppress(cancellation.OperationCancelled), cancellation.interruptible():
+            await trio.sleep_forever()
+        with suppress(NodeError):  # The move then runs to its end.
+            await self._node.log.wait_until(lambda: db.is_copying(self._node.store.view(), id))
+            await self._transact(job, "cancel the move of a container", lambda tx: db.abort_copy(tx, id, source))
+        await trio.sleep_forever()
 
     async def _start_or_return(self, job: Job, id: str, source: int, former_name: str = "") -> None:
         """Start a container that has been moved. If it cannot start there, move it back to `source` and start it."""
@@ -240,7 +268,8 @@ class Evacuations:
         except (NodeError, DriverError) as error:
             failure = f"It does not start on {self._name(target)}: {error}"
             try:
-                await self._relocate(job, id, source, policy.MIGRATE, former_name)
+                with cancellation.shielded():
+                    await self._relocate(job, id, source, policy.MIGRATE, former_name)
                 await self._start(job, id)
             except (NodeError, DriverError) as second:
                 raise NodeError(f"{failure}. Returning it to {self._name(source)} failed too: {second}") from None

@@ -5,34 +5,64 @@ from collections.abc import Mapping
 from lxdnode.drivers.config import is_false
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.network.fan import is_fan
-from lxdnode.drivers.storage import registry
 from lxdnode.node.instances.availability import policy as failover_policy
+from lxdnode.node.instances.moves import volumes
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.records import find_bridge
-from lxdnode.node.storage.records import POOLS
+from lxdnode.node.storage import backup_db
 from lxdnode.node.store.tables import View
 
-AUTO, MIGRATE, LIVE_MIGRATE, STOP = MODES = ("auto", "migrate", "live-migrate", "stop")
-_PORTABLE_NICS = ("bridged", "macvlan")
+AUTO = "auto"
+MIGRATE = "migrate"
+LIVE_MIGRATE = "live-migrate"
+STOP = "stop"
+STATEFUL_STOP = "stateful-stop"
+FORCE_STOP = "force-stop"
+STOP_MODES = (STOP, STATEFUL_STOP, FORCE_STOP)
+MODES = (AUTO, MIGRATE, LIVE_MIGRATE, *STOP_MODES)
+SKIP = "skip"
+"""The mode of a restore that only puts the member back into service."""
+_PORTABLE_NICS = ("bridged", "macvlan", "overlay")
 """NIC types that claim nothing on the host, and whose parent normally exists on every member."""
 
 
-def mode_of(view: View, instance: Expanded, override: str = "") -> str:
-    """Return the mode for a container. `auto` remains only for a container that may be moved live.
-
-    Args:
-        override: The mode of the request, which takes precedence over `cluster.evacuate`.
-    """
+def requested_mode(instance: Expanded, override: str) -> str:
+    """Return the mode of the request, `override`, or else the container's `cluster.evacuate`."""
     mode = override or instance.config.get("cluster.evacuate", "")
-    if mode in (MIGRATE, LIVE_MIGRATE, STOP):
-        return mode
-    devices = (expand_network(device, instance.networks.get(name)) for name, device in instance.devices.items())
-    if not all(_is_portable(view, device) for device in devices):
-        # Enabling failover declares that the container can run on any member.
-        disks = (disk for _name, disk in failover_policy.volume_disks(instance))
-        is_movable = failover_policy.is_eligible(view, instance.id) and all(_is_portable(view, disk) for disk in disks)
-        return MIGRATE if is_movable else STOP
+    return mode if mode in MODES else AUTO
+
+
+def host_dependency(view: View, instance: Expanded) -> str:
+    """Return a sentence about a device that may mean something else on another member, or "" if there is none."""
+    if failover_policy.is_eligible(view, instance.id):  # Enabling failover declares that it can run on any member.
+        return ""
+    name = _host_device(view, instance)
+    return name and (
+        f'Its {instance.devices[name]["type"]} device "{name}" depends on the host. If that works on every member, set '
+        "cluster.evacuate=migrate"
+    )
+
+
+def _host_device(view: View, instance: Expanded) -> str:
+    devices = ((name, expand_network(device, instance.networks.get(name))) for name, device in instance.devices.items())
+    return next((name for name, device in devices if not _is_portable(view, device)), "")
+
+
+def backup_obstacle(view: View, id: str) -> str:
+    """Return a sentence about the backups that keep a container from moving, or "" if it has none."""
+    names = ", ".join(backup.name for _id, backup in backup_db.instances.list_backups(view, id))
+    return names and f"It has backups, which a move would delete. Download and delete them first: {names}"
+
+
+def move_mode(view: View, instance: Expanded, override: str) -> str:
+    """Return the mode for a container that moves. `auto` remains only for one that may be moved live."""
+    if (mode := requested_mode(instance, override)) != AUTO:
+        return LIVE_MIGRATE if mode == LIVE_MIGRATE else MIGRATE
+    # A live move carries no volumes, and neither starts from a replica nor leaves one.
+    has_volumes = any(volumes.local_disks(view, instance))
+    if has_volumes or failover_policy.is_eligible(view, instance.id) or _host_device(view, instance):
+        return MIGRATE
     # Restored processes would keep a fan address that belongs to the old member.
     networks = (find_bridge(view, nic.parent) for nic in used_by.nics_of(instance))
     return MIGRATE if any(network and is_fan(network.config) for network in networks) else AUTO
@@ -42,9 +72,7 @@ def _is_portable(view: View, device: Mapping[str, str]) -> bool:
     """Return whether a device means the same on every member."""
     if device["type"] == "nic":
         return device.get("nictype") in _PORTABLE_NICS and not failover_policy.has_fan_address(view, device)
-    if device["type"] == "disk" and device.get("pool"):
-        return device.get("path") == "/" or registry.find(view.get_by_name(POOLS, device["pool"])[1].driver).is_shared
-    return device["type"] == "none"
+    return device["type"] == "none" or (device["type"] == "disk" and bool(device.get("pool")))
 
 
 def should_run(instance: Expanded) -> bool:

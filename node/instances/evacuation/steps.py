@@ -14,12 +14,13 @@ from lxdnode.node.instances.autostart import shutdown_timeout
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.evacuation import db, policy
 from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.moves.db import MoveAborted
 from lxdnode.node.instances.moves.source import MoveSource
 from lxdnode.node.instances.records import Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
+from lxdnode.node.operations.cancellation import OperationCancelled
 from lxdnode.node.state import Node
-from lxdnode.node.storage import backup_db
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
@@ -62,12 +63,12 @@ class EvacuationSteps:
         self._runner = containers.runner
         self._moves = moves
 
-    async def stop(self, id: str, requestor: str) -> None:
-        """Stop a container until this member is restored."""
+    async def stop(self, id: str, requestor: str, mode: str) -> None:
+        """Stop a container until this member is restored. `mode` is one of `policy.STOP_MODES`."""
         async with self._node.locks.hold(id, Action.STOP):
             intents.current(self._node, id)
             if live := self._runner.live(id):
-                await self._stop(id, self._node.member, requestor, live)
+                await self._stop(id, self._node.member, requestor, live, mode)
 
     async def finish_stop(self, id: str, requestor: str) -> None:
         """Complete a shutdown that the previous daemon process began, unless the container has been started since.
@@ -81,24 +82,35 @@ class EvacuationSteps:
             if (live := self._runner.live(id)) and (member := self._get(id).status.stopped_for):
                 await self._stop(id, member, requestor, live)
 
-    async def _stop(self, id: str, member: int, requestor: str, live: InstanceHandle) -> None:
+    async def _stop(self, id: str, member: int, requestor: str, live: InstanceHandle, mode: str = policy.STOP) -> None:
         """Stop a locked container, after recording that it must run again."""
         is_stopping = bool(self._get(id).status.stopped_for)  # An interrupted attempt may have begun the shutdown.
         if live.running.alive:
             await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=member))
         if live.running.alive:
-            await self._containers.stop_temporarily(id, live, shutdown_timeout(self._get(id)))
+            if not (mode == policy.STATEFUL_STOP and await self._try_stateful_stop(id, live)):
+                timeout = 0 if mode == policy.FORCE_STOP else shutdown_timeout(self._get(id))
+                await self._containers.stop_temporarily(id, live, timeout)
         elif is_stopping:
             await live.ended.wait()
         else:
             raise NodeError("The container has just stopped or rebooted by itself")
+
+    async def _try_stateful_stop(self, id: str, live: InstanceHandle) -> bool:
+        try:
+            self._runner.checkpoints(live.type).require("Unable to checkpoint the container.")
+            await self._containers.stop_stateful(id, live, power="RUNNING")
+        except (NodeError, DriverError) as error:
+            logger.warning("stateful stop failed, shutting down", container=self._reports.name(id), error=str(error))
+            return False
+        return True
 
     async def relocate(self, id: str, request: Relocation, requestor: str) -> None:
         """Move a container. Unless the move is live, it arrives stopped. After a failure it runs here as before."""
         await self._node.wait_until_ready()
         try:
             await self._relocate(id, request, requestor)
-        except (NodeError, DriverError) as error:
+        except (NodeError, DriverError, OSError) as error:
             instance = self._get(id)
             if instance.container.member == self._node.member and instance.status.stopped_for:
                 try:
@@ -111,10 +123,8 @@ class EvacuationSteps:
         stop = partial(self._stop, id, request.member, requestor)
         async with self._node.locks.hold(id, Action.MOVE):
             intents.current(self._node, id)
-            if backups := ", ".join(
-                one.name for _id, one in backup_db.instances.list_backups(self._node.store.view(), id)
-            ):
-                raise NodeError(f"It has backups, which a move would delete. Download and delete them first: {backups}")
+            if reason := policy.backup_obstacle(self._node.store.view(), id):
+                raise NodeError(reason)
             live, instance = self._runner.live(id), self._get(id)
             if live is None and policy.should_run(instance):
                 await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=request.member))
@@ -130,6 +140,8 @@ class EvacuationSteps:
             try:
                 await send(operation=str(uuid.uuid4()), live_migration=True, stop=stop)
                 return
+            except (OperationCancelled, MoveAborted):
+                raise
             except (NodeError, DriverError) as error:
                 # The target may lack CRIU or have another ID map, or the restore may have failed there.
                 if self._runner.live(id) is None or request.target not in self._node.members.reachable():
@@ -138,8 +150,8 @@ class EvacuationSteps:
         await send(operation=str(uuid.uuid4()), stop=stop)
 
     def _needs_early_stop(self, id: str, request: Relocation) -> bool:
-        """Return whether nothing can be copied while a container runs: it is renamed, or on a shared pool."""
-        return request.mode != policy.LIVE_MIGRATE and (bool(request.name) or self._moves.is_shared(id))
+        """Return whether nothing can be copied while a container runs: it is on a shared pool."""
+        return request.mode != policy.LIVE_MIGRATE and self._moves.is_shared(id)
 
     def _may_checkpoint(self, live: InstanceHandle) -> bool:
         return self._runner.can_checkpoint(live.type) and not live.is_frozen
@@ -154,7 +166,7 @@ class EvacuationSteps:
             elif policy.should_run(self._get(id)):
                 if container.phase != "created":
                     raise NodeError("The outcome of its move is not known yet")
-                await self._runner.start(id)
+                await self._runner.start(id, stateful=self._get(id).status.stateful)
 
     async def _transact(self, id: str, requestor: str, func: Callable[[Tx], None]) -> None:
         request = f"evacuate container {self._reports.name(id)}"

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
+from lxdnode.drivers.storage import registry
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import Invalid, NodeError
@@ -143,17 +144,17 @@ def diverged_name(kind: Kind, name: str, id: str, suffix: str) -> str:
     return name + suffix + slash + snapshot
 
 
-# Replicas
+# Replicas. `move` is the operation of the move that a replication is a pass of. No other is accepted during a move.
 
 
-def assign_standby(tx: Tx, id: str, owner: int, standby: int) -> None:
+def assign_standby(tx: Tx, id: str, owner: int, standby: int, move: str = "") -> None:
     """Make a member the one to which a container is replicated.
 
     Raises:
         NodeError: The container is no longer on the member `owner`.
     """
-    _check_owner(tx, id, owner)
-    replicas = dict(replicas_of(tx, id))
+    _check_owner(tx, id, owner, move)
+    replicas = dict(replicas_of(tx, id)) | {member: one for member, one in cached_replicas(tx, id) if member == standby}
     for member, replica in (replicas | {standby: replicas.get(standby, Replica())}).items():
         if member == standby:
             tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="current"), id)
@@ -162,35 +163,69 @@ def assign_standby(tx: Tx, id: str, owner: int, standby: int) -> None:
             tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state=state), id)
 
 
-def current_replica(view: View, id: str, owner: int, standby: int) -> Replica:
+def current_replica(view: View, id: str, owner: int, standby: int, move: str = "") -> Replica:
     """Return the replica that a standby is to update from the member `owner`.
 
     Raises:
         NodeError: The container has another owner or another standby by now.
     """
-    _check_owner(view, id, owner)
+    _check_owner(view, id, owner, move)
     replica = view.get(REPLICAS, str(standby), id)
     if replica is None or replica.state != "current":
         raise NodeError(f"{name_of(view, standby)} is no longer the container's standby")
     return replica
 
 
-def put_replica(tx: Tx, id: str, owner: int, standby: int, replica: Replica) -> None:
+def put_replica(tx: Tx, id: str, owner: int, standby: int, replica: Replica, move: str = "") -> None:
     """Record what a standby has of a container. A complete replica replaces those on other members.
 
     Raises:
         NodeError: The container has another owner or another standby by now.
     """
-    current_replica(tx, id, owner, standby)
+    current_replica(tx, id, owner, standby, move)
     for member, other in list(replicas_of(tx, id)) if replica.copies else ():
-        tx.put(REPLICAS, str(member), msgspec.structs.replace(other, state="discarded"), id)
+        if member != standby:
+            is_awaited = member == expand(tx.peek, id).status.evacuated_from
+            state = "cached" if is_awaited and _can_be_cached(tx, other) else "discarded"
+            tx.put(REPLICAS, str(member), msgspec.structs.replace(other, state=state), id)
     tx.put(REPLICAS, str(standby), replica, id)
 
 
-def _check_owner(view: View, id: str, member: int) -> None:
+def exchange_roles(tx: Tx, id: str, source: int, target: int) -> None:
+    """Record that the replica of a moved container has become its volumes, and its old volumes the replica."""
+    replica = current_replica(tx, id, target, target)
+    for member, other in list(tx.all(REPLICAS, id)):
+        tx.put(REPLICAS, member, msgspec.structs.replace(other, state="discarded"), id)
+    tx.delete(REPLICAS, str(target), id)
+    # The source captures the snapshots again, and ZFS may still have their earlier copies.
+    copies = tuple(Copy(one.volume, uuid.uuid4().hex) if one.volume.kind.is_snapshot else one for one in replica.copies)
+    if policy.is_eligible(tx.peek, id):
+        tx.put(REPLICAS, str(source), Replica(copies, replica.taken_at), id)
+    elif _can_be_cached(tx, replica):
+        tx.put(REPLICAS, str(source), Replica(copies, replica.taken_at, "cached"), id)
+
+
+def cached_replicas(view: View, id: str) -> list[tuple[int, Replica]]:
+    """Return (member ID, record) for the replicas of a container that are only kept for a move back."""
+    return [(int(member), replica) for member, replica in view.all(REPLICAS, id) if replica.state == "cached"]
+
+
+def _can_be_cached(tx: Tx, replica: Replica) -> bool:
+    drivers = {policy.pool_driver(tx.peek, copy.volume.pool) for copy in replica.copies}
+    return bool(drivers) and drivers <= set(registry.CACHING_MOVES) and tx.level >= Feature.PLANNED_MOVES.level
+
+
+def may_replicate(view: View, id: str, member: int, move: str) -> bool:
+    """Return whether a container is on a member, and in the move `move`, or in none if that is ""."""
     container = view.get(CONTAINERS, id)
     if container is None or container.member != member or container.phase == "deleting":
-        raise NodeError("The container has been moved or deleted")
+        return False
+    return move == (container.operation if container.phase == "moving" else "")
+
+
+def _check_owner(view: View, id: str, member: int, move: str) -> None:
+    if not may_replicate(view, id, member, move):
+        raise NodeError("The move has been aborted" if move else "The container has been moved or deleted")
 
 
 def remove_member(tx: Tx, number: int) -> None:

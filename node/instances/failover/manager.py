@@ -16,11 +16,14 @@ from lxdnode.node.instances.availability.records import DIVERGENCES, HANDOVERS, 
 from lxdnode.node.instances.failover import db, status
 from lxdnode.node.instances.failover.diverged import DivergedData
 from lxdnode.node.instances.failover.handover import Releases
-from lxdnode.node.instances.failover.replication import Interrupted, Replication
+from lxdnode.node.instances.failover.planned_moves import PlannedMoves
+from lxdnode.node.instances.failover.replication import Interrupted, ReplicaRequest, Replication
 from lxdnode.node.instances.failover.standby import Standby
 from lxdnode.node.instances.failover.takeover import Takeovers
+from lxdnode.node.instances.intents import has_replicated_move
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.maas.registration import Registration
+from lxdnode.node.instances.moves.recovery import MoveRecovery
 from lxdnode.node.instances.records import (
     CONTAINERS,
     SNAPSHOTS,
@@ -118,6 +121,8 @@ class Failover:
         self.lease = lease
         self.replication = Replication(node, storage, containers.runner, reports)
         self.standby = Standby(node, storage)
+        self.planned_moves = PlannedMoves(node, storage, self.replication)
+        self.move_recovery = MoveRecovery(node, storage, containers, self.planned_moves)
         self.releases = Releases(node, storage, containers, self.replication, reports, lease)
         self.diverged = DivergedData(node, storage, containers.runner, self.replication)
         self._takeovers = Takeovers(node, storage, containers, self.standby, self.diverged, reports, lease, maas)
@@ -127,6 +132,8 @@ class Failover:
         """This member's containers that can fail over, each with the facts whose change calls for a replication."""
         self._requested: set[str] = set()
         """This member's containers that ask for failover or are failing over. Membership concerns no others."""
+        self._moved: set[str] = set()
+        """The containers for which a move has given this member a replica or parent copies."""
 
     async def run(self, raft: RaftNode) -> None:
         """Follow the database until cancelled."""
@@ -177,6 +184,8 @@ class Failover:
             ids = {*self._eligible, *self._requested, *view.state.groups(REPLICAS.name)}
         else:
             ids = set()
+        if change is None or any(table == SETTINGS.name for table, _group, _name in change.keys):
+            ids |= self._moved
         if change is None:
             return ids | local_containers(self._node.log).keys()
         for table, group, name in change.keys:
@@ -201,12 +210,34 @@ class Failover:
             jobs.request("take over", id, self._take_over)
         if self.standby.is_obsolete(view, id):
             jobs.request("delete the replica", id, self.standby.dispose)
+        self._follow_move(jobs, view, id)
+
+    def _follow_move(self, jobs: _Jobs, view: View, id: str) -> None:
+        """Have the replicas and parent copies of a move deleted when they are no longer useful."""
+        container = view.get(CONTAINERS, id)
+        is_involved = container is not None and any(
+            self._node.member in (int(member), container.member)
+            and (replica.state == "cached" or container.phase == "moving")
+            for member, replica in view.all(REPLICAS, id)
+        )
+        if is_involved or id in self._moved:
+            jobs.request("expire the cached replica", id, self.planned_moves.expire)
+            if not self._is_replicated(id):
+                jobs.request("replicate", id, self._replicate)
+        (self._moved.add if is_involved else self._moved.discard)(id)
 
     def _on_fenced(self, id: str) -> None:
         if self._jobs and not self._jobs.is_running("start", id):
             self._jobs.request("start", id, self._takeovers.start)
 
+    async def receive(self, id: str, request: ReplicaRequest) -> None:
+        """Update this member's replica of a container. Raises NodeError or DriverError."""
+        await self._node.wait_until_ready()
+        await self.move_recovery.finish_departure(id)
+        await self.standby.receive(id, request)
+
     async def _take_over(self, id: str) -> None:
+        await self.move_recovery.finish_departure(id)
         async with self._limiter:
             is_taken = await self._takeovers.take_over(id)
         if is_taken:
@@ -217,6 +248,8 @@ class Failover:
         return id in self._eligible and policy.is_eligible(view, id) and policy.needs_replica(view, expand(view, id))
 
     async def _replicate(self, id: str) -> float | None:
+        if has_replicated_move(self._node.local_state, id):
+            return _FIRST_RETRY
         if not self._is_replicated(id):
             await self.replication.forget(id)
             return None
@@ -234,8 +267,8 @@ class Failover:
 
     async def _sweep(self, _id: str) -> None:
         for id in await self.replication.cached():
-            if not self._is_replicated(id):
-                await self.replication.forget(id)
+            if self._jobs and not self._is_replicated(id):
+                self._jobs.request("replicate", id, self._replicate)
 
     def check_replicated(self, id: str) -> None:
         """Raise Invalid unless a container is replicated to a standby."""

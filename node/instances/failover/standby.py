@@ -21,7 +21,7 @@ from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)
-_RECEIVED = "received-"
+RECEIVED = "received-"
 """Prefix of the set of copies that makes up a container's replica."""
 
 
@@ -38,15 +38,15 @@ class Standby:
         Until that commit, the previous replica stays complete.
         """
         node = self._node
-        await node.wait_until_ready()
-        async with node.locks.hold_named(_RECEIVED + id, "replicate"):
+        async with node.locks.hold_named(RECEIVED + id, "replicate"):
             await node.store.confirm()
-            previous = db.current_replica(node.store.view(), id, request.member, node.member)
-            _check_interfaces(node, expand(node.store.view(), id))
+            previous = db.current_replica(node.store.view(), id, request.member, node.member, request.move)
+            if not request.move:
+                _check_interfaces(node, expand(node.store.view(), id))
             pools = {copy.volume.pool for copy in (*previous.copies, *request.replica.copies)}
             pools = {pool for pool in pools if policy.is_replicated(node.store.view(), pool)}
             present = await self._names(id, pools)
-            put = partial(db.put_replica, id=id, owner=request.member, standby=node.member)
+            put = partial(db.put_replica, id=id, owner=request.member, standby=node.member, move=request.move)
             reused = {copy.name for copy in request.replica.copies} - request.parents.keys()
             if not (reused | set(request.parents.values())) - {"", *request.parents} <= present:
                 await self._transact(partial(put, replica=Replica()))
@@ -55,7 +55,9 @@ class Standby:
                 # An earlier commit with an unknown outcome may name these copies. Now it can no longer succeed.
                 await self._transact(partial(_put_unchanged, id=id, put=put, member=node.member, replica=previous))
             await self._prune(id, pools, previous)
-            is_lost = partial(node.log.wait_until, lambda: self._owner(id) != request.member)
+            is_lost = partial(
+                node.log.wait_until, lambda: not db.may_replicate(node.store.view(), id, request.member, request.move)
+            )
             is_offline = partial(node.peers.wait_offline, request.member)
             if not await run_until(partial(self._fetch, id, request), is_offline, is_lost):
                 raise Unavailable("The container's member is offline, or no longer has the container")
@@ -74,16 +76,16 @@ class Standby:
                 if exchange.status != 200:
                     raise NodeError(f"The container's member returned HTTP status {exchange.status} for {url}")
                 replicas = replicas_in(self._storage, copy.volume.pool)
-                await replicas.receive(_RECEIVED + id, copy.name, request.parents[copy.name], exchange.chunks())
+                await replicas.receive(RECEIVED + id, copy.name, request.parents[copy.name], exchange.chunks())
         return True
 
     async def _names(self, id: str, pools: Iterable[str]) -> set[str]:
-        return {name for pool in pools for name in await replicas_in(self._storage, pool).names(_RECEIVED + id)}
+        return {name for pool in pools for name in await replicas_in(self._storage, pool).names(RECEIVED + id)}
 
     async def _prune(self, id: str, pools: Iterable[str], replica: Replica) -> None:
         for pool in pools:
             kept = {copy.name for copy in replica.copies if copy.volume.pool == pool}
-            await replicas_in(self._storage, pool).prune(_RECEIVED + id, kept)
+            await replicas_in(self._storage, pool).prune(RECEIVED + id, kept)
 
     def _copies(self, instance: Expanded) -> list[tuple[VolumeRef, Copy]]:
         """Return each of a container's volumes that this member's replica has, with its copy."""
@@ -109,11 +111,11 @@ class Standby:
 
     async def promote(self, instance: Expanded) -> None:
         """Create a container's volumes from its replica, replacing those of an interrupted attempt."""
-        async with self._node.locks.hold_named(_RECEIVED + instance.id, "failover"):
+        async with self._node.locks.hold_named(RECEIVED + instance.id, "failover"):
             for volume, copy in self._copies(instance):
                 await self._storage.driver(volume.pool).delete_volume(host_volume(volume))
                 replicas = replicas_in(self._storage, volume.pool)
-                await replicas.promote(_RECEIVED + instance.id, copy.name, host_volume(volume))
+                await replicas.promote(RECEIVED + instance.id, copy.name, host_volume(volume))
 
     def is_obsolete(self, view: View, id: str) -> bool:
         """Return whether this member has a replica that `dispose` would remove."""
@@ -122,6 +124,8 @@ class Standby:
             return False
         if replica.state == "discarded" or container is None:
             return True
+        if replica.state == "cached" or container.phase == "moving":
+            return False
         return not (policy.is_requested(view, container) and policy.needs_replica(view, expand(view, id)))
 
     async def dispose(self, id: str) -> None:
@@ -141,14 +145,14 @@ class Standby:
             if (replica := tx.get(REPLICAS, key, id)) and replica.state == "discarded":
                 tx.delete(REPLICAS, key, id)
 
-        async with node.locks.hold_named(_RECEIVED + id, "clean up"):
+        async with node.locks.hold_named(RECEIVED + id, "clean up"):
             await node.store.confirm()
             replica = node.store.view().get(REPLICAS, key, id)
-            if replica and replica.state != "discarded" and self._owner(id) is None:
+            if replica and replica.state in ("current", "superseded") and self._owner(id) is None:
                 await self._keep_as_orphans(id, replica)
             if await self._transact(discard):
                 for replicas in all_replicas(self._storage):
-                    await replicas.prune(_RECEIVED + id)
+                    await replicas.prune(RECEIVED + id)
                 await self._transact(delete)
 
     async def _keep_as_orphans(self, id: str, replica: Replica) -> None:
@@ -161,7 +165,7 @@ class Standby:
             if any(taken):
                 volume = Volume(volume.kind, db.diverged_name(volume.kind, volume.name, id, suffix))
             if not await self._storage.driver(pool).has_volume(volume):
-                await replicas_in(self._storage, pool).promote(_RECEIVED + id, copy.name, volume)
+                await replicas_in(self._storage, pool).promote(RECEIVED + id, copy.name, volume)
             if volume.kind is Kind.CONTAINER:
                 logger.warning("keeping the replica of a lost container (see lxd-node adopt)", container=volume.name)
 

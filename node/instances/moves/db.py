@@ -11,10 +11,11 @@ from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.instances import cloud_init, name_reservations, snapshot_db, validation, volatile
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.availability.records import LEASES
+from lxdnode.node.instances.moves import volumes
 from lxdnode.node.instances.records import CONTAINERS, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.projects.records import qualify
-from lxdnode.node.storage import backup_db
+from lxdnode.node.storage import backup_db, volumes_db
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx
 
@@ -27,11 +28,28 @@ _IDMAP_MISMATCH = (
 )
 
 
-def begin(tx: Tx, id: str, name: str, operation: str, *, live: bool = False, is_abandoned: bool = False) -> None:
+class MoveAborted(NodeError):
+    """A move has been rolled back, possibly by another member."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"The move of container '{name}' was aborted")
+
+
+def begin(
+    tx: Tx,
+    id: str,
+    name: str,
+    operation: str,
+    *,
+    live: bool = False,
+    restarts: bool = False,
+    is_abandoned: bool = False,
+) -> None:
     """Put a container into the `moving` phase for an operation, and reserve `name` if it is a new name.
 
     Args:
         live: The container may be running, in which case the move cannot change its name.
+        restarts: The container may be running, and is stopped before the commit.
         is_abandoned: The container's member is offline, so the container is not treated as running.
     """
     container = _get(tx, id)
@@ -44,7 +62,7 @@ def begin(tx: Tx, id: str, name: str, operation: str, *, live: bool = False, is_
             f'Cannot move container "{container.name}": it may run on its offline member until the lease of that '
             "member expires. Wait for its failover"
         )
-    if instance_db.is_running(tx, id) and not live and not is_abandoned:
+    if instance_db.is_running(tx, id) and not (live or restarts or is_abandoned):
         raise NodeError(RUNNING_ERROR)
     if live and name != container.name:
         raise NodeError(_STATEFUL_RENAME_ERROR.format(container.name, name))
@@ -97,6 +115,20 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
     tx.put(STATUS, id, msgspec.structs.replace(status, volatile=kept, state=status.state if live else STOPPED))
 
 
+def carry_volumes(tx: Tx, id: str, target: int, received: volumes.Carried) -> None:
+    """Assign a moving container's custom volumes to the member that has received them. `complete` must follow.
+
+    Raises:
+        NodeError: The container needs other volumes by now, or they can no longer move.
+    """
+    instance = expand(tx, id)
+    # Not read through the transaction, which would conflict with every change of any container.
+    if volumes.carried(tx.peek, instance, target) != received:
+        raise NodeError(f'The volumes of container "{instance.name}" have changed during its move. Retry the move')
+    for *_snapshots, volume in received:
+        volumes_db.change_member(tx, tx.get_by_name(POOLS, volume.pool)[0], volume.id, target)
+
+
 def change_pool(tx: Tx, id: str, pool: str, operation: str, container_only: bool) -> None:
     """Commit a move between pools by assigning a container and its snapshots to the new pool.
 
@@ -126,7 +158,7 @@ def change_pool(tx: Tx, id: str, pool: str, operation: str, container_only: bool
 
 def _check_moving(container: Instance, operation: str) -> None:
     if container.phase != "moving" or container.operation != operation:
-        raise NodeError(f"The move of container '{container.name}' was aborted")
+        raise MoveAborted(container.name)
 
 
 def _get(tx: Tx, id: str) -> Instance:

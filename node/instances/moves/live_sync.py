@@ -47,11 +47,13 @@ async def receive(
     *,
     is_last: bool,
     snapshot: str = "",
+    custom: str = "",
     in_place: bool = False,
     basis: Path | None = None,
 ) -> None:
     """Receive one rsync pass of a container's volume, or of its named snapshot, from another member.
 
+    With `custom`, the ID of a custom volume that moves along, the pass is of that volume, and `snapshot` is an ID too.
     After a pass that is not the last, the volume is prepared for the next one. See `rsync.Destination` for `basis`.
 
     Raises:
@@ -59,7 +61,7 @@ async def receive(
         NodeError: The connection failed.
     """
     compares = is_last and basis is None
-    query = f"last={int(compares)}&snapshot={quote(snapshot, safe='')}&in_place={int(in_place)}"
+    query = f"last={int(compares)}&snapshot={quote(snapshot, safe='')}&in_place={int(in_place)}&custom={custom}"
     path = f"/internal/containers/{quote(id, safe='')}/files?{query}"
     async with peers.connected(member) as stream, open_member_websocket(stream, path) as socket:
         target = rsync.Destination(volume, basis=basis)

@@ -5,6 +5,7 @@ from typing import TypeVar
 
 import trio
 
+from lxdnode.drivers.storage.base import Volume
 from lxdnode.node.errors import NotFound, Unavailable
 from lxdnode.node.instances import name_reservations
 from lxdnode.node.instances.availability.records import has_diverged
@@ -12,11 +13,14 @@ from lxdnode.node.instances.backup_paths import remove as remove_backups
 from lxdnode.node.instances.intents import MOVES, MoveIntent
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves import db as move_db
+from lxdnode.node.instances.moves.replicator import Replicator
 from lxdnode.node.instances.records import CONTAINERS, Instance
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.records import POOLS, VOLUMES
 from lxdnode.node.store.tables import Tx
 
 T = TypeVar("T")
@@ -42,7 +46,8 @@ class MoveRecovery:
     Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
     """
 
-    def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
+    def __init__(self, node: Node, storage: Storage, containers: Lifecycle, replicator: Replicator) -> None:
+        self.replicator = replicator
         self._node = node
         self._storage = storage
         self._containers = containers
@@ -79,6 +84,12 @@ class MoveRecovery:
                 return False
         return True
 
+    async def finish_departure(self, id: str) -> None:
+        """Wait until this member has made its replica of a container that has just moved away, if there is one."""
+        intent = self._node.local_state.get(MOVES, id)
+        if intent and intent.side == "send" and not await self.try_finalize(id):
+            raise Unavailable("the outcome of the container's move is not known yet")
+
     async def _finalize(self, id: str) -> bool:
         """Clean up after a move: roll it back if it did not commit, and delete any unused local data.
 
@@ -109,6 +120,8 @@ class MoveRecovery:
         else:
             if intent.side == "send" and self._storage.shared.is_shared(get_instance(self._node, id).pool):
                 await self._root_volumes.acquire_shared(get_instance(self._node, id), intent.snapshots)
+            if intent.side == "receive" and intent.is_replicated:
+                await self.replicator.arrived(id)
             await self._containers.runner.resume_after_move(id)
         await self.clear_intent(id)
         return has_stayed
@@ -130,11 +143,27 @@ class MoveRecovery:
     async def remove_local_data(self, id: str, intent: MoveIntent) -> None:
         """Stop a moved container and delete its local data, unless another local container has taken its name."""
         has_failed_over = has_diverged(self._node.store.view(), self._node.member, id)  # Its data is then kept.
+        # Records that were dropped with the target member leave these volumes as the only copy.
+        is_only_copy = intent.side == "send" and self._node.store.view().get(CONTAINERS, id) is None
+        if not has_failed_over and intent.side == "send" and intent.is_replicated:
+            await self.replicator.left(id)
         if not self._is_name_reused(id, intent.name) and not has_failed_over:
             await self._containers.runner.kill_by_name(intent.name)
             created = Instance(name=intent.name, member=self._node.member, pool=intent.pool)
             await self._root_volumes.release(created, intent.snapshots)
+        if not (has_failed_over or is_only_copy):
+            await self._remove_volumes(intent)
         remove_backups(self._node.directory, intent.backups)
+
+    async def _remove_volumes(self, intent: MoveIntent) -> None:
+        """Delete the local copies of a move's custom volumes, except what this member has a record for."""
+        for part in intent.volumes:
+            view = self._node.store.view()
+            if pool_id := view.find(POOLS.kind, part.pool):
+                own = (pair for pair in view.all(VOLUMES, pool_id) if pair[1].member == self._node.member)
+                volume = Volume(part.kind, part.name)
+                if not any(volume in volumes_db.with_snapshots(view, *pair) for pair in own):
+                    await self._storage.driver(part.pool).delete_volume(volume)
 
     def _is_name_reused(self, id: str, name: str) -> bool:
         """Return whether a name belongs to a different container on this member."""

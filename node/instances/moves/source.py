@@ -1,26 +1,31 @@
 """The source side of a container's move to another member, and moves between the pools of one member."""
 
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, aclosing
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing
 from functools import partial
 from pathlib import Path
 
 import msgspec
 import structlog
+import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil, tar_transfer
+from lxdnode.drivers.storage.base import Volume
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.operation_websockets import Socket
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import REPLICAS
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_no_pending_shift
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves import db as move_db
-from lxdnode.node.instances.moves import live_sync
+from lxdnode.node.instances.moves import live_sync, volumes
 from lxdnode.node.instances.moves.live_cutover import CheckpointFailed, check_not_frozen, live_cutover
 from lxdnode.node.instances.moves.recovery import MoveRecovery, get_instance, transact
 from lxdnode.node.instances.moves.target import HandoverRequest
-from lxdnode.node.instances.records import BACKUPS, Instance, expand
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Instance, expand
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
@@ -28,10 +33,16 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.optimized_transfer import TransferSpec
 from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store.schema_version import Feature, common_schema_version, require_schema_version
+from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)
 StopCallback = Callable[[InstanceHandle], Awaitable[None]]
+_SHORT_PASS = 2.0
+"""Seconds. After a pre-copy pass that took less, another would hardly shorten the downtime."""
+_MIN_GAIN = 0.7
+"""Passes also end with one that took more than this fraction of the previous one: the guest writes too fast."""
 
 
 class MoveSource:
@@ -58,7 +69,7 @@ class MoveSource:
         live_migration: bool = False,
         stop: StopCallback | None = None,
     ) -> None:
-        """Move a container to another member, optionally renaming it.
+        """Move a container and its local custom volumes to another member, optionally renaming it.
 
         Args:
             live_migration: Move the processes of a running container with it.
@@ -67,7 +78,7 @@ class MoveSource:
                 failure.
         """
         await self._node.wait_until_ready()
-        async with self._containers.exclusive(id, Action.MOVE):
+        async with self._containers.exclusive(id, Action.MOVE), AsyncExitStack() as locks:
             check_no_pending_shift(self._node.local_state, id)
             live = self._containers.runner.live(id)
             if live is not None and not (live_migration or stop):
@@ -75,21 +86,59 @@ class MoveSource:
             if live is not None and self.is_shared(id):
                 # Its processes would keep the volume busy, and the target needs it.
                 raise NodeError(move_db.RUNNING_ERROR)
-            client = lifecycle_events.requestor_of(requestor)
-            self._node.store.dry_run(lambda tx: move_db.begin(tx, id, name, operation, live=live is not None))
-            incremental = not await self._needs_tar(id, is_running=live is not None)
-            handover = HandoverRequest(self._node.member, name, operation, requestor=client, incremental=incremental)
+            is_live = live is not None and live_migration
+            handover = HandoverRequest(
+                self._node.member,
+                name,
+                operation,
+                live=is_live,
+                requestor=lifecycle_events.requestor_of(requestor),
+                streams=live is not None and stop is not None,
+                volumes=await self._lock_volumes(id, target, locks, is_live=is_live),
+            )
+            self._node.store.dry_run(partial(_begin, id=id, handover=handover))
+            handover.incremental = not await self._needs_tar(id, is_running=live is not None)
+            handover.is_replicated = self._uses_replica(id, handover)
             if live is not None:
-                handover = msgspec.structs.replace(handover, live=live_migration, streams=stop is not None)
                 await self._send_running(id, live, target, handover, requestor, stop)
                 return
             try:
                 await self._hand_over(id, target, handover, requestor)
-            except (DriverError, NodeError):
+            except (DriverError, NodeError, OSError):
                 if await self._recovery.finalize_or_defer(id):
                     raise
             else:
                 await self._recovery.finalize_or_defer(id)
+
+    async def _lock_volumes(self, id: str, target: int, locks: AsyncExitStack, *, is_live: bool) -> volumes.Carried:
+        """Lock the custom volumes that move with a container, so that their snapshots do not change, and list them."""
+
+        def carried() -> volumes.Carried:
+            return volumes.carried(self._node.store.view(), expand(self._node.store.view(), id), target)
+
+        ids = [group[-1].id for group in carried()]
+        if ids and is_live:
+            raise NodeError(volumes.LIVE_ERROR)
+        for volume in ids:
+            with interruptible():  # A backup can hold the lock for long.
+                async with self._node.locks.hold_briefly(volume):
+                    pass
+            await locks.enter_async_context(self._storage.volumes.snapshots.locked(volume, Action.MOVE))
+            await self._storage.volumes.snapshots.delete_incomplete(volume)
+        return [group for group in carried() if group[-1].id in ids]  # The target rejects an incomplete list.
+
+    def _uses_replica(self, id: str, handover: HandoverRequest) -> bool:
+        """Return whether the btrfs and ZFS volumes of a move are replicated.
+
+        A single pass over a root volume that has no replica is one stream instead, which older members understand too.
+        """
+        view = self._node.store.view()
+        pools = {get_instance(self._node, id).pool, *(group[-1].pool for group in handover.volumes)}
+        if handover.live or common_schema_version(view) < Feature.PLANNED_MOVES.level:
+            return False
+        has_replica = any(replica.state != "discarded" for _member, replica in view.all(REPLICAS, id))
+        is_useful = handover.streams or bool(handover.volumes) or has_replica or policy.is_eligible(view, id)
+        return is_useful and any(policy.is_replicated(view, pool) for pool in pools)
 
     async def _hand_over(self, id: str, target: int, handover: HandoverRequest, requestor: str) -> None:
         await self._begin(id, handover, requestor)
@@ -101,19 +150,31 @@ class MoveSource:
                 self._root_volumes.snapshot_names(id),
             )
         with interruptible():  # The caller rolls the move back, unless the target has committed first.
-            await self._request_receive(id, target, handover)
+            await self._send_pass(id, target, handover)
         point_of_no_return()
 
-    async def _begin(self, id: str, handover: HandoverRequest, requestor: str, *, is_running: bool = False) -> None:
+    async def _begin(self, id: str, handover: HandoverRequest, requestor: str) -> None:
         container = get_instance(self._node, id)
         backups = [backup_id for backup_id, _ in self._node.store.view().all(BACKUPS, id)]
         intent = MoveIntent(
-            "send", container.pool, container.qualified_name, self._root_volumes.snapshot_names(id), backups
+            "send",
+            container.pool,
+            container.qualified_name,
+            self._root_volumes.snapshot_names(id),
+            backups,
+            volumes=handover.parts,
+            is_replicated=handover.is_replicated,
         )
         await self._node.local_state.put(MOVES, id, intent)
-        await transact(
-            self._node, requestor, lambda tx: move_db.begin(tx, id, handover.name, handover.operation, live=is_running)
-        )
+        await transact(self._node, requestor, partial(_begin, id=id, handover=handover))
+
+    async def _send_pass(self, id: str, target: int, handover: HandoverRequest) -> None:
+        """Bring the target's copy of all volumes up to date. Unless the pass is `ahead`, the target then commits."""
+        if handover.is_replicated:
+            ids = {id, *(part.id for part in handover.parts)}
+            taken_at = await self._recovery.replicator.send(id, target, handover.operation, ids)
+            handover = msgspec.structs.replace(handover, replica_taken_at=taken_at)
+        await self._request_receive(id, target, handover)
 
     async def _request_receive(self, id: str, target: int, handover: HandoverRequest) -> None:
         """Ask the target member to receive a container, and wait for its response.
@@ -156,10 +217,12 @@ class MoveSource:
         if handover.live:
             check_not_frozen(live)
         try:
-            await self._begin(id, handover, requestor, is_running=True)
-            await self._precopy(id, target, handover)
-            if stop:
-                await self._precopy(id, target, handover)  # Catches up with the writes during the long first pass.
+            await self._begin(id, handover, requestor)
+            previous = math.inf
+            duration = await self._precopy(id, target, handover)
+            while stop and (previous == math.inf or _SHORT_PASS < duration < _MIN_GAIN * previous):
+                previous = duration
+                duration = await self._precopy(id, target, handover)  # Catches up with the writes during the last.
             has_left = handover.live and await self._send_processes(id, live, target, handover, may_fail=bool(stop))
             if stop and not has_left:
                 point_of_no_return()
@@ -167,7 +230,7 @@ class MoveSource:
                 await self._final_pass(id, target, msgspec.structs.replace(handover, live=False))
                 self._recovery.finalize_in_background(id)  # The container stays down until this call returns.
                 return
-        except (DriverError, NodeError):
+        except (DriverError, NodeError, OSError):
             await self._recovery.roll_back_until_committed(id)
             raise
         await self._recovery.finalize_or_defer(id)
@@ -215,31 +278,53 @@ class MoveSource:
     async def _final_pass(self, id: str, target: int, handover: HandoverRequest) -> None:
         """Have the target fetch the remaining differences and commit. A lost response after its commit is ignored."""
         try:
-            await self._request_receive(id, target, handover)
+            await self._send_pass(id, target, handover)
         except NodeError:
             if await self._recovery.roll_back_until_committed(id):
                 raise
 
-    async def _precopy(self, id: str, target: int, handover: HandoverRequest) -> None:
-        """Copy a running container's data to the target member before the final pass of its move.
+    async def _precopy(self, id: str, target: int, handover: HandoverRequest) -> float:
+        """Copy a running container's data to the target before the final pass, and return the seconds that it took.
 
-        A forced stop aborts the copy, because container root can stall it.
+        A forced stop aborts the copy, because container root can stall it. So does a rollback by another member.
         """
+
+        def is_aborted() -> bool:
+            container = self._node.store.view().get(CONTAINERS, id)
+            return container is None or container.operation != handover.operation
+
+        started = trio.current_time()
+        send = partial(self._send_pass, id, target, msgspec.structs.replace(handover, ahead=True))
         with self._containers.transfers.outgoing(id) as scope, interruptible():
-            await self._request_receive(id, target, msgspec.structs.replace(handover, ahead=True))
+            await run_until(send, partial(self._node.log.wait_until, is_aborted))
         if scope.cancelled_caught:
             raise NodeError("The container was force-stopped while its files were being transferred")
+        if is_aborted():
+            raise move_db.MoveAborted(handover.name)
+        return trio.current_time() - started
 
-    def stream_volume(self, id: str, snapshot: str) -> AsyncIterator[bytes]:
-        """Return a tar stream of a moving container's root volume, or of a snapshot if `snapshot` is not empty."""
-        return self._report_failure(id, self._stream(self._get_outgoing(id), snapshot))
+    def stream_volume(self, id: str, snapshot: str, custom: str) -> AsyncIterator[bytes]:
+        """Return a tar stream of a moving container's volume or snapshot. See `live_sync.receive` for the arguments."""
+        return self._report_failure(id, _stream(self._outgoing_files(id, snapshot, custom)))
 
-    async def send_files(self, id: str, socket: Socket, snapshot: str, *, is_last: bool, in_place: bool) -> None:
-        """Send one rsync pass of a moving container's root volume, or of a snapshot. See `live_sync.send`."""
-        container = self._get_outgoing(id)
+    async def send_files(
+        self, id: str, socket: Socket, snapshot: str, custom: str, *, is_last: bool, in_place: bool
+    ) -> None:
+        """Send one rsync pass of a moving container's volume or snapshot. See `live_sync` for the arguments."""
+        files = self._outgoing_files(id, snapshot, custom)
         with self._containers.transfers.sending(id):
-            async with self._mounted(container, snapshot) as volume:
+            async with files as volume:
                 await live_sync.send(volume, socket, is_last=is_last, in_place=in_place)
+
+    def _outgoing_files(self, id: str, snapshot: str, custom: str) -> AbstractAsyncContextManager[Path]:
+        container = self._get_outgoing(id)
+        if not custom:
+            return self._mounted(container, snapshot)
+        intent = self._node.local_state.get(MOVES, id)
+        for part in intent.volumes if intent else ():
+            if part.id == (snapshot or custom):
+                return self._storage.driver(part.pool).mounted(Volume(part.kind, part.name))
+        raise move_db.MoveAborted(container.name)
 
     def stream_optimized(self, id: str, move: str, last: str) -> AsyncIterator[bytes]:
         """Return the btrfs or ZFS send streams of a moving container and its snapshots.
@@ -267,11 +352,6 @@ class MoveSource:
 
     def _mounted(self, container: Instance, snapshot: str) -> AbstractAsyncContextManager[Path]:
         return self._storage.mounted(container.pool, f"{container.qualified_name}/{snapshot}".rstrip("/"))
-
-    async def _stream(self, container: Instance, snapshot: str) -> AsyncGenerator[bytes, None]:
-        async with self._mounted(container, snapshot) as volume, aclosing(tar_transfer.send(volume)) as blocks:
-            async for block in blocks:
-                yield block
 
     async def change_pool(
         self, id: str, pool: str, operation: str, requestor: str, *, container_only: bool = False
@@ -307,3 +387,15 @@ class MoveSource:
     def is_shared(self, id: str) -> bool:
         """Return whether a container is on a shared storage pool, in which case a move copies no data."""
         return self._storage.shared.is_shared(get_instance(self._node, id).pool)
+
+
+def _begin(tx: Tx, id: str, handover: HandoverRequest) -> None:
+    if handover.volumes or handover.is_replicated:
+        require_schema_version(tx, Feature.PLANNED_MOVES)
+    move_db.begin(tx, id, handover.name, handover.operation, live=handover.live, restarts=handover.streams)
+
+
+async def _stream(files: AbstractAsyncContextManager[Path]) -> AsyncGenerator[bytes, None]:
+    async with files as volume, aclosing(tar_transfer.send(volume)) as blocks:
+        async for block in blocks:
+            yield block

@@ -15,26 +15,33 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil, tar_transfer
-from lxdnode.drivers.storage.base import Driver
+from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import VolumeRef
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_name_unused
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.moves import live_sync
 from lxdnode.node.instances.moves.recovery import MoveRecovery, get_instance, transact
+from lxdnode.node.instances.moves.volumes import Carried
 from lxdnode.node.instances.records import Expanded, expand
 from lxdnode.node.instances.root_volume import root_size
 from lxdnode.node.locks import Action
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.state import Node
+from lxdnode.node.storage import snapshots_db, volumes_db
 from lxdnode.node.storage.import_checks import validate_trusted
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.optimized_transfer import TransferSpec
-from lxdnode.node.storage.transfer import has_fixed_sizes, updates_in_place
+from lxdnode.node.storage.pools import apply_size
+from lxdnode.node.storage.records import to_driver_volume
+from lxdnode.node.storage.transfer import Receiver, has_fixed_sizes, updates_in_place
+from lxdnode.node.storage.volume_copies import driver_snapshots
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
@@ -50,8 +57,11 @@ class HandoverRequest(msgspec.Struct):
         live: This is a live move, and the data includes a CRIU checkpoint.
         ahead: This is a pre-copy pass. The container keeps running and more data follows.
         requestor: The client that asked for the move, for the lifecycle events.
-        streams: The first pre-copy pass may use btrfs send streams, because another pre-copy pass follows.
+        streams: The container may be stopped after two or more pre-copy passes, so the first may use send streams.
         incremental: Fetch snapshots with rsync. Members of schema version 4 cannot send them that way.
+        volumes: The custom volumes that move along.
+        is_replicated: Those volumes, including the root volume, whose pools can replicate are in the target's replica.
+        replica_taken_at: That of the replica that belongs to this pass.
     """
 
     member: int
@@ -62,6 +72,14 @@ class HandoverRequest(msgspec.Struct):
     requestor: dict[str, str] = {}
     streams: bool = False
     incremental: bool = False
+    volumes: Carried = []
+    is_replicated: bool = False
+    replica_taken_at: float = 0.0
+
+    @property
+    def parts(self) -> list[VolumeRef]:
+        """The custom volumes and their snapshots."""
+        return [part for group in self.volumes for part in group]
 
 
 class MoveTarget:
@@ -90,7 +108,7 @@ class MoveTarget:
         handover = HandoverRequest(get_instance(self._node, id).member, get_instance(self._node, id).name, operation)
         begin = partial(move_db.begin, id=id, name=name, operation=operation, is_abandoned=True)
         self._node.store.dry_run(begin)
-        async with self._shared_move_intent(id, "take"):
+        async with self._shared_move_intent(id, "take", handover):
             await transact(self._node, requestor, begin)
             await self._take_shared(id, handover)
         await self._rename(id, name, requestor)
@@ -100,29 +118,61 @@ class MoveTarget:
         await self._node.wait_until_ready()
         await self._node.store.barrier()
         if self._storage.shared.is_shared(get_instance(self._node, id).pool):
-            async with self._shared_move_intent(id, "receive"):
+            async with self._shared_move_intent(id, "receive", request):
                 await self._take_shared(id, msgspec.structs.replace(request, name=get_instance(self._node, id).name))
             await self._rename(id, request.name, f"member:{request.member}")
         else:
             await self._receive(id, request)
 
     @asynccontextmanager
-    async def _shared_move_intent(self, id: str, side: Literal["receive", "take"]) -> AsyncIterator[None]:
+    async def _shared_move_intent(
+        self, id: str, side: Literal["receive", "take"], request: HandoverRequest
+    ) -> AsyncIterator[None]:
         """Lock a container and keep a crash recovery record while the block takes it over on a shared pool."""
         async with self._node.locks.hold(id, Action.MOVE), Rollback() as undo:
-            container = get_instance(self._node, id)
-            await self._node.local_state.put(
-                MOVES,
-                id,
-                MoveIntent(side, container.pool, container.qualified_name, self._root_volumes.snapshot_names(id)),
-            )
+            earlier = self._node.local_state.get(MOVES, id)
+            if earlier and earlier.volumes:
+                await self._recovery.remove_local_data(id, earlier)
+            await self._write_intent(id, side, get_instance(self._node, id).qualified_name, request)
             undo.add("finalize the move", self._recovery.finalize_in_background, id)
             yield
         await self._recovery.clear_intent(id)
         self._maas.schedule_sync(expand(self._node.store.view(), id))
 
+    async def _write_intent(
+        self, id: str, side: Literal["receive", "take"], name: str, request: HandoverRequest
+    ) -> None:
+        """Record what a failed move must delete, after checking that no other data has the names of its volumes."""
+        local_state = self._node.local_state
+        pool = get_instance(self._node, id).pool
+        for part in request.parts:
+            driver = self._storage.driver(part.pool)
+            if await driver.has_volume(volume := Volume(part.kind, part.name)):
+                raise NodeError(
+                    f"Cannot move container {name}: {driver.location(volume)} exists already on the target. See "
+                    '"lxd-node adopt" and "lxd-node forget"'
+                )
+        taken = {(part.pool, part.name) for key, other in local_state.all(MOVES) if key != id for part in other.volumes}
+        if any((part.pool, part.name) in taken for part in request.parts):
+            raise NodeError(f"Cannot move container {name}: another move uses the name of its volume. Try again later")
+        if not self._storage.shared.is_shared(pool):
+            check_name_unused(local_state, id, pool, name)
+        snapshots = self._root_volumes.snapshot_names(id)
+        intent = MoveIntent(
+            side,
+            pool,
+            name,
+            snapshots,
+            operation=request.operation,
+            volumes=request.parts,
+            is_replicated=request.is_replicated,
+        )
+        await local_state.put(MOVES, id, intent)
+
     async def _take_shared(self, id: str, request: HandoverRequest) -> None:
         self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
+        await self._promote(id, request, is_first=True)
+        await self._fetch_custom_volumes(id, request, is_first=True)
         await self._root_volumes.remove_stale_logs(get_instance(self._node, id).qualified_name)
         await self._root_volumes.acquire_shared(get_instance(self._node, id), self._root_volumes.snapshot_names(id))
         with trio.CancelScope(shield=True):
@@ -136,13 +186,9 @@ class MoveTarget:
         async with self._node.locks.hold(id, Action.MOVE), Rollback() as undo:
             instance = expand(self._node.store.view(), id)
             if instance.container.phase != "moving" or instance.container.operation != request.operation:
-                raise NodeError(f"The move of container '{instance.name}' was aborted")
+                raise move_db.MoveAborted(instance.name)
             undo.add("finalize the move", self._recovery.finalize_in_background, id)
             await self._fetch_pass(instance, request)
-            # Also after a pre-copy pass, so that little is left to flush while the container is down.
-            await self._root_volumes.sync_to_disk(
-                instance.container.pool, self._new_volume_name(id, request), self._root_volumes.snapshot_names(id)
-            )
             if request.ahead:
                 self._recovery.finalize_in_background(id)  # Cleans up if the remaining passes never arrive.
                 return
@@ -153,29 +199,86 @@ class MoveTarget:
     async def _fetch_pass(self, instance: Expanded, request: HandoverRequest) -> None:
         """Fetch a container's data from the source: everything on the first pass, and the differences afterwards."""
         id = instance.id
-        container = instance.container
         intent = self._node.local_state.get(MOVES, id)
-        if intent is not None and intent.operation == request.operation:
+        is_first = intent is None or intent.operation != request.operation
+        if is_first:
+            await self._prepare(instance, request, intent)
+        else:
             self._check_not_restarted(id, request)
-            async with self._storage.mounted(container.pool, self._new_volume_name(id, request)) as volume:
-                await live_sync.receive(self._node.peers, request.member, id, volume, is_last=not request.ahead)
-            return
-        if intent is not None:  # Left by an earlier move that failed.
-            await self._recovery.remove_local_data(id, intent)
-            await self._recovery.clear_intent(id)
-        pool = container.pool
-        snapshots = self._root_volumes.snapshot_names(id)
-        await self._check_can_receive(id, request, pool, snapshots)
-        check_name_unused(self._node.local_state, id, pool, self._new_volume_name(id, request))
-        await self._node.local_state.put(
-            MOVES,
-            id,
-            MoveIntent("receive", pool, self._new_volume_name(id, request), snapshots, operation=request.operation),
-        )
-        await self._root_volumes.remove_stale_logs(self._new_volume_name(id, request))
-        await self._fetch(id, request, pool, snapshots)
-        await self._root_volumes.set_quota(msgspec.structs.replace(container, name=request.name), root_size(instance))
+        await self._promote(id, request, is_first=is_first)
+        await self._fetch_root_volume(instance, request, is_first=is_first)
+        await self._fetch_custom_volumes(id, request, is_first=is_first)
         self._recovery.first_pass_received[id] = request.operation
+
+    async def _prepare(self, instance: Expanded, request: HandoverRequest, earlier: MoveIntent | None) -> None:
+        id = instance.id
+        if earlier is not None:  # Left by a move that failed.
+            await self._recovery.remove_local_data(id, earlier)
+            await self._recovery.clear_intent(id)
+        await self._check_can_receive(id, request, instance.container.pool, self._root_volumes.snapshot_names(id))
+        await self._write_intent(id, "receive", self._new_volume_name(id, request), request)
+        await self._root_volumes.remove_stale_logs(self._new_volume_name(id, request))
+
+    def _is_in_replica(self, pool: str, request: HandoverRequest) -> bool:
+        return request.is_replicated and policy.is_replicated(self._node.store.view(), pool)
+
+    async def _promote(self, id: str, request: HandoverRequest, *, is_first: bool) -> None:
+        """Create what is in the replica: the snapshots in the first pass, and the volumes in the last."""
+        name = self._new_volume_name(id, request)
+        promote = partial(self._recovery.replicator.promote, id, name, request.replica_taken_at)
+        if request.is_replicated and is_first:
+            await promote(snapshots=True)
+        if request.is_replicated and not request.ahead:
+            await promote(snapshots=False)
+
+    async def _fetch_root_volume(self, instance: Expanded, request: HandoverRequest, *, is_first: bool) -> None:
+        id = instance.id
+        pool = instance.container.pool
+        name = self._new_volume_name(id, request)
+        snapshots = self._root_volumes.snapshot_names(id)
+        renamed = msgspec.structs.replace(instance.container, name=request.name)
+        if self._is_in_replica(pool, request):
+            if not request.ahead:
+                self._storage.link_all(pool, name)
+                await self._root_volumes.set_quota(renamed, root_size(instance))
+                await self._root_volumes.sync_to_disk(pool, name, ())
+            return
+        if is_first:
+            await self._fetch(id, request, pool, snapshots)
+            await self._root_volumes.set_quota(renamed, root_size(instance))
+        else:
+            async with self._storage.mounted(pool, name) as volume:
+                await live_sync.receive(self._node.peers, request.member, id, volume, is_last=not request.ahead)
+        # Also after a pre-copy pass, so that little is left to flush while the container is down.
+        await self._root_volumes.sync_to_disk(pool, name, snapshots)
+
+    async def _fetch_custom_volumes(self, id: str, request: HandoverRequest, *, is_first: bool) -> None:
+        for *_snapshots, volume in request.volumes:
+            driver = self._storage.driver(volume.pool)
+            record = volumes_db.locate(self._node.store.view(), volume.id)[1]
+            if not self._is_in_replica(volume.pool, request):
+                await self._fetch_files(id, request, volume.id, is_first=is_first)
+            elif request.ahead:
+                continue
+            if not request.ahead:  # Until now, rsync may have needed room for two versions of a file.
+                await apply_size(driver, record)
+                await driver.configure_volume(to_driver_volume(record))
+            await fsutil.sync(driver.path(to_driver_volume(record)))
+
+    async def _fetch_files(self, id: str, request: HandoverRequest, custom: str, *, is_first: bool) -> None:
+        """Fetch one pass of the custom volume with the ID `custom`. The first includes its snapshots."""
+        view = self._node.store.view()
+        pool, record = volumes_db.locate(view, custom)
+        driver = self._storage.driver(pool)
+        if is_first:
+            snapshots = snapshots_db.list_snapshots(view, custom)
+            parts = dict(zip(snapshots, driver_snapshots(snapshots, record).values(), strict=True))
+            source = _MemberSource(self._node.peers, id, request, list(snapshots), driver, custom)
+            await Receiver(driver, source).receive(parts | {"": to_driver_volume(record)})
+            return
+        async with driver.mounted(to_driver_volume(record)) as path:
+            receive = partial(live_sync.receive, self._node.peers, request.member, id, path, custom=custom)
+            await receive(is_last=not request.ahead, in_place=updates_in_place(driver))
 
     async def _commit_and_resume(self, instance: Expanded, request: HandoverRequest) -> None:
         """Commit the move of a container whose data is on disk, and resume its processes if the move is live."""
@@ -215,7 +318,11 @@ class MoveTarget:
 
     def _complete(self, tx: Tx, id: str, request: HandoverRequest) -> None:
         host = self._containers.host
+        if request.volumes:
+            move_db.carry_volumes(tx, id, host.member, request.volumes)
         move_db.complete(tx, id, request.name, request.operation, host, live=request.live)
+        if request.is_replicated:
+            self._recovery.replicator.exchange_roles(tx, id, request.member)
 
     async def _commit_move(self, id: str, request: HandoverRequest) -> None:
         try:
@@ -227,6 +334,8 @@ class MoveTarget:
                 self._new_volume_name(id, request)
             )  # The processes resume on the source.
             raise
+        if request.is_replicated:
+            await self._recovery.replicator.arrived(id)
 
     async def _fetch(self, id: str, request: HandoverRequest, pool: str, snapshots: list[str]) -> None:
         storage = self._storage
@@ -271,13 +380,14 @@ class MoveTarget:
 
 @dataclass(frozen=True)
 class _MemberSource:
-    """The files of the container `id` on the source member of its move, for the pool `driver`."""
+    """The files of the container `id`, or of its volume `custom`, on the source of its move, for the pool `driver`."""
 
     peers: Peers
     id: str
     request: HandoverRequest
     snapshots: list[str]
     driver: Driver
+    custom: str = ""
 
     @property
     def is_incremental(self) -> bool:
@@ -290,11 +400,13 @@ class _MemberSource:
         is_running = self.request.ahead and not snapshot
         is_update = self.request.incremental and snapshot != next(iter(self.snapshots), "")
         if is_running or is_update:
-            receive = partial(live_sync.receive, self.peers, self.request.member, self.id, destination.volume)
+            receive = partial(
+                live_sync.receive, self.peers, self.request.member, self.id, destination.volume, custom=self.custom
+            )
             in_place = is_update and self.is_incremental and updates_in_place(self.driver)
             await receive(is_last=not is_running, snapshot=snapshot, in_place=in_place, basis=destination.basis)
             return
-        url = f"/internal/containers/{self.id}/volume?snapshot={quote(snapshot, safe='')}"
+        url = f"/internal/containers/{self.id}/volume?snapshot={quote(snapshot, safe='')}&custom={self.custom}"
         async with _download(self.peers, self.request.member, url) as chunks:  # tar fills an empty volume faster.
             await tar_transfer.receive(chunks, destination.volume)
 

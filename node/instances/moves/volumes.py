@@ -1,0 +1,80 @@
+"""Decide which custom volumes move together with an instance (doc/backups-and-moves.md, "Attached volumes")."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from lxdnode.drivers.storage import registry
+from lxdnode.drivers.storage.base import Kind
+from lxdnode.node.errors import Invalid
+from lxdnode.node.instances import placement
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import VolumeRef
+from lxdnode.node.instances.records import Expanded
+from lxdnode.node.members.db import members, name_of
+from lxdnode.node.storage import snapshots_db, volumes_db
+from lxdnode.node.storage.records import VOLUME_BACKUPS, to_driver_volume
+from lxdnode.node.store.schema_version import Feature, common_schema_version
+from lxdnode.node.store.tables import View
+
+LIVE_ERROR = "An instance cannot be live-migrated with its custom volumes. Use --stateless or cluster.evacuate=migrate"
+Carried = list[list[VolumeRef]]
+"""The custom volumes of a move. Each list has the snapshots, oldest first, and then their volume."""
+
+
+def local_disks(view: View, instance: Expanded) -> Iterator[tuple[str, Mapping[str, str], str]]:
+    """Yield (device name, device, volume ID) for the attached volumes that only the instance's member can reach."""
+    for name, disk in policy.volume_disks(instance):
+        id = policy.attached_volume(view, instance, disk)
+        if id and not registry.find(policy.pool_driver(view, disk["pool"])).is_shared:
+            yield name, disk, id
+
+
+def workload(view: View, instance: Expanded) -> placement.Workload:
+    """Return what an instance needs from the target of a move, apart from what `carried` checks."""
+    local = {name for name, _disk, _id in local_disks(view, instance)}
+    devices = {name: device for name, device in instance.devices.items() if name not in local}
+    return replace(placement.Workload.of(instance), devices=devices)
+
+
+def carried(view: View, instance: Expanded, target: int, *, needs_all: bool = False) -> Carried:
+    """Return the volumes that move with an instance to the member `target`.
+
+    A volume that a profile or several instances attach may exist once per member, as a cache does. The instance then
+    uses that of the target, unless `needs_all` is set or it asks for failover.
+
+    Raises:
+        Invalid: A volume can neither move nor stay.
+    """
+    needs_all = needs_all or policy.is_requested(view, instance.container)
+    groups = {}
+    for name, disk, id in local_disks(view, instance):
+        pool, volume = volumes_db.locate(view, id)
+        label = f'volume "{volume.name}" of pool "{pool}"'
+        others = [user for user in policy.volume_users(view, id) if user.id != instance.id]
+        if volumes_db.find(view, instance.project, disk, target):
+            if needs_all or (name in instance.container.devices and not others):
+                raise Invalid(f"{name_of(view, target)} has its own {label}. Rename or delete one of the two")
+            continue
+        if others:
+            names = {user.name if user.project == instance.project else "another project" for user in others}
+            raise Invalid(f"The {label} cannot move: it is also attached to {', '.join(sorted(names))}. Detach it")
+        volumes_db.check_mountable(volume)
+        if backups := ", ".join(backup.name for _id, backup in view.all(VOLUME_BACKUPS, id)):
+            raise Invalid(f"The {label} cannot move: it has backups. Download and delete them first: {backups}")
+        if common_schema_version(view) < Feature.PLANNED_MOVES.level:
+            raise Invalid(f"The {label} cannot move until all cluster members are upgraded")
+        snapshots = (VolumeRef(one, pool, Kind.CUSTOM_SNAPSHOT, one) for one in snapshots_db.list_snapshots(view, id))
+        groups[id] = [*snapshots, VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(volume).name)]
+    return [groups[id] for id in sorted(groups)]  # This is also the order of their locks.
+
+
+def obstacles(view: View, instance: Expanded, *, needs_all: bool = False) -> dict[int, str]:
+    """Return the errors of `carried` for the other members, by member ID."""
+    errors = {}
+    for member in members(view):
+        try:
+            if member.number != instance.container.member:
+                carried(view, instance, member.number, needs_all=needs_all)
+        except Invalid as error:
+            errors[member.number] = str(error)
+    return errors
