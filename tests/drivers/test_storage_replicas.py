@@ -168,3 +168,26 @@ async def test_first_replication_sends_the_data_of_snapshots_once(pools: list[Dr
         async with there.mounted(volume) as files:
             assert (files / "note").read_text() == name
             assert (files / "large").read_bytes() == large
+
+
+async def test_replication_reverses_without_a_full_copy(pools: list[Driver]) -> None:
+    data = os.urandom(LARGE)
+    (await pools[0].create_volume(C1) / "large").write_bytes(data)
+    await transfer(pools, C1, "copy0", "")
+    for number in range(3):
+        old, new = map(replicas, pools)
+        name = f"copy{number}"
+        await new.promote("in", name, C1)
+        for _repeated in range(2):
+            await new.rename("in", "out")
+            await old.rename("out", "in")
+            await old.mark_received("in", name)
+        await old.prune("in", [name])
+        await pools[0].delete_volume(C1)
+        await new.prune("out", [name])
+        assert await old.names("in") == {name}
+        pools = pools[::-1]
+        assert (pools[0].path(C1) / "large").read_bytes() == data
+        (pools[0].path(C1) / name).touch()
+        assert await transfer(pools, C1, f"copy{number + 1}", name) < LARGE / 4
+    assert len(list(pools[0].path(C1).glob("copy*"))) == 3

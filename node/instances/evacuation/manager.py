@@ -96,7 +96,11 @@ class Evacuations:
         """
         former = self._get(id).name
         await self._relocate(job, id, target, policy.MIGRATE, name)
-        await self._start_or_return(job, id, self._node.member, former)
+        try:
+            await self._start_or_return(job, id, self._node.member, former)
+        except Unavailable as error:
+            self.steps.in_background(self.finish_move, id)
+            raise Unavailable(f"{error}. The container has moved, and starts when its member is back") from None
 
     def interrupted_moves(self) -> list[str]:
         """Return the IDs of the containers that the previous daemon process stopped in `move_with_restart`."""
@@ -300,7 +304,10 @@ class Evacuations:
             return
         self._check_reachable(owner)
         request = partial(peers.request, owner, "POST", f"/internal/containers/{id}/{step}", body)
-        response = await run_until(request, partial(peers.wait_offline, owner))
+        try:
+            response = await run_until(request, partial(peers.wait_offline, owner))
+        except NodeError as error:
+            raise Unavailable(f"Lost contact with member {self._name(owner)}: {error}") from None
         if response is None:
             raise Unavailable(f"Lost contact with member {self._name(owner)}")
         await self._node.store.barrier()

@@ -62,6 +62,7 @@ class EvacuationSteps:
         self._containers = containers
         self._runner = containers.runner
         self._moves = moves
+        self.in_background = containers.runner.start_task
 
     async def stop(self, id: str, requestor: str, mode: str) -> None:
         """Stop a container until this member is restored. `mode` is one of `policy.STOP_MODES`."""

@@ -24,11 +24,13 @@ from tests.harness.crash.points import (
 )
 from tests.harness.crash.state_snapshot import StateSnapshot, capture_disk_state
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.workloads.boot_log import BootLog
 
 C1 = "/1.0/containers/c1"
 FILES = (
     *COMMON,
-    *(f"node/instances/{name}.py" for name in ("moves/live_sync", "inflight")),
+    *(f"node/instances/{name}.py" for name in ("moves/live_sync", "inflight", "evacuation/steps")),
+    *(f"node/instances/failover/{name}.py" for name in ("planned_moves", "replication", "standby")),
     "node/storage/optimized_transfer.py",
     *(f"drivers/storage/btrfs/{name}.py" for name in ("replicas", "staging", "streams")),
     "drivers/storage/tar_transfer.py",
@@ -60,15 +62,19 @@ class MoveFixture:
         self.cluster.form(storage_pools=[pool])
         first = self.cluster[1]
         image = first.call("POST", "/1.0/images", unified(assemble(find_busybox())))["metadata"]["fingerprint"]
-        devices = {"root": {"type": "disk", "path": "/", "pool": "default"}}
-        source = {"type": "image", "fingerprint": image}
-        first.post("/1.0/containers?target=m1", {"name": "c1", "source": source, "devices": devices})
+        first.post("/1.0/images/aliases", {"name": "bb", "target": image})
+        self._create()
         first.post(f"{C1}/snapshots", {"name": "one"})
         for _ in range(4):
             self._move()
             self._use()
             for member in self.cluster.members:
                 self._scenes[member.name, member is self._holder()] = self._look(member)
+
+    def _create(self) -> None:
+        devices = {"root": {"type": "disk", "path": "/", "pool": "default"}}
+        source = {"type": "image", "alias": "bb"}
+        self.cluster[1].post("/1.0/containers?target=m1", {"name": "c1", "source": source, "devices": devices})
 
     def close(self) -> None:
         """Stop the cluster and the processes that hold its namespaces."""
@@ -143,11 +149,39 @@ class MoveFixture:
         return capture_disk_state(member, self._keepers[self.cluster.members.index(member)].pid)
 
 
+class RunningMoveFixture(MoveFixture):
+    """Here `c1` runs and has a custom volume. It must run again by itself, with everything that it has written."""
+
+    def _create(self) -> None:
+        self._guest = BootLog(self.cluster[1], "c1", "bb", ["default"])
+
+    def _move(self) -> None:
+        super()._move()
+        self._use()  # The cleanup continues after the operation, and has crash points too.
+
+    def _attempt(self) -> None:
+        with suppress(ApiError, OSError, ValueError, AssertionError):
+            super()._move()
+            within(20, "the cleanup", lambda: self._is_clean() or any(map(is_dead, self.cluster.members)))
+
+    def _is_clean(self) -> bool:
+        return not any(any(member.directory.glob("notes/moves/[!.]*")) for member in self.cluster.members)
+
+    def _use(self) -> bool:
+        within(30, "the cleanup", self._is_clean)
+        return bool(self._guest.check())
+
+    def _look(self, member: Daemon) -> StateSnapshot:
+        """Leave out the cached replica, which is optional, and what is written in the background."""
+        lines = super()._look(member).elements()
+        return StateSnapshot(line for line in lines if "/images/.replica-" not in line and "backup.yaml" not in line)
+
+
 @contextmanager
-def open_fixture(driver: str = "dir") -> Iterator[MoveFixture]:
+def open_fixture(driver: str = "dir", kind: type[MoveFixture] = MoveFixture) -> Iterator[MoveFixture]:
     """Provide a fixture with two members and a pool of `driver`."""
     with scratch_directory() as directory:
-        ground = MoveFixture(directory, f"lv{os.getpid():x}", driver)
+        ground = kind(directory, f"lv{os.getpid():x}", driver)
         try:
             ground.found()
             yield ground

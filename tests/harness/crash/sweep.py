@@ -14,7 +14,7 @@ from tests.harness.crash.power_loss import PowerLossFixture
 def main() -> int:
     """Run the command line and return 0 if the invariants held after every crash."""
     parser = argparse.ArgumentParser(prog="scripts/checks/every-line", description=__doc__)
-    parser.add_argument("part", nargs="?", choices=("joins", "containers", "moves"), default="joins")
+    parser.add_argument("part", nargs="?", choices=("joins", "containers", "moves", "running-moves"), default="joins")
     parser.add_argument(
         "--operation", action="append", choices=list(containers.SCENARIOS), help="container operation to test"
     )
@@ -34,6 +34,8 @@ def main() -> int:
         result = partial(containers.open_fixture, options.operation, options.driver, kind)
     elif options.part == "moves":
         result = partial(moves.open_fixture, options.driver)
+    elif options.part == "running-moves":
+        result = partial(moves.open_fixture, options.driver, moves.RunningMoveFixture)
     started = time.monotonic()
     report = sweep_crash_points(result, options.first, options.step, folders=options.below or [""])
     for death in report.missed:

@@ -12,6 +12,8 @@ from unittest.mock import patch
 
 import trio
 
+from lxdnode.node.instances.moves.target import MoveTarget
+from lxdnode.node.instances.failover.planned_moves import PlannedMoves
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import blocking_io, netlink
 from lxdnode.drivers.linux.idmap import supports_idmapped_mount
@@ -70,6 +72,13 @@ def hold_steps() -> None:
     Lifecycle._delete = held_once(Lifecycle._delete, "condemn")
     patch.object(idmap_shift, supports_idmapped_mount.__name__, can_map).start()
     _stall_or_fill_log()
+
+
+def hold_moves() -> None:
+    """Provide flags for `paused_steps.at` on the target of a move: in a pass, and before and after its commit."""
+    MoveTarget._fetch_custom_volumes = held_once(MoveTarget._fetch_custom_volumes, "copy")
+    MoveTarget._commit_move = held_once(MoveTarget._commit_move, "commit")
+    PlannedMoves.arrived = held_once(PlannedMoves.arrived, "arrived")
 
 
 def _stall_or_fill_log() -> None:

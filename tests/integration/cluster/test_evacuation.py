@@ -74,6 +74,9 @@ def test_containers_leave_and_return(cluster: Cluster, members: Members) -> None
     with Monitor(
         cluster[3], "lifecycle", lambda: cluster[3].post("/1.0/profiles", {"name": uuid.uuid4().hex})
     ) as monitor:
+        with pytest.raises(AssertionError, match='"bound" in project "default": It is stopped .* device "null"'):
+            members.api.lxc("cluster", "evacuate", "m1", "--force")
+        members.api.lxc("config", "set", "bound", "cluster.evacuate=stop")
         members.api.lxc("cluster", "evacuate", "m1", "--force")
         within(scaled_timeout(10), "the event arrives", lambda: "cluster-member-evacuated" in str(monitor.events()))
     evacuated = {"moved": (False, "Running"), "bound": (True, "Stopped"), "idle": (False, "Stopped")}
@@ -191,3 +194,27 @@ def test_running_container_on_btrfs_keeps_sharing_data_with_snapshots(cluster: C
         assert members.run("c", "md5sum /root/large") == digest
         location = members.api.get(f"{INSTANCES}/c")["location"]
         assert members.api.get(f"/1.0/storage-pools/cow/resources?target={location}")["space"]["used"] < 60_000_000
+
+
+@pytest.mark.slow
+@requires_criu
+def test_stateful_stop_keeps_the_processes(members: Members) -> None:
+    members.create("c", start=False, config={"cluster.evacuate": "stateful-stop"})
+    counter = Counter(members.api, "c")
+    counter.start()
+    reached = counter.count()
+    members.change("evacuate")
+    assert members.states() == {"c": (True, "Stopped")}
+    members.change("restore")
+    counter.wait_until_past(reached)
+    assert members.run("c", "cat /root/all").split().count("1") == 1, "the counter was restarted"
+
+
+@pytest.mark.slow
+def test_failed_stateful_stop_is_reported(members: Members) -> None:
+    members.create("c", config={"security.syscalls.intercept.mknod": "true", "boot.host_shutdown_timeout": "0"})
+    with pytest.raises(ApiError, match="It was shut down, because CRIU"):
+        members.change("evacuate", mode="stateful-stop")
+    assert members.states() == {"c": (True, "Stopped")}
+    members.change("restore")
+    assert members.states() == {"c": (True, "Running")}

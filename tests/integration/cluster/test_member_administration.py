@@ -191,7 +191,9 @@ def test_move_does_not_leave_a_volume_behind(api: Daemon) -> None:
     volumes = "/1.0/storage-pools/default/volumes"
     api.post(f"{volumes}?target=m3", {"name": "data", "type": "custom"})
     assert place(api, "a", devices={"d": {"type": "disk", "pool": "default", "source": "data", "path": "/d"}}) == "m3"
-    assert 'm1 does not have the attached volume "data"' in refusal(api, "move", "a", "--target", "m1")
+    for member in ("m1", "m3"):
+        api.lxc("move", "a", "--target", member)
+        assert api.get(f"{volumes}/custom/data")["location"] == member
     with pytest.raises(ApiError, match="still has the following containers: a"):
         api.patch(f"{MEMBERS}/m3", {"roles": [*api.get(f"{MEMBERS}/m3")["roles"], "witness"]})
     api.delete("/1.0/instances/a")

@@ -58,6 +58,9 @@ def test_container_is_evacuated_and_fails_over(members: Cluster) -> None:
     failover.set_threshold(api, 60)  # An emulated CPU stalls for longer than the shortest threshold.
     api.patch(C1, {"config": config, "devices": api.get(C1)["devices"] | {"data": disk}})
     failover.wait_protected(api, "c1")
+    for target, standby in ("m2", "m1"), ("m1", "m2"):  # The failover below then uses a reversed replica.
+        api.call("POST", f"{C1}?target={target}", {"migration": True}, timeout=300)
+        assert failover.wait_protected(api, "c1")["standby"] == standby
     write(api, "replicated")
     api.call("POST", f"{C1}/files?path=/data/note", b"replicated")
     api.command("failover", "replicate", "c1")

@@ -29,6 +29,7 @@ REQUIREMENTS = {"lvm": require_thin_pools, "zfs": require_zfs, "ceph": require_c
 
 
 _COPY = "copy original copy --target m1"
+_NO_WAIT = "-c boot.host_shutdown_timeout=0"
 _OUTDATED = "copy original/old copy --target m1"
 _INIT = f"init published copy --target m1 -s main -d root,size={SIZE_MIB}MiB; image delete published"
 INSTANCE_WAYS = {
@@ -46,6 +47,10 @@ INSTANCE_WAYS = {
     "move-to-project": Way(f"{_COPY}; move copy copy --target-project tenant", project="tenant"),
     "move-to-member": Way(f"{_COPY}; move copy --target m2", host="m2"),
     "move-and-return": Way(f"{_COPY}; move copy --target m2; move copy --target m1"),
+    "move-running-and-return": Way(
+        f"{_COPY} {_NO_WAIT}; start copy; move copy --target m2 --stateless; move copy --target m1 --stateless; "
+        "stop -f copy"
+    ),
     "pull": Way("copy near:original far:copy --mode pull", host="far"),
     "push": Way("copy near:original far:copy --mode push", host="far"),
     "relay": Way("copy near:original far:copy --mode relay", host="far"),
@@ -63,6 +68,7 @@ INSTANCE_WAYS = {
 _TO_M2 = "--target m1 --destination-target m2"
 _INTERIM = "copy main/original main/interim"
 _TO_FAR = "copy near:main/original far:main/copy"
+_CARRIER = f"copy main/original main/copy; lxc init busybox carrier --target m1 {_NO_WAIT}; attach main copy carrier /d"
 VOLUME_WAYS = {
     "copy": Way("copy main/original main/copy"),
     "copy-without-snapshots": Way("copy main/original main/copy --volume-only", holds="current"),
@@ -75,6 +81,11 @@ VOLUME_WAYS = {
     "move-from-driver": Way("copy main/original foreign/interim; move foreign/interim main/copy"),
     "move-to-project": Way(f"{_INTERIM}; move main/interim main/copy --target-project tenant", project="tenant"),
     "move-to-member": Way(f"{_INTERIM}; move main/interim second/copy {_TO_M2}", host="m2", pool="second"),
+    "move-with-instance": Way(f"{_CARRIER}; lxc move carrier --target m2; lxc delete carrier", host="m2"),
+    "move-running-and-return": Way(
+        f"{_CARRIER}; lxc start carrier; lxc move carrier --target m2; lxc move carrier --target m1; "
+        "lxc delete -f carrier"
+    ),
     "pull": Way(f"{_TO_FAR} --mode pull", host="far"),
     "push": Way(f"{_TO_FAR} --mode push", host="far"),
     "relay": Way(f"{_TO_FAR} --mode relay", host="far"),
@@ -84,7 +95,7 @@ VOLUME_WAYS = {
     "export": Way("export main original FILE; import main FILE copy"),
     "export-optimized": Way("export main original FILE --optimized-storage; import far:main FILE copy", host="far"),
 }
-"""The commands follow `lxc storage volume`."""
+"""The commands follow `lxc storage volume`, unless they start with `lxc`."""
 
 
 def create_originals(site: Site) -> None:
@@ -191,7 +202,8 @@ def test_copy_and_its_restored_snapshot_match_the_original(site: Site, kind: str
         site.server(way).lxc("config", "set", "backups.trusted", "true")
     prefix = ["storage", "volume"] if kind == "volume" else []
     for command in way.commands.replace("FILE", str(tmp_path / "export")).split(";"):
-        site.near.lxc(*prefix, *shlex.split(command))
+        words = shlex.split(command)
+        site.near.lxc(*(words[1:] if words[0] == "lxc" else prefix + words))
     check = check_volume if kind == "volume" else check_instance
     size_mib = 0 if site.driver == "dir" else SIZE_MIB
     check(site, way, "old" if way.holds == "old" else "current", size_mib)

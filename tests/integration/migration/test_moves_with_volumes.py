@@ -1,0 +1,223 @@
+"""Moves and evacuations of running containers with custom volumes, in the btrfs pool `default` and the dir `plain`."""
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.harness import failover
+from tests.harness.crash.paused_steps import at
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.images import start_operation
+from tests.harness.programs import faults
+from tests.harness.programs import patched_daemon
+from tests.harness.servers import PREFIX
+from tests.harness.workloads.boot_log import BootLog
+
+pytestmark = pytest.mark.slow
+
+LARGE = 16 << 20
+POOLS = ("default", "plain")
+M1 = "/1.0/cluster/members/m1"
+PLAIN = "/1.0/storage-pools/plain/volumes/custom"
+PROTECTED = {"cluster.failover": "true", "cluster.failover.interval": "3600"}
+MOVE = {"migration": True}
+
+
+@pytest.fixture(scope="module")
+def cluster(directory: Path, image: bytes) -> Iterator[Cluster]:
+    created = Cluster(directory / "c", 3, PREFIX + "v")
+    for member in created.members:
+        member.program = patched_daemon(faults.hold_moves)
+    with failover.failover_cluster(created, image, failover.PATIENT):
+        for query in ("?target=m1", "?target=m2", "?target=m3", ""):
+            created[1].post(f"/1.0/storage-pools{query}", {"name": "plain", "driver": "dir"})
+        yield created
+
+
+@pytest.fixture
+def api(cluster: Cluster) -> Iterator[Daemon]:
+    """m3. Afterwards, everything is deleted, and no data may remain on any member."""
+    api = cluster[3]
+    yield api
+    wait_for_cleanup(cluster)
+    for url in api.get("/1.0/instances"):
+        api.lxc("delete", "--force", url.rpartition("/")[2])
+    for url in set(api.get("/1.0/profiles")) - {"/1.0/profiles/default"}:
+        api.delete(url)
+    for url in (f"/1.0/storage-pools/{pool}/volumes/custom" for pool in POOLS):
+        for volume in (one for one in api.get(f"{url}?recursion=1") if "/" not in one["name"]):
+            api.delete(f"{url}/{volume['name']}?target={volume['location']}")
+    api.post(f"{M1}/state", {"action": "restore"})
+    for pattern in ("images/.replica-*", "custom*/*", "containers/*"):
+        wait_until_gone(cluster, f"storage-pools/*/{pattern}")
+
+
+def wait_until_gone(cluster: Cluster, pattern: str) -> None:
+    within(60, f"no {pattern}", lambda: not any(any(member.mounted.glob(pattern)) for member in cluster.members))
+
+
+def wait_for_cleanup(cluster: Cluster) -> None:
+    wait_until_gone(cluster, "notes/moves/[!.]*")
+
+
+def result_of(api: Daemon, operation: str) -> Any:
+    return api.call("GET", f"{operation}/wait", timeout=scaled_timeout(120))
+
+
+def fill(guest: BootLog) -> str:
+    """Write a large file that a snapshot has too, and return its checksum."""
+    guest.run(f"head -c {LARGE} /dev/urandom >/default/large")
+    guest.api.post(f"{guest.volumes[0]}/snapshots", {"name": "full"})
+    return guest.run("md5sum /default/large")
+
+
+@contextmanager
+def without_full_copy(cluster: Cluster, member: int) -> Iterator[None]:
+    before = cluster.switch.bytes_transferred(member)
+    yield
+    assert cluster.switch.bytes_transferred(member) - before < LARGE / 2
+
+
+def test_volumes_move_along_and_return_incrementally(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "carrier", "bb", POOLS)
+    digest = fill(guest)
+    api.lxc("move", guest.name, "--target", "m2")
+    assert (guest.check(), guest.boots) == ("m2", 2)
+    with without_full_copy(cluster, 1):
+        api.lxc("move", guest.name, "--target", "m1", "--stateless")
+    assert (guest.check(), guest.boots) == ("m1", 3)
+    assert guest.run("md5sum /default/large") == digest
+    api.lxc("config", "set", "cluster.move_cache_expiry", "0")
+    wait_until_gone(cluster, "storage-pools/*/images/.replica-*")
+    api.lxc("config", "unset", "cluster.move_cache_expiry")
+
+
+def test_move_starts_from_the_replica_and_reverses_it(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "reversed", "bb", ["default"], PROTECTED | {"cluster.failover.standby": "m2"})
+    digest = fill(guest)
+    failover.wait_protected(api, guest.name)
+    api.post(f"{guest.url}/replica", None)
+    with without_full_copy(cluster, 2):
+        api.lxc("move", guest.name, "--target", "m2")
+        assert failover.status(api, guest.name)["replica_taken_at"]
+        assert guest.check() == "m2"
+        assert failover.wait_protected(api, guest.name)["standby"] == "m1"
+        api.post(f"{guest.url}/replica", None)
+    api.post(f"{guest.url}/failover", {})
+    assert guest.check() == "m1"
+    assert guest.run("md5sum /default/large") == digest
+
+    within(60, "m2 is the standby", lambda: failover.wait_protected(api, guest.name)["standby"] == "m2")
+    with without_full_copy(cluster, 1):  # m1 keeps its data while another member is the standby.
+        api.lxc("cluster", "evacuate", "m1", "--force")
+        assert guest.check() == "m2"
+        assert failover.wait_protected(api, guest.name)["standby"] == "m3"
+        api.lxc("cluster", "restore", "m1", "--force")
+    assert (guest.check(), guest.boots) == ("m1", 5)
+    assert failover.wait_protected(api, guest.name)["standby"] == "m2"
+    api.lxc("stop", guest.name)
+    api.put(guest.volumes[0], {"restore": "full"})
+    api.lxc("start", guest.name)
+    assert guest.run("md5sum /default/large") == digest
+
+
+@pytest.mark.parametrize(
+    ("step", "victim", "location"),
+    [("commit", 1, "m1"), ("commit", 2, "m1"), ("arrived", 1, "m2"), ("arrived", 2, "m2")],
+)
+def test_nothing_is_lost_if_a_daemon_is_killed(
+    cluster: Cluster, api: Daemon, step: str, victim: int, location: str
+) -> None:
+    guest = BootLog(api, "killed", "bb", POOLS, {"boot.autostart": "false"})
+    failover.wait_for_voters(cluster)
+    with at(cluster[2], step) as flag:
+        start_operation(cluster[1], f"{guest.url}?target=m2", MOVE)
+        within(60, "the step is reached", flag.read_text)
+        cluster[victim].kill()
+        cluster[victim].start().wait_ready()
+        if location == "m1":
+            guest.check()
+    assert (guest.check(), guest.boots) == (location, 2)
+    within(60, "the operation has ended", lambda: not cluster[1].get("/1.0/operations").get("running"))
+    failover.wait_for_voters(cluster)
+
+
+def test_cancelled_evacuation_and_restore_leave_the_container_running(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "cancelled", "bb", POOLS)
+    [row] = json.loads(api.command("cluster", "evacuation-plan", "m1", "--format", "json").stdout)
+    assert (row["action"], row["volumes"]) == ("migrate", "default/cancelled plain/cancelled")
+    for action in ("evacuate", "restore"):
+        before = (guest.check(), guest.boots)
+        with at(cluster[1], "copy") as one, at(cluster[2], "copy") as two, at(cluster[3], "copy") as three:
+            operation = start_operation(api, f"{M1}/state", {"action": action})
+            within(60, "the copy has begun", lambda: any(map(Path.read_text, (one, two, three))))
+            api.delete(operation)
+            assert result_of(api, operation)["status"] == "Cancelled"
+        assert (guest.check(), guest.boots) == before
+        api.lxc("cluster", action, "m1", "--force")
+        assert (guest.check() == "m1") == (action == "restore")
+
+
+def test_volume_that_cannot_move_is_named(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "stuck", "bb", ["plain"])
+    devices = {"plain": api.get(guest.url)["devices"]["plain"]}
+
+    def refused(message: str) -> None:
+        with pytest.raises(ApiError, match=message):
+            api.post(f"{guest.url}?target=m2", MOVE)
+
+    api.post(f"{PLAIN}?target=m2", {"name": "stuck"})
+    refused('m2 has its own volume "stuck"')
+    assert api.get(f"{M1}/evacuation")["instances"][0]["target"] == "m3"
+    api.delete(f"{PLAIN}/stuck?target=m2")
+    orphan = cluster[2].mounted / "storage-pools/plain/custom/default_stuck"
+    orphan.mkdir()
+    refused("exists already on the target")
+    wait_for_cleanup(cluster)
+    orphan.rmdir()
+    api.post(f"{PLAIN}/stuck/backups", {"name": "b0"})
+    refused("it has backups.*b0")
+    api.delete(f"{PLAIN}/stuck/backups/b0")
+    [row] = api.get(f"{M1}/evacuation?mode=live-migrate")["instances"]
+    assert row["action"] == "fail" and "cannot be live-migrated" in row["reason"]
+    api.post("/1.0/instances?target=m1", {"name": "other", "source": {"type": "none"}, "devices": devices})
+    refused("also attached to other")
+    assert (guest.check(), guest.boots) == ("m1", 1)
+
+    assert [row["action"] for row in api.get(f"{M1}/evacuation")["instances"]] == ["none", "stop"]
+    with pytest.raises(ApiError, match='"stuck" in project "default": It is stopped until.*also attached to other'):
+        api.post(f"{M1}/state", {"action": "evacuate"})
+    api.post(f"{M1}/state", {"action": "restore"})
+    assert (guest.check(), guest.boots) == ("m1", 2)
+
+
+def test_volume_of_a_profile_stays_only_if_the_target_has_its_own(api: Daemon) -> None:
+    for member in ("m1", "m2"):
+        api.post(f"{PLAIN}?target={member}", {"name": "cache", "description": member})
+    disk = {"type": "disk", "pool": "plain", "source": "cache", "path": "/cache"}
+    api.post("/1.0/profiles", {"name": "cache", "devices": {"cache": disk}})
+    api.post("/1.0/instances?target=m1", {"name": "c", "source": {"type": "none"}, "profiles": ["default", "cache"]})
+    assert api.get(f"{M1}/evacuation")["instances"][0]["target"] == "m3", "`auto` never exchanges data"
+    for member in ("m2", "m3"):
+        api.post(f"/1.0/instances/c?target={member}", MOVE)
+        volumes = api.get(f"{PLAIN}?recursion=1")
+        assert {one["description"]: one["location"] for one in volumes} == {"m1": "m1", "m2": member}
+
+
+@pytest.mark.extension("clustering_evacuation_mode")
+@pytest.mark.extension("clustering_evacuation_stop_options")
+@pytest.mark.extension("clustering_restore_skip_mode")
+def test_forced_stop_and_skipped_restore(api: Daemon) -> None:
+    guest = BootLog(api, "forced", "bb", [], {"cluster.evacuate": "migrate"})
+    with pytest.raises(ApiError, match='Invalid evacuation mode "skip"'):
+        api.post(f"{M1}/state", {"action": "evacuate", "mode": "skip"})
+    done = api.post(f"{M1}/state", {"action": "evacuate", "mode": "force-stop"})
+    assert [one["name"] for one in done["metadata"]["evacuation_stopped"]] == ["forced"]
+    api.post(f"{M1}/state", {"action": "restore", "mode": "skip"})
+    assert (api.get(M1)["status"], api.get(guest.url)["status"]) == ("Online", "Stopped")
+    api.post(f"{M1}/state", {"action": "restore"})
+    within(30, "it has booted without a shutdown", lambda: guest.run("cat /root/log").split() == ["boot", "boot"])
