@@ -12,8 +12,6 @@ from unittest.mock import patch
 
 import trio
 
-from lxdnode.node.instances.moves.target import MoveTarget
-from lxdnode.node.instances.failover.planned_moves import PlannedMoves
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import blocking_io, netlink
 from lxdnode.drivers.linux.idmap import supports_idmapped_mount
@@ -24,8 +22,10 @@ from lxdnode.node.errors import Unavailable
 from lxdnode.node.images import auto_update
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances.failover.planned_moves import PlannedMoves
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.lxc import idmap_shift
+from lxdnode.node.instances.moves.target import MoveTarget
 from lxdnode.node.instances.records import STOPPED, expand
 from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight, status_writer

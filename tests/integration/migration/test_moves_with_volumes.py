@@ -12,8 +12,7 @@ from tests.harness import failover
 from tests.harness.crash.paused_steps import at
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.images import start_operation
-from tests.harness.programs import faults
-from tests.harness.programs import patched_daemon
+from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import PREFIX
 from tests.harness.workloads.boot_log import BootLog
 

@@ -56,7 +56,7 @@ ALLOWED_CALLS = {
     "drivers/storage/btrfs/driver.py: run": "mount and umount of a pool, and what holds its volumes",
     "drivers/storage/btrfs/quotas.py: file.read_text": "the kernel's figures",
     "drivers/storage/btrfs/quotas.py: run": "the top of a volume",
-    "drivers/storage/btrfs/replicas.py: trio.Path(area.path, name, _LAYOUT).read_text": "our file beside a replica",
+    "drivers/storage/btrfs/replicas.py: trio.Path(copy, _LAYOUT).read_text": "our file beside a replica",
     "drivers/storage/btrfs/replicas.py: trio.Path(area.path, name, _LAYOUT).write_text": "the same",
     "drivers/storage/btrfs/replicas.py: unfinished.write_text": "the same",
     "drivers/storage/btrfs/streams.py: command.run": "the top of a subvolume, of which the kernel makes a stream",
