@@ -6,6 +6,7 @@ from typing import Any
 
 from lxdnode.drivers.config import Key, Table
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
+from lxdnode.drivers.network.external import balancing
 from lxdnode.drivers.network.keys import MACVLAN, NETWORK, OVERLAY, PHYSICAL
 from lxdnode.drivers.storage.keys import POOL, VOLUME, is_pool_key_of, is_volume_key_of
 from lxdnode.drivers.storage.registry import DRIVER_NAMES
@@ -41,6 +42,7 @@ ENTITIES = (
     Entity("network-macvlan", "Macvlan networks", MACVLAN, "network-conf"),
     Entity("network-overlay", "Overlay networks", OVERLAY, "network-conf"),
     Entity("network-physical", "Physical networks", PHYSICAL, "network-conf"),
+    Entity("network-load-balancer", "Load balancers", balancing.KEYS, "common"),
     Entity("storage-pool", "Storage pools", POOL, "pool-conf"),
     Entity("storage-volume", "Storage volumes", VOLUME, "volume-conf"),
 )

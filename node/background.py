@@ -9,6 +9,7 @@ from lxdnode.node.instances import logs, ports
 from lxdnode.node.instances.failover import monitor as failover_monitor
 from lxdnode.node.instances.quota_repair import repair_quotas
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.networks.external import holder as address_holder
 from lxdnode.node.networks.records import PORT_BACKLOG
 from lxdnode.node.reconcile.loop import ReconcileLoop
 from lxdnode.node.services import Services
@@ -58,6 +59,7 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         on_host("abandoned-pool-changes", partial(storage.finalize_abandoned, raft)),
         on_host("abandoned-network-changes", partial(networks.finalize_abandoned, raft)),
         on_host("static-leases", partial(networks.sync_static_leases, raft)),
+        on_host(address_holder.TASK, partial(parts.external_addresses.run, raft)),
         on_host("fan-names", partial(networks.fan_names.run, raft)),
         on_host("network-repairs", partial(networks.repairs.run, containers.runner)),
         # No event says that a pool fills up, or that the kernel has made it read-only.

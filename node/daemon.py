@@ -53,6 +53,7 @@ from lxdnode.node.local_state import LocalState
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.peers import Peers, dial_raft
 from lxdnode.node.metrics.collector import Metrics
+from lxdnode.node.networks.external.holder import ExternalAddresses
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
@@ -156,6 +157,7 @@ class _Daemon:
                 await self._wait_for_shutdown(node)
                 self._notifier.send("STOPPING=1", "STATUS=Shutting down")
                 if node.shutdown.is_set():
+                    await parts.external_addresses.shut_down()
                     await voters.hand_over(node)
                 if not (node.shutdown.is_set() and parts.containers.failover.has_replicated_containers):
                     network.close(network.addresses)
@@ -220,6 +222,7 @@ class _Daemon:
             image_replicator=ImageReplicator(node, images),
             storage=storage,
             networks=networks,
+            external_addresses=ExternalAddresses(node, containers.lease),
             containers=containers,
             cluster=Membership(node, sessions, configuration, endpoints, resources),
             cluster_leave=ClusterLeave(node, sessions, endpoints, resources),

@@ -14,6 +14,7 @@ from lxdnode.node.images.images import Images
 from lxdnode.node.images.replication import ImageReplicator
 from lxdnode.node.instances.manager import InstanceManager
 from lxdnode.node.metrics.collector import Metrics
+from lxdnode.node.networks.external.holder import ExternalAddresses
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
@@ -42,6 +43,7 @@ class Services:
     image_replicator: ImageReplicator
     storage: Storage
     networks: Networks
+    external_addresses: ExternalAddresses
     containers: InstanceManager
     cluster: Membership
     cluster_leave: ClusterLeave

@@ -12,9 +12,10 @@ from lxdnode.api.types.instances import FailoverPost
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.availability.records import Handover, VolumeRef
-from lxdnode.node.instances.failover import handover, status
+from lxdnode.node.instances.failover import bound_addresses, handover, status
 from lxdnode.node.instances.failover.replication import ReplicaRequest
 from lxdnode.node.instances.failover.status import FailoverStatus
+from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("failover", __name__)
 
@@ -29,7 +30,10 @@ blueprint = ApiBlueprint("failover", __name__)
 async def list_protected(request: ApiRequest) -> Response:
     """List the containers of all projects that have `cluster.failover=true`, with their protection and replica age."""
     view = await request.view()
-    statuses = [status.status_of(view, instance, request.node.members) for instance in status.requested(view)]
+    statuses = []
+    async for instance in Sliced(status.requested(view)):
+        statuses.append(current := status.status_of(view, instance, request.node.members))
+        current.bound_addresses = bound_addresses.describe(view, instance, request.node.members)
     return sync(sorted(statuses, key=lambda item: (item.project, item.name)))
 
 

@@ -1,57 +1,91 @@
 """The /1.0/networks/NAME/forwards endpoints (API extension `network_forward`)."""
 
+from collections.abc import Callable
+from functools import partial
 from urllib.parse import quote
 
 import msgspec
+import trio
 from quart.wrappers import Response
 
-from lxdnode.api.permissions import Permission
+from lxdnode.api.permissions import Permission, networks_owner
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import created, empty, etag_of, sync
+from lxdnode.api.responses import created, empty, etag_of, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.networks import NetworkForward, NetworkForwardPut, NetworkForwardsPost
+from lxdnode.drivers.network.external.announcement import is_in_use
+from lxdnode.node.errors import Invalid
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import forwards
-from lxdnode.node.networks.records import FORWARDS, NETWORKS, Forward
+from lxdnode.node.networks.external import moves
+from lxdnode.node.networks.external.records import HOLDINGS
+from lxdnode.node.networks.external.status import location_of
+from lxdnode.node.networks.records import FORWARDS, NETWORKS, OVERLAY, Forward, Network
 from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("network_forwards", __name__)
 
 _ALL, _ONE = "/1.0/networks/<name>/forwards", "/1.0/networks/<name>/forwards/<address>"
-_EXTENSION = "network_forward"
-_ADMIN = Permission.ADMIN
-"""All projects share the networks, and forwards reveal the addresses and services of other projects."""
+_read = partial(blueprint.api_route, permission=Permission.VIEW_OWN_NETWORKS, extension="network_forward", target=True)
+_write = partial(_read, permission=Permission.EDIT_NETWORKS)
 
 
-@blueprint.api_route("GET", _ALL, response=list[NetworkForward], permission=_ADMIN, extension=_EXTENSION, target=True)
+@_read("GET", _ALL, response=list[NetworkForward])
 async def list_forwards(request: ApiRequest) -> Response:
     """List a network's forwards on all members, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    records = [record for _key, record in view.all(FORWARDS, _network(request, view))]
-    return sync([_render(view, one) if request.recursion else _url(request, one.listen_address) for one in records])
+    return sync_list(
+        _render(view, record) if request.recursion else address_url(request, "forwards", record.listen_address)
+        for _key, record in view.all(FORWARDS, network_of(request, view)[0])
+    )
 
 
-@blueprint.api_route("POST", _ALL, body=NetworkForwardsPost, permission=_ADMIN, extension=_EXTENSION, target=True)
+@_write("POST", _ALL, body=NetworkForwardsPost)
 async def create_forward(request: ApiRequest) -> Response:
-    """Create a forward on the member `target`, or on this member."""
+    """Create a forward: on a bridge for the member `target` or this member, and on an overlay for the cluster."""
     body = await request.json(NetworkForwardsPost)
 
-    def create(tx: Tx) -> tuple[str, str]:
+    def create(tx: Tx) -> str:
+        id, network = network_of(request, tx)
+        if network.type == OVERLAY and request.target(tx):
+            raise Invalid('A forward on an overlay has no target: omit it, and use "lxd-node address move" afterwards')
         record = Forward(
             listen_address=body.listen_address,
-            member=request.target(tx) or request.node.member,
+            member=0 if network.type == OVERLAY else request.target(tx) or request.node.member,
             description=body.description,
             config=body.config,
             ports=body.ports or [],
         )
-        return (network := _network(request, tx)), forwards.create(tx, network, record)
+        return forwards.create(tx, id, record)
 
-    network, address = await request.transact(create)
-    await request.services.networks.await_changed(network)
-    return created(_url(request, address))
+    id, network = network_of(request, await request.view())
+    if network.type == OVERLAY:
+        address = await create_listener(request, create)
+    else:
+        address = await request.transact(create)
+        await request.services.networks.await_changed(id)
+    return created(address_url(request, "forwards", address))
 
 
-@blueprint.api_route("GET", _ONE, response=NetworkForward, permission=_ADMIN, extension=_EXTENSION, target=True)
+async def create_listener(request: ApiRequest, create: Callable[[Tx], str]) -> str:
+    """Commit the creation of an overlay's forward or load balancer, and wait until a member answers for its address.
+
+    Args:
+        create: Transaction function that returns the listen address, which is returned in turn.
+
+    Raises:
+        Invalid: Another machine has the address.
+    """
+    view = await request.view()
+    address = await request.node.store.evaluate(create)  # A client may have only its own addresses probed.
+    if not view.get(HOLDINGS, address) and await trio.to_thread.run_sync(is_in_use, address):
+        raise Invalid(f"The listen address {address} is in use by a machine on the network. Choose an unused address")
+    await request.transact(create, pure=True)
+    await moves.wait_until_applied(request.node, address)
+    return address
+
+
+@_read("GET", _ONE, response=NetworkForward)
 async def show_forward(request: ApiRequest) -> Response:
     """Get a forward and its ETag. `target` is required if several members forward that address."""
     view = await request.view()
@@ -59,13 +93,13 @@ async def show_forward(request: ApiRequest) -> Response:
     return sync(_render(view, record), etag=etag_of(record))
 
 
-@blueprint.api_route("PUT", _ONE, body=NetworkForwardPut, permission=_ADMIN, extension=_EXTENSION, target=True)
-@blueprint.api_route("PATCH", _ONE, body=NetworkForwardPut, permission=_ADMIN, extension=_EXTENSION, target=True)
+@_write("PUT", _ONE, body=NetworkForwardPut)
+@_write("PATCH", _ONE, body=NetworkForwardPut)
 async def change_forward(request: ApiRequest) -> Response:
     """Replace a forward's description, config and ports. PATCH merges config, and keeps omitted ports."""
     body, merges = await request.json(NetworkForwardPut), request.method == "PATCH"
 
-    def change(tx: Tx) -> str:
+    def change(tx: Tx) -> tuple[str, Forward]:
         network, old = _find(request, tx)
         request.check_etag(etag_of(old))
         config = (old.config if merges else {}) | body.config
@@ -73,39 +107,48 @@ async def change_forward(request: ApiRequest) -> Response:
         forwards.put(
             tx, network, msgspec.structs.replace(old, description=body.description, config=config, ports=ports)
         )
-        return network
+        return network, old
 
-    await request.services.networks.await_changed(await request.transact(change))
+    await _wait_until_applied(request, *await request.transact(change, pure=True))
     return empty()
 
 
-@blueprint.api_route("DELETE", _ONE, permission=_ADMIN, extension=_EXTENSION, target=True)
+@_write("DELETE", _ONE)
 async def delete_forward(request: ApiRequest) -> Response:
     """Delete a forward, and close its connections."""
 
-    def delete(tx: Tx) -> str:
+    def delete(tx: Tx) -> tuple[str, Forward]:
         network, record = _find(request, tx)
         forwards.delete(tx, network, record)
-        return network
+        return network, record
 
-    await request.services.networks.await_changed(await request.transact(delete))
+    await _wait_until_applied(request, *await request.transact(delete))
     return empty()
 
 
-def _network(request: ApiRequest, view: View) -> str:
-    return view.get_by_name(NETWORKS, request.arguments["name"])[0]
+async def _wait_until_applied(request: ApiRequest, network: str, record: Forward) -> None:
+    if record.member:
+        await request.services.networks.await_changed(network)
+    else:
+        await moves.wait_until_applied(request.node, record.listen_address)
+
+
+def network_of(request: ApiRequest, view: View) -> tuple[str, Network]:
+    """Return the ID and the record of the network in a request's path, or raise NotFound."""
+    return view.get_by_name(NETWORKS, request.arguments["name"], networks_owner(request))
 
 
 def _find(request: ApiRequest, view: View) -> tuple[str, Forward]:
     """Return the ID of the network in the request's path, and the forward."""
-    network = _network(request, view)
+    network = network_of(request, view)[0]
     return network, forwards.find(view, network, request.arguments["address"], request.target(view))
 
 
 def _render(view: View, record: Forward) -> NetworkForward:
-    location = name_of(view, record.member)
+    location = name_of(view, record.member) if record.member else location_of(view, record.listen_address)
     return NetworkForward(record.description, record.config, record.ports, record.listen_address, location)
 
 
-def _url(request: ApiRequest, address: str) -> str:
-    return f"/1.0/networks/{quote(request.arguments['name'])}/forwards/{quote(address, safe=':')}"
+def address_url(request: ApiRequest, collection: str, address: str) -> str:
+    """Return the URL of a listen address in the `forwards` or `load-balancers` of the request's network."""
+    return f"/1.0/networks/{quote(request.arguments['name'])}/{collection}/{quote(address, safe=':')}"

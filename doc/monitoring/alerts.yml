@@ -174,6 +174,15 @@ groups:
           summary: Container {{ $labels.name }} is down, and has not started on another member
           description: lxd-node failover list shows the reason.
 
+      - alert: LxdNodeAddressDown
+        expr: max by (job, project, address) (lxd_node_external_address_up) == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: No member is known to answer for the external address {{ $labels.address }}
+          description: lxd-node address list shows the reason.
+
       - alert: LxdNodeReplicaOld
         expr: lxd_node_failover_replica_late == 1
         for: 5m

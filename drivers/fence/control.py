@@ -1,4 +1,4 @@
-"""The daemon's side of the fence: start its process, set the deadline and register containers."""
+"""The daemon's side of the fence: start its process, set the deadline and register containers and addresses."""
 
 import fcntl
 import hashlib
@@ -11,7 +11,7 @@ import trio
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.fence import process
-from lxdnode.drivers.fence.process import ARMED, DEADLINE, FENCED, PROCESS
+from lxdnode.drivers.fence.process import ADDRESSES, ARMED, DEADLINE, FENCED, PROCESS
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 
 _RUNTIME = Path("/run/lxd-node-fence")
@@ -32,6 +32,16 @@ class Fence:
     def __init__(self, state: Path) -> None:
         boot = Path("/proc/sys/kernel/random/boot_id").read_bytes()  # A deadline is meaningless after a reboot.
         self.directory = _RUNTIME / hashlib.sha256(boot + bytes(state.resolve())).hexdigest()[:32]
+
+    @property
+    def announcements(self) -> Path:
+        """A directory for this boot's external addresses, with or without a lease. `stop` leaves it alone."""
+        return self.directory.with_suffix(".addresses")
+
+    @property
+    def withdraws_addresses(self) -> bool:
+        """Whether the running process knows external addresses. One that an older daemon has started does not."""
+        return (self.directory / ADDRESSES).exists()
 
     def running(self) -> Watchdog | None:
         """Return the watchdog of the running fence process, or None if no such process runs."""
@@ -92,6 +102,18 @@ class Fence:
         for name in (ARMED, FENCED):
             (self.directory / name / id).unlink(missing_ok=True)
 
+    def arm_address(self, address: str, withdrawal: bytes) -> None:
+        """Have rtnetlink requests sent at the deadline, and then repeatedly until the lease is renewed."""
+        self._write(self.directory / ADDRESSES / address, withdrawal)
+
+    def disarm_address(self, address: str) -> None:
+        """Forget an external address."""
+        (self.directory / ADDRESSES / address).unlink(missing_ok=True)
+
+    def addresses(self) -> set[str]:
+        """Return the external addresses that are armed."""
+        return self._names(ADDRESSES)
+
     def registered(self) -> set[str]:
         """Return the IDs of the containers that are armed or fenced."""
         return self._names(ARMED) | self._names(FENCED)  # In this order, because files move from the first.
@@ -103,7 +125,7 @@ class Fence:
     def _names(self, kind: str) -> set[str]:
         return {file.name for file in self.directory.glob(f"{kind}/*")}
 
-    def _write(self, file: Path, text: str) -> None:
+    def _write(self, file: Path, content: str | bytes) -> None:
         new = self.directory / ".new"
-        new.write_text(text)
+        new.write_bytes(content.encode() if isinstance(content, str) else content)
         new.rename(file)

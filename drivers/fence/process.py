@@ -1,4 +1,4 @@
-"""The fence process, which kills the registered containers once the lease's deadline has passed.
+"""The fence process, which kills the registered containers and withdraws the addresses when the lease runs out.
 
 Usage: `python -I -S process.py DIRECTORY [WATCHDOG]`. It returns when the fence is running in the background.
 
@@ -9,6 +9,7 @@ other when that one dies. Both exit when their file `process` is deleted or repl
 The files in DIRECTORY are:
     deadline: The end of the lease in seconds of CLOCK_BOOTTIME, which counts suspend and ignores the wall clock.
     armed/ID: The name of a protected container's cgroup. The fence moves the file to `fenced/` before it kills.
+    addresses/ADDRESS: The rtnetlink requests that withdraw an external address.
     process: The watchdog's timeout in seconds and its path. The running pair holds a lock on this file.
 """
 
@@ -26,6 +27,7 @@ from contextlib import suppress
 from pathlib import Path
 
 DEADLINE, ARMED, FENCED, PROCESS = "deadline", "armed", "fenced", "process"
+ADDRESSES = "addresses"
 _TICK = 0.5
 """Seconds between passes, each of which feeds the watchdog and notices a deadline that was brought forward."""
 _MAX_ROUNDS = 3
@@ -51,10 +53,13 @@ def read_deadline(directory: Path) -> float:
 
 
 def fence_all(directory: Path) -> None:
-    """Mark all armed containers as fenced, and kill their processes.
+    """Withdraw the external addresses, mark all armed containers as fenced, and kill their processes.
 
     A start checks its file in `armed/` after it has created its first process. It therefore either fails or is killed.
     """
+    for file in _files(directory / ADDRESSES):
+        with suppress(OSError), socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, socket.NETLINK_ROUTE) as kernel:
+            kernel.send(file.read_bytes())
     for armed in _files(directory / ARMED):
         with suppress(FileNotFoundError):
             armed.rename(directory / FENCED / armed.name)
@@ -156,6 +161,7 @@ class _Fence:
         fcntl.flock(self._lock, fcntl.LOCK_EX)
         os.write(self._lock, f"{timeout} {watchdog_path}".encode())
         new.rename(directory / PROCESS)
+        (directory / ADDRESSES).mkdir(mode=0o700, exist_ok=True)
         self._timer = -1
         self._twin: socket.socket | None = None
         self._is_terminated = False

@@ -126,8 +126,8 @@ def set_ingress_filter(index: int, steps: Sequence[bytes]) -> None:
     queue = struct.pack("=4xiIII", index, _INGRESS, _INGRESS_PARENT, 0)
     first = struct.pack("=4xiIII", index, 1, _INGRESS, 1 << 16 | socket.htons(_ETH_P_ALL))
     with KernelSocket() as sock:
-        _request(sock, _RTM_NEWQDISC, _REPLACE, queue + attribute(_TCA_KIND, b"ingress\0"))
-        _request(sock, _RTM_NEWTFILTER, _REPLACE, first + attribute(_TCA_KIND, b"bpf\0") + options)
+        request(sock, _RTM_NEWQDISC, _REPLACE, queue + attribute(_TCA_KIND, b"ingress\0"))
+        request(sock, _RTM_NEWTFILTER, _REPLACE, first + attribute(_TCA_KIND, b"bpf\0") + options)
 
 
 def altnames(index: int) -> list[bytes]:
@@ -210,17 +210,17 @@ def _changes(index: int, wanted: dict[int, bytes]) -> bytes:
 def _link(index: int) -> tuple[int, dict[int, bytes]]:
     """Return an interface's flags and attributes, with the alias in the form that the kernel accepts."""
     with KernelSocket() as sock:
-        body = _request(sock, _RTM_GETLINK, _REQUEST, struct.pack("=4xi8x", index))
+        body = request(sock, _RTM_GETLINK, _REQUEST, struct.pack("=4xi8x", index))
     link = dict(_attributes(body, 16))
     return struct.unpack_from("=8xI", body)[0], link | {_IFLA_IFALIAS: link.get(_IFLA_IFALIAS, b"").rstrip(b"\0")}
 
 
 def _change_link(kind: int, index: int, attributes: bytes, flags: int = 0, mask: int = 0) -> None:
     with KernelSocket() as sock:
-        _request(sock, kind, _REQUEST_ACK, struct.pack("=4xiII", index, flags & mask, mask) + attributes)
+        request(sock, kind, _REQUEST_ACK, struct.pack("=4xiII", index, flags & mask, mask) + attributes)
 
 
-def _request(sock: KernelSocket, kind: int, flags: int, body: bytes) -> bytes:
+def request(sock: KernelSocket, kind: int, flags: int, body: bytes) -> bytes:
     """Send a netlink request and return the body of its single reply."""
     sock.send(struct.pack("=IHHII", 16 + len(body), kind, flags, 1, 0) + body)
     data, _ = sock.recvfrom(_RECEIVE_SIZE)

@@ -2,12 +2,13 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
 from itertools import chain, pairwise
 from typing import NamedTuple
 
 import msgspec
 
+from lxdnode.drivers.network import fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.network.port_ranges import parse_port_ranges
 
@@ -54,6 +55,8 @@ def check(forward: Forward, config: Mapping[str, str]) -> None:
     """Raise ValueError unless a forward is valid for the bridge with the configuration `config`."""
     listen = parse_address(forward.listen_address, "listen address")
     key = f"ipv{listen.version}.address"
+    if fan.is_fan(config):
+        config = {"ipv4.address": str(fan.overlay_of(config))}
     if not is_set(config, key):
         raise ValueError(f"Cannot forward {listen}: the network has no {key}")
     subnet = ip_interface(config[key]).network
@@ -71,25 +74,30 @@ def check(forward: Forward, config: Mapping[str, str]) -> None:
 
 def _check_ports(ports: Sequence[Port]) -> None:
     taken: dict[str, list[range]] = {"tcp": [], "udp": []}
-    remapped = 0
     for port in ports:
         if port.protocol not in taken:
             raise ValueError(f'Invalid protocol "{port.protocol}": it must be tcp or udp')
-        listening, targets = parse_port_ranges(port.listen_port), parse_port_ranges(port.target_port)
-        if not listening:
+        if not (listening := parse_port_ranges(port.listen_port)):
             raise ValueError("Missing listen port")
-        count = sum(map(len, targets))
-        if count not in (0, 1, sum(map(len, listening))):
-            raise ValueError("The target port must be empty, a single port, or as many ports as the listen port has")
-        remapped += count if count > 1 else 0
         taken[port.protocol] += listening
-    if remapped > _MAX_REMAPPED:
-        raise ValueError(f"At most {_MAX_REMAPPED} target ports can be listed: omit them to keep the listen ports")
+    check_target_ports(ports)
     for protocol, ranges in taken.items():
         ranges.sort(key=lambda ports: ports.start)
         for earlier, later in pairwise(ranges):
             if later.start < earlier.stop:
                 raise ValueError(f"Duplicate listen port {later.start} for protocol {protocol}")
+
+
+def check_target_ports(ports: Iterable[Port]) -> None:
+    """Raise ValueError unless the target ports of one listen address fit their listen ports."""
+    remapped = 0
+    for port in ports:
+        count = sum(map(len, parse_port_ranges(port.target_port)))
+        if count not in (0, 1, sum(map(len, parse_port_ranges(port.listen_port)))):
+            raise ValueError("The target port must be empty, a single port, or as many ports as the listen port has")
+        remapped += count if count > 1 else 0
+    if remapped > _MAX_REMAPPED:
+        raise ValueError(f"At most {_MAX_REMAPPED} target ports can be listed: omit them to keep the listen ports")
 
 
 def captures(forward: Forward, tcp_port: int) -> bool:
@@ -124,14 +132,18 @@ def destination_rules(forwards: Iterable[Forward]) -> Iterator[str]:
 def hairpin_rules(config: Mapping[str, str], forwards: Iterable[Forward]) -> Iterator[str]:
     """Yield the nftables rules that let the bridge's own containers use its forwards.
 
-    Their source address is translated too, because the target would otherwise reply directly.
+    Their source address is translated too, because the target would otherwise reply directly. So is that of any
+    client of a fan's container on another host, which would reply through that host.
     """
     for forward in forwards:
         version = ip_address(forward.listen_address).version
         if (forward.ports or forward.default_target) and is_set(config, f"ipv{version}.address"):
             family, subnet = _FAMILY[version], ip_interface(config[f"ipv{version}.address"]).network
-            between = f"{family} saddr {subnet} {family} daddr {subnet}"
-            yield f"{between} ct status dnat ct original {family} daddr {forward.listen_address} masquerade"
+            action = f"ct status dnat ct original {family} daddr {forward.listen_address} masquerade"
+            yield f"{family} saddr {subnet} {family} daddr {subnet} {action}"
+            if fan.is_fan(config):
+                local = ip_network((ip_interface(config["ipv4.address"]).ip, 24), strict=False)
+                yield f"ip daddr {subnet} ip daddr != {local} {action}"
 
 
 class Translation(NamedTuple):

@@ -1,4 +1,4 @@
-"""Find out with ARP and NDP whether other hosts on a link use given IP addresses."""
+"""Find out with ARP and NDP whether other hosts on a link use given IP addresses, and advertise addresses."""
 
 import select
 import socket
@@ -17,6 +17,23 @@ _ARP_REQUEST = struct.pack("!HHBBH", 1, 0x0800, 6, 4, 1)
 _SOLICITATION, _ADVERTISEMENT = 135, 136
 _SOLICITED_NODES = ip_address("ff02::1:ff00:0").packed[:13]
 _SOURCE_HWADDR_OPTION = b"\x01\x01"
+_TARGET_HWADDR_OPTION = b"\x02\x01"
+_OVERRIDE = 0x20
+
+
+def advertise(interface: str, hwaddr: str, address: str) -> None:
+    """Make the neighbours on a host interface update their entries for an address. Raises OSError."""
+    target = ip_address(address)
+    own = bytes.fromhex(hwaddr.replace(":", ""))
+    if target.version == 4:
+        with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
+            request = _ARP_REQUEST + own + target.packed + bytes(6) + target.packed
+            sock.sendto(request, (interface, _ETH_P_ARP, 0, 0, b"\xff" * 6))
+        return
+    with socket.socket(socket.AF_INET6, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMPV6) as sock:
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
+        message = struct.pack("!B3xB3x", _ADVERTISEMENT, _OVERRIDE) + target.packed + _TARGET_HWADDR_OPTION + own
+        sock.sendto(message, ("ff02::1", 0, 0, socket.if_nametoindex(interface)))
 
 
 def find_used(interface: str, addresses: Collection[str]) -> str | None:

@@ -13,6 +13,7 @@ _EXIT_FAILED, _EXIT_BEHIND, _EXIT_INTERRUPTED = 1, 2, 130
 _PRECONDITION = 412
 _MODULES = {
     "activateifneeded": "activation",
+    "address": "addresses",
     "adopt": "orphans",
     "certificate": "certificates",
     "cluster": "cluster",
@@ -23,6 +24,7 @@ _MODULES = {
     "forget": "orphans",
     "history": "history",
     "init": "init",
+    "load-balancer": "load_balancers",
     "placement-group": "placement_groups",
     "shutdown": "daemon",
     "store": "database",

@@ -6,9 +6,10 @@ from urllib.parse import quote
 
 import click
 
+from lxdnode.node.cli.addresses import ADDRESSES
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import format_option, progress, show
+from lxdnode.node.cli.output import escape_unprintable, format_option, progress, show
 
 _COLUMNS = ("project", "name", "location", "status", "standby", "replica_age", "message")
 
@@ -22,8 +23,17 @@ def failover() -> None:
 @directory_option
 @format_option
 def list_containers(directory: str | None, style: str) -> None:
-    """List the containers with cluster.failover=true, and the age of their replicas in seconds."""
-    show(Client(state_directory(directory)).request("GET", "/1.0/cluster/failover"), _COLUMNS, style)
+    """List the containers with cluster.failover=true, and the age of their replicas in seconds.
+
+    Below the table are the addresses that would not follow their container to another member.
+    """
+    rows = Client(state_directory(directory)).request("GET", "/1.0/cluster/failover")
+    show(rows, _COLUMNS, style)
+    bound = [f"{row['project']}/{row['name']}: {phrase}" for row in rows for phrase in row.get("bound_addresses", ())]
+    if bound and style == "table":
+        click.echo("These addresses would not follow their container. Those on an overlay network do:")
+        for line in bound:
+            click.echo(f"  {escape_unprintable(line)}")
 
 
 @failover.command()
@@ -70,7 +80,7 @@ def force(directory: str | None, project: str, yes: bool, name: str) -> None:
 @failover.command()
 @directory_option
 def drain(directory: str | None) -> None:
-    """Move this member's running protected containers to other members, with all of their data.
+    """Move this member's running protected containers, with all of their data, and its external addresses.
 
     Each is shut down, replicated and started again. One that cannot be moved without a loss keeps running here.
     "systemctl stop lxd-node" does this first.
@@ -92,6 +102,13 @@ def drain(directory: str | None) -> None:
                 if client.request("GET", url("state"))["failover"]["location"] == status["location"]:
                     raise ApiError(f'Container "{status["name"]}" did not start on its standby, and has come back')
                 click.echo(f"Moved {status['name']} of project {status['project']}")
+        except ApiError as error:
+            errors.append(str(error))
+    for held in client.request("GET", ADDRESSES):
+        try:
+            if (held["location"], held["status"]) == (server["environment"]["server_name"], "Protected"):
+                client.request("POST", f"{ADDRESSES}/{held['address']}", {})
+                click.echo(f"Moved the address {held['address']}")
         except ApiError as error:
             errors.append(str(error))
     if errors:

@@ -34,7 +34,9 @@ def list_groups(directory: str | None, project: str, style: str) -> None:
 @click.argument("settings", nargs=-1, metavar="KEY=VALUE...")
 def create(directory: str | None, project: str, name: str, settings: tuple[str, ...]) -> None:
     """Create the group NAME, with policy=spread or compact, and rigor=strict or permissive."""
-    Client(state_directory(directory)).request("POST", _url(project), {"name": name, "config": _config(settings)})
+    Client(state_directory(directory)).request(
+        "POST", _url(project), {"name": name, "config": parse_settings(settings)}
+    )
 
 
 @placement_group.command("set")
@@ -44,7 +46,7 @@ def create(directory: str | None, project: str, name: str, settings: tuple[str, 
 @click.argument("settings", nargs=-1, required=True, metavar="KEY=VALUE...")
 def set_keys(directory: str | None, project: str, name: str, settings: tuple[str, ...]) -> None:
     """Change keys of the group NAME. No instance is moved."""
-    Client(state_directory(directory)).request("PATCH", _url(project, name), {"config": _config(settings)})
+    Client(state_directory(directory)).request("PATCH", _url(project, name), {"config": parse_settings(settings)})
 
 
 @placement_group.command()
@@ -56,7 +58,8 @@ def delete(directory: str | None, project: str, name: str) -> None:
     Client(state_directory(directory)).request("DELETE", _url(project, name))
 
 
-def _config(settings: tuple[str, ...]) -> dict[str, str]:
+def parse_settings(settings: tuple[str, ...]) -> dict[str, str]:
+    """Parse arguments of the form KEY=VALUE."""
     for setting in settings:
         if "=" not in setting:
             raise click.UsageError(f'Write "{setting}" as KEY=VALUE')

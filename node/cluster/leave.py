@@ -18,6 +18,7 @@ from lxdnode.node.instances.failover import db as failover_db
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.members import db as member_db
+from lxdnode.node.networks import forwards
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
@@ -155,6 +156,7 @@ class ClusterLeave:
         for id in disowned:
             if tx.get(CONTAINERS, id):
                 failover_db.keep_stopped(tx, id)
+        forwards.delete_external(tx)
         member_db.make_standalone(tx, node.member)
         ports.update_after_recovery(tx)
         change = tx.transaction("leave", "leave the cluster", node.member)

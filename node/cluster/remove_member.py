@@ -18,6 +18,7 @@ from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, Member
+from lxdnode.node.networks.external import moves as address_moves
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
@@ -142,6 +143,8 @@ class MemberRemovals:
             requestor=requestor,
             request="remove member",
         )
+        if not force:
+            await address_moves.wait_until_left(node, departing.number)
         await self._wait_until(
             lambda: not self._is_voter(departing.number), f"{departing.name} did not give up its vote"
         )

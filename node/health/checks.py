@@ -10,7 +10,14 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import error_message, is_internal_error
-from lxdnode.node.health import cluster_checks, failover_checks, host_checks, project_checks, resource_checks
+from lxdnode.node.health import (
+    address_checks,
+    cluster_checks,
+    failover_checks,
+    host_checks,
+    project_checks,
+    resource_checks,
+)
 from lxdnode.node.health.findings import Context, Finding, Report, Skip
 from lxdnode.node.members.records import is_witness
 from lxdnode.node.store.tables import View
@@ -43,6 +50,7 @@ CHECKS: dict[str, Check] = {
     "image-copies": cluster_checks.check_image_copies,
     "certificates": _in_thread(cluster_checks.check_certificates),
     "failover": failover_checks.check_failover,
+    "external-addresses": address_checks.check_external_addresses,
     "disk-space": resource_checks.check_disk_space,
     "storage-pools": resource_checks.check_pools,
     "orphaned-volumes": resource_checks.check_orphans,

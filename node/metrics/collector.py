@@ -23,6 +23,8 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import EVACUATED, ONLINE, daemon_version, member_status
 from lxdnode.node.metrics import instances
 from lxdnode.node.metrics.exposition import Samples
+from lxdnode.node.networks.external.records import holding_of, services
+from lxdnode.node.networks.external.status import Candidates
 from lxdnode.node.operations.operations import CANCELLED, FAILURE, STATUSES, SUCCESS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -85,6 +87,7 @@ class Metrics:
         self._add_raft(samples)
         self._add_members(samples)
         self._add_failover(samples)
+        self._add_external_addresses(samples)
         certificates = self._certificates()
 
         def finish() -> Samples:
@@ -176,6 +179,16 @@ class Metrics:
         for instance in (expand(view, id) for id in sorted(leased) if view.get(CONTAINERS, id)):
             is_down = failover_status.is_down(view, instance, members)
             samples.add("lxd_node_failover_down", is_down, instance.name, instance.project)
+
+    def _add_external_addresses(self, samples: Samples) -> None:
+        view = self._node.store.view()
+        for status in map(Candidates(view, self._node.members).status, services(view)):
+            labels = (status.address, status.network, status.project)
+            holding = holding_of(view, status.address)
+            if self._node.log.is_leader:
+                samples.add("lxd_node_external_address_up", status.status != "Down" and holding.applied > 0, *labels)
+            if holding.member == self._node.member:
+                samples.add("lxd_node_external_address_protected", status.status == "Protected", *labels)
 
     def _certificates(self) -> list[tuple[str, str, str]]:
         """Return (type, fingerprint, PEM text) for this server's certificates and those in the trust store."""

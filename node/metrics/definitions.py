@@ -97,6 +97,18 @@ MEMBER_METRICS = (
         ("name", "project", "standby"),
         "Age of the newest complete replica of one of this member's containers.",
     ),
+    Metric(
+        "lxd_node_external_address_up",
+        "gauge",
+        ("address", "network", "project"),
+        "1 if a member answers for the address of an overlay's forward or load balancer. Only the leader reports it.",
+    ),
+    Metric(
+        "lxd_node_external_address_protected",
+        "gauge",
+        ("address", "network", "project"),
+        "1 if an external address that this member holds would fail over.",
+    ),
     Metric("lxd_node_member_online", "gauge", ("member",), "1 if a member is online, as in `lxc cluster list`."),
     Metric(
         "lxd_node_member_clock_skew_seconds",

@@ -11,6 +11,7 @@ from lxdnode.drivers.network import keys
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import used_by
+from lxdnode.node.networks.external.records import LOAD_BALANCERS
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.networks.records import FORWARDS, NETWORKS, OVERLAY, PORTS, Network, network_project
 from lxdnode.node.projects.records import container_url, get_project, with_project
@@ -113,7 +114,10 @@ def _internal(network: Network, address: str, url: str, kind: str, hwaddr: str =
 
 
 def _external(view: View, id: str, network: Network) -> Iterator[NetworkAllocation]:
-    listen_addresses = {"forward": {forward.listen_address for _key, forward in view.all(FORWARDS, id)}}
+    listen_addresses = {
+        "forward": {forward.listen_address for _key, forward in view.all(FORWARDS, id)},
+        "load-balancer": set(view.raw_records(LOAD_BALANCERS.name, id)),
+    }
     for kind, addresses in listen_addresses.items():
         for address in sorted(addresses):
             url = _url(network, f"{kind}s", address)

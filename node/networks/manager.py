@@ -31,6 +31,7 @@ from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
 from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, expand, pause_between_scans
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import acls, db, forwards, nic_acls, used_by
+from lxdnode.node.networks.external import db as external_db
 from lxdnode.node.networks.fan_names import FanNames
 from lxdnode.node.networks.records import FAN_LEASES, FORWARDS, NETWORKS, NOUN, Network, find_bridge
 from lxdnode.node.networks.repairs import NetworkRepairer
@@ -109,6 +110,7 @@ class Networks(ResourceReconciler[Network]):
         """Delete a removed member's state, forwards and leases from every network."""
         for id, _network in tx.all(NETWORKS):
             forwards.delete_all(tx, id, number)
+        external_db.remove_member(tx, number)
         if tx.get(FAN_LEASES, str(number)) is not None:
             tx.delete(FAN_LEASES, str(number))
         super().remove_member(tx, number)

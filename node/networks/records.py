@@ -110,7 +110,7 @@ class PortBacklog(Record, frozen=True):
 
 
 class Forward(Record, frozen=True):
-    """Database record of a network forward on the member with the ID `member`, grouped by network ID."""
+    """Database record of a forward on the member with the ID `member` (0 on an overlay), grouped by network ID."""
 
     listen_address: str = ""
     member: int = 0

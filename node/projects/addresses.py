@@ -17,6 +17,7 @@ from lxdnode.node.errors import Forbidden
 from lxdnode.node.http.destinations import DestinationFilter, Subnet
 from lxdnode.node.instances.records import CONTAINERS, STATUS, Devices, Instance, Status, devices_of, profile_users
 from lxdnode.node.members.db import members
+from lxdnode.node.networks.external.records import LOAD_BALANCERS
 from lxdnode.node.networks.records import FORWARDS, NETWORKS, OVERLAY, is_on_overlay
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import ALLOCATION_LOCKS, PROJECTS, find_project
@@ -156,7 +157,7 @@ class _SubnetCache:
         self._subnets = frozenset[Subnet]()
 
     def get(self, view: View) -> frozenset[Subnet]:
-        names = (CONTAINERS.name, PROFILES.name, NETWORKS.name, FORWARDS.name)
+        names = (CONTAINERS.name, PROFILES.name, NETWORKS.name, FORWARDS.name, LOAD_BALANCERS.name)
         tables: list[object] = [view.state.tables.get(name) for name in names]
         if list(map(id, tables)) != list(map(id, self._tables)):
             self._subnets = frozenset(filter(None, _container_subnets(view)))
@@ -179,6 +180,7 @@ def _container_subnets(view: View) -> Iterable[Subnet | None]:
         if network.type != OVERLAY:  # Hosts have no route to its subnets, which a restricted client may choose.
             yield from (_subnet(item) for key in _IP_KEYS for item in split_list(network.config.get(key, "")))
         yield from (_subnet(forward.listen_address) for _key, forward in view.all(FORWARDS, id))
+        yield from map(_subnet, view.raw_records(LOAD_BALANCERS.name, id))
         if fan.is_fan(network.config):
             yield fan.overlay_of(network.config)
     for _id, container in view.all(CONTAINERS):

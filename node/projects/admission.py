@@ -14,7 +14,14 @@ from lxdnode.node.images.records import IMAGES
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Config, Devices, Expanded, expand, overlay
 from lxdnode.node.networks.records import ACLS, NETWORKS
 from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.projects import addresses, limits, network_restrictions, record_budget, restrictions
+from lxdnode.node.projects import (
+    addresses,
+    external_addresses,
+    limits,
+    network_restrictions,
+    record_budget,
+    restrictions,
+)
 from lxdnode.node.projects.records import (
     ALLOCATION_LOCKS,
     HELD_ALLOCATIONS,
@@ -46,6 +53,7 @@ def check_transaction(tx: Tx) -> None:
     _Admission(tx).check()
     if not tx.is_mandatory:
         addresses.check_transaction(tx)
+        external_addresses.check_transaction(tx)
         record_budget.check_transaction(tx)
 
 

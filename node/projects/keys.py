@@ -1,7 +1,9 @@
 """The configuration keys of projects."""
 
 import re
+from contextlib import suppress
 from dataclasses import replace
+from ipaddress import IPv4Network, IPv6Network, ip_network
 
 from lxdnode.drivers.config import Key, Table, boolean, one_of, only_for, size, split_list, uint32
 from lxdnode.node.budgets import LOGS, RECORDS
@@ -25,6 +27,25 @@ _SERVER_OVERRIDES = {
 """The server keys that a project can override, and the API extensions that introduced this."""
 
 _BLOCKED_DEVICES = ("gpu", "infiniband", "pci", "proxy", "unix-block", "unix-char", "unix-hotplug", "usb")
+SUBNETS = "restricted.networks.subnets"
+ADDRESS_LIMIT = "limits.networks.external_addresses"
+RESTRICTED_ADDRESS_LIMIT = 32
+
+
+def parse_granted_subnet(item: str) -> IPv4Network | IPv6Network:
+    """Parse an address or a subnet, or raise ValueError. It may follow LXD's prefix `UPLINK:`, a mere label."""
+    label, _, rest = item.partition(":")
+    with suppress(ValueError):
+        return ip_network(item)
+    with suppress(ValueError):
+        if "." in rest or not re.fullmatch("[0-9a-fA-F]{0,4}", label):  # Otherwise it starts a bad IPv6 subnet.
+            return ip_network(rest)
+    raise ValueError(f'Invalid subnet "{item}": expected an address, or a subnet such as 192.0.2.64/28')
+
+
+def _granted_subnets(value: str) -> None:
+    for item in split_list(value):
+        parse_granted_subnet(item)
 
 
 def parse_id_ranges(value: str) -> list[range]:
@@ -103,6 +124,12 @@ PROJECT_KEYS = Table(
             doc=f"Maximum number of networks. {RESTRICTED_NETWORKS} if unset in a restricted project",
         ),
         Key(
+            ADDRESS_LIMIT,
+            uint32,
+            doc="Maximum number of forwards and load balancers on overlays. "
+            f"{RESTRICTED_ADDRESS_LIMIT} if unset in a restricted project",
+        ),
+        Key(
             "limits.processes",
             uint32,
             extension="projects_limits",
@@ -154,6 +181,11 @@ PROJECT_KEYS = Table(
             extension="projects_networks_restricted_access",
             doc="Comma-separated networks that the project can see and use; if unset, all",
         ),
+        Key(
+            SUBNETS,
+            _granted_subnets,
+            doc="Comma-separated subnets in which forwards and load balancers may listen; if unset, none",
+        ),
         _restriction(
             "snapshots",
             "Taking snapshots of containers and volumes",
@@ -172,7 +204,7 @@ PROJECT_KEYS = Table(
         *only_for("network zones", "features.networks.zones", kind=boolean),
         *only_for("network zones", "restricted.networks.zones"),
         *only_for("storage buckets", "features.storage.buckets", kind=boolean),
-        *only_for("OVN networks", "restricted.networks.subnets", "restricted.networks.uplinks"),
+        *only_for("OVN networks", "restricted.networks.uplinks"),
         *only_for("OVN networks", "limits.networks.uplink_ips.*", kind=uint32),
     ],
 )

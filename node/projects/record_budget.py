@@ -9,7 +9,8 @@ from lxdnode.node.budgets import RECORDS, Budget
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.images.records import ALIASES, IMAGES, image_group
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, PLACEMENT_GROUPS, SNAPSHOTS, STATUS
-from lxdnode.node.networks.records import ACLS, NETWORKS
+from lxdnode.node.networks.external.records import LOAD_BALANCERS
+from lxdnode.node.networks.records import ACLS, FORWARDS, NETWORKS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import ALLOCATION_LOCKS, find_project, project_id
 from lxdnode.node.projects.restrictions import is_restricted
@@ -18,7 +19,7 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Marker, Table, Tx,
 from lxdnode.raft.fsm.state import RawRecord
 
 _COUNTED: tuple[Table[Any], ...] = (
-    *(NETWORKS, ACLS),
+    *(NETWORKS, ACLS, FORWARDS, LOAD_BALANCERS),
     *(CONTAINERS, SNAPSHOTS, BACKUPS, PLACEMENT_GROUPS),
     *(VOLUMES, VOLUME_SNAPSHOTS, VOLUME_BACKUPS),
     *(PROFILES, IMAGES, ALIASES),
@@ -61,6 +62,8 @@ def _records(view: View, project: str) -> Iterator[RawRecord | None]:
             if table is CONTAINERS:
                 yield view.raw_record(STATUS.name, "", entry.id)
                 yield from _children(view, entry.id, SNAPSHOTS, BACKUPS)
+            elif table is NETWORKS:
+                yield from _children(view, entry.id, FORWARDS, LOAD_BALANCERS)
     for pool_id in view.raw_records(POOLS.name, ""):
         for id in custom_volume_ids(view, pool_id, project):
             yield view.raw_record(VOLUMES.name, pool_id, id)
@@ -123,6 +126,8 @@ def _owner(view: View, table: Table[Any], group: str, record: Any) -> str:
         return group or DEFAULT_PROJECT
     if table is SNAPSHOTS or table is BACKUPS:
         record = view.get(CONTAINERS, group)
+    elif table is FORWARDS or table is LOAD_BALANCERS:
+        record = view.get(NETWORKS, group)
     elif table is VOLUME_SNAPSHOTS or table is VOLUME_BACKUPS:
         record = next(filter(None, (view.get(VOLUMES, group, pool) for pool in view.state.group(POOLS.name, ""))), None)
     return str(record.project) if record and getattr(record, "kind", "") != "image" else ""

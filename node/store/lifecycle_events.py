@@ -29,6 +29,7 @@ from lxdnode.node.instances.records import (
     Snapshot,
 )
 from lxdnode.node.members.records import MEMBERS, SERVING, STANDALONE, Member
+from lxdnode.node.networks.external.records import LOAD_BALANCERS, LoadBalancer
 from lxdnode.node.networks.records import ACLS, FORWARDS, NETWORKS, Acl, Forward
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import PROJECTS, Project, with_project
@@ -163,10 +164,14 @@ def _acl(_view: View, _group: str, _id: str, record: Acl) -> _Visible:
     return _Visible(url("network-acls", record.name, project=record.project), record.name, content)
 
 
-def _forward(view: View, network_id: str, _id: str, record: Forward) -> _Visible | None:
+def _listener(
+    collection: str, view: View, network_id: str, _id: str, record: Forward | LoadBalancer
+) -> _Visible | None:
     if (network := view.get(NETWORKS, network_id)) is None:
         return None
-    return _Visible(url("networks", network.name, "forwards", record.listen_address), content=record)
+    return _Visible(
+        url("networks", network.name, collection, record.listen_address, project=network.project), content=record
+    )
 
 
 def _volume(view: View, pool_id: str, _id: str, record: Volume) -> _Visible | None:
@@ -241,7 +246,8 @@ OBJECT_TYPES = (
     ObjectType("project", PROJECTS, _project),
     ObjectType("network", NETWORKS, partial(_cluster_resource, "networks")),
     ObjectType("network-acl", ACLS, _acl),
-    ObjectType("network-forward", FORWARDS, _forward, _NO_RENAME),
+    ObjectType("network-forward", FORWARDS, partial(_listener, "forwards"), _NO_RENAME),
+    ObjectType("network-load-balancer", LOAD_BALANCERS, partial(_listener, "load-balancers"), _NO_RENAME),
     ObjectType("storage-pool", POOLS, partial(_cluster_resource, "storage-pools"), _NO_RENAME),
     ObjectType("storage-volume", VOLUMES, _volume),
     ObjectType("storage-volume-snapshot", VOLUME_SNAPSHOTS, _volume_snapshot),
@@ -262,6 +268,7 @@ EXPLICIT_ACTIONS = {
     "instance-restored": "A container was restored from the snapshot in `snapshot`.",
     "instance-failed-over": "Member `to` took over a container from member `from`, whose lease had expired. Without "
     "shared storage, its files are as they were at `replica_taken_at`.",
+    "network-address-acquired": "`member` has taken the address of a forward or load balancer on an overlay.",
     "image-refreshed": "An image was replaced by a newer one from its source.",
     "storage-volume-restored": "A custom volume was restored from the snapshot in `snapshot`.",
     "login-created": "A login link for the web UI was created.",

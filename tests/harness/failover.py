@@ -1,6 +1,7 @@
 """A cluster with failover, the death and return of its hosts, and an observer that detects two running copies."""
 
 import os
+import shutil
 import signal
 import threading
 import time
@@ -11,8 +12,10 @@ from typing import Any, Self
 
 from lxdnode.drivers.fence.control import Fence
 from lxdnode.drivers.linux import cgroup
+from lxdnode.drivers.linux.netlink import network_namespace
+from lxdnode.drivers.network.external.announcement import SavedAnnouncements
 from tests.harness.daemons import Cluster, Daemon, processes_of, scaled_timeout, within
-from tests.harness.servers import BRIDGE, PROFILE
+from tests.harness.servers import BRIDGE, PROFILE, host_of
 
 THRESHOLD = 5
 """The shortest `cluster.healing_threshold`."""
@@ -38,6 +41,7 @@ def failover_cluster(cluster: Cluster, image: bytes, threshold: int = THRESHOLD)
         cluster.stop()
         for member in cluster.members:
             Fence(member.directory).stop()
+            shutil.rmtree(Fence(member.directory).announcements, ignore_errors=True)
 
 
 def wait_for_voters(cluster: Cluster) -> None:
@@ -126,6 +130,11 @@ def power_off(member: Daemon) -> None:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGSTOP)
     Fence(member.directory).stop()
+    saved = SavedAnnouncements(Fence(member.directory).announcements)
+    for address, announcement in list(saved.by_address.items()):
+        with network_namespace(f"/run/netns/{host_of(member).namespace}"):
+            announcement.withdraw()
+        saved.remove(address)
     member.clean_up()
     within(scaled_timeout(10), f"nothing runs on {member.name}", lambda: not processes_of(member.directory))
 

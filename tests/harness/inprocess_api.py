@@ -263,6 +263,7 @@ async def _start(
                 "downloads",
                 "updates",
                 "networks",
+                "external_addresses",
                 "cluster",
                 "cluster_leave",
                 "recovery",

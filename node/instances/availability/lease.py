@@ -1,4 +1,4 @@
-"""Hold this member's lease while it has protected containers, and keep the fence informed."""
+"""Hold this member's lease while it has protected containers or external addresses, and keep the fence informed."""
 
 import math
 import uuid
@@ -20,6 +20,7 @@ from lxdnode.node.instances.availability import lease_db, policy
 from lxdnode.node.instances.availability.records import LEASES, Lease, pending_handover
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.networks.external.records import has_leased_addresses
 from lxdnode.node.settings.keys import MIN_HEALING_THRESHOLD, WATCHDOG_DEVICE
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
@@ -39,7 +40,7 @@ class NoLease(Unavailable):
 
 
 class LeaseHolder:
-    """Acquires, renews and releases this member's lease. A member without protected containers has none.
+    """Acquires, renews and releases this member's lease. A member that has nothing to protect has none.
 
     Args:
         cgroup_of: Returns the name of a container's cgroup, whether or not it is running.
@@ -48,6 +49,7 @@ class LeaseHolder:
         fence: This member's fence.
         on_fenced: Called while the lease is held, with the ID of each container that was killed or refused a
             start for lack of it.
+        on_held: Called when the lease has become valid.
         error: Why the lease was not renewed or the watchdog is not used, or "".
     """
 
@@ -56,6 +58,8 @@ class LeaseHolder:
         self._cgroup_of = cgroup_of
         self.fence = Fence(node.directory)
         self.on_fenced: Callable[[str], None] = lambda id: None
+        self.on_held: Callable[[], None] = lambda: None
+        self._wants_addresses = False
         self.error = self._watchdog_error = ""
         self._eligible: frozenset[str] | None = None
         self._starting: list[str] = []
@@ -73,6 +77,16 @@ class LeaseHolder:
         """Set the IDs of this member's containers that ask for failover, and notice changed settings."""
         self._eligible = eligible
         self._wake.set()
+
+    def want_for_addresses(self, is_wanted: bool) -> None:
+        """Have the lease acquired although no external address is held under it yet."""
+        if is_wanted != self._wants_addresses:
+            self._wants_addresses = is_wanted
+            self._wake.set()
+
+    def _covers_addresses(self) -> bool:
+        is_recorded = has_leased_addresses(self._node.store.view(), self._node.member)
+        return self._wants_addresses or is_recorded or bool(self.fence.addresses())
 
     @property
     def is_held(self) -> bool:
@@ -206,7 +220,9 @@ class LeaseHolder:
     async def _step(self) -> float:
         """Renew, change or release the lease, and return the seconds until the next step."""
         node, fence = self._node, self.fence
-        if not (self._wanted() or self._starting or self._record() or fence.directory.exists()):
+        if not (
+            self._wanted() or self._starting or self._wants_addresses or self._record() or fence.directory.exists()
+        ):
             return math.inf
         grace = _KILL_GRACE + await self._start_fence()
         started = now()
@@ -230,7 +246,7 @@ class LeaseHolder:
         refused, self._refused = self._refused, set()
         for id in refused | (fence.fenced() & self._wanted()):
             self.on_fenced(id)
-        if not (self._wanted() or self._starting or fence.registered()):
+        if not (self._wanted() or self._starting or fence.registered() or self._covers_addresses()):
             await self._release()
         return _RENEW_INTERVAL
 
@@ -246,6 +262,10 @@ class LeaseHolder:
     async def _start_fence(self) -> int:
         """Make sure that the fence runs, with the configured watchdog if possible. Return the watchdog's timeout."""
         wanted, running = self._node.settings.get(WATCHDOG_DEVICE), self.fence.running()
+        if running and self._wants_addresses and not self.fence.withdraws_addresses:
+            await self.fence.start("")
+            await trio.sleep(_RENEW_INTERVAL if running.path else 0)  # The old process must close the watchdog.
+            running = None
         if running is None or wanted not in (running.path, self._watchdog):
             self._watchdog, self._watchdog_error = wanted, ""
             try:
@@ -266,8 +286,11 @@ class LeaseHolder:
         if deadline is None:
             self._token = ""
             return False
+        was_held = self.is_held
         await self.fence.set_deadline(deadline)
         self._renewed_at = started
+        if not was_held:
+            self.on_held()
         return True
 
     async def _acquire(self, lease: Lease) -> None:
@@ -293,6 +316,7 @@ class LeaseHolder:
         await self._transact(write, "acquire the lease for protected containers")
         self._token = lease.token
         await self._renew(started)
+        self.on_held()
 
     async def _release(self) -> None:
         self._token = ""
@@ -322,4 +346,6 @@ class LeaseHolder:
 
 
 def _delete(tx: Tx, member: int) -> None:
+    if has_leased_addresses(tx, member):  # A claim whose outcome was unknown has committed.
+        raise NodeError("The lease is still needed for an external address")
     tx.delete(LEASES, str(member))

@@ -5,9 +5,6 @@ import msgspec
 from lxdnode.node.instances.availability.records import LEASES, Lease
 from lxdnode.node.store.tables import Tx, View
 
-_CLOCK_DRIFT = 1.02
-"""Upper bound on the ratio between the speeds of two hosts' clocks."""
-
 
 def acquire(tx: Tx, member: int, lease: Lease) -> None:
     """Replace a member's lease with a new, active one. This cancels a revocation, and any failover not yet committed.
@@ -62,5 +59,5 @@ class ExpiryTimer:
         return [
             (member, lease.token)
             for member, lease in revoked.items()
-            if now - self._seen_at[lease.token] > lease.duration * _CLOCK_DRIFT + lease.grace
+            if now - self._seen_at[lease.token] > lease.longest_remainder
         ]

@@ -8,10 +8,12 @@ from lxdnode.node.store.tables import Record, Table, View
 
 FAILING_OVER = "failover"
 """The `operation` of a container in the phase `moving` whose new member has yet to create or activate its volumes."""
+_CLOCK_DRIFT = 1.02
+"""Upper bound on the ratio between the speeds of two hosts' clocks."""
 
 
 class Lease(Record, frozen=True):
-    """Database record of a member's right to run protected containers, keyed by member ID.
+    """Database record of a member's right to run protected containers and hold external addresses, keyed by member ID.
 
     Attributes:
         token: Random value that identifies one acquisition.
@@ -34,6 +36,11 @@ class Lease(Record, frozen=True):
     targets: dict[str, int] = {}
     problems: dict[str, str] = {}
     awaited: tuple[str, ...] = ()
+
+    @property
+    def longest_remainder(self) -> float:
+        """Seconds, on another member's clock, from the last possible renewal until the fence has certainly acted."""
+        return self.duration * _CLOCK_DRIFT + self.grace
 
 
 class Handover(Record, frozen=True):

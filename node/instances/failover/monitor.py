@@ -26,6 +26,7 @@ from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.peers import OFFLINE_AFTER
 from lxdnode.node.members.records import settings_of
+from lxdnode.node.networks.external.records import has_leased_addresses
 from lxdnode.node.settings.keys import HEALING_BOOT_GRACE
 from lxdnode.node.state import Node
 from lxdnode.node.store import lifecycle_events
@@ -105,7 +106,7 @@ async def _step(node: Node, view: View, due: list[tuple[int, str]], cold_start: 
     for key, lease in node.store.view().all(LEASES):
         member = int(key)
         is_silent = ages.get(member, 0.0) > SILENT_AFTER or member in without_lease
-        if lease.state == "active" and lease.containers and is_silent:
+        if lease.state == "active" and is_silent and (lease.containers or has_leased_addresses(view, member)):
             await commit(partial(lease_db.revoke, member=member, token=lease.token), "revoke the lease of", member)
         elif lease.state == "expired" and (planned := _plan(node, member, lease, cold_start)) != lease:
             await commit(partial(_assign, member=member, planned=planned), "plan the failover of", member)

@@ -56,6 +56,8 @@ class FailoverStatus(msgspec.Struct):
         replica_taken_at: When the state in the newest complete replica was current, or null.
         replica_age: Seconds since then: the writes that a failover would lose now.
         last_failover: Null if it has never failed over.
+        bound_addresses: A phrase for each address that would not follow it to another member. It is null
+            outside the administrators' list, because it names the forwards of shared networks.
     """
 
     name: str
@@ -67,6 +69,7 @@ class FailoverStatus(msgspec.Struct):
     replica_taken_at: datetime | None = None
     replica_age: int | None = None
     last_failover: LastFailover | None = None
+    bound_addresses: list[str] | None = None
 
 
 def interval(instance: Expanded) -> int:

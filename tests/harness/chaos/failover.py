@@ -1,5 +1,6 @@
 """Inject seeded faults into a cluster with a protected container, and check that two copies never run at once.
 
+Its member also holds two external addresses, for which two members must never answer.
 Fault durations are spread around the moments at which the lease runs out and at which another member takes over.
 """
 
@@ -16,15 +17,21 @@ from pathlib import Path
 from random import Random
 
 from scripts.lib.busybox import assemble, find_busybox, unified
-from tests.harness import failover
+from tests.harness import external_addresses, failover
 from tests.harness.chaos.faults import CLOCK_OFFSETS, drop_packets
 from tests.harness.chaos.preload_faults import PreloadFaults, build
 from tests.harness.crash.points import ROOT
 from tests.harness.daemons import Cluster, Daemon, scaled_timeout, within
+from tests.harness.external_addresses import SEGMENT6, AnswerObserver, Neighbor
 
 End = Callable[[], object]
 _DURATIONS = (2.0, 5.5, 9.0, 10.5, 11.0, 11.5, 13.0, 15.0, 15.0)
 """Seconds. With the shortest threshold, a lease runs out after 5, and the takeover begins after about 10.5."""
+_ADDRESSES = ("10.98.0.100", f"{SEGMENT6}100")
+
+
+class TwoHolders(AssertionError):
+    """Two members answered for an external address at the same time."""
 
 
 class TwoCopies(AssertionError):
@@ -39,24 +46,32 @@ class FailoverChaos:
         self._clocks = clocks
         self._name = f"chaos{os.getpid()}"
         cluster[1].lxc("launch", "bb", self._name, "--target", "m1", "-c", "cluster.failover=true")
+        self._neighbor = Neighbor(cluster)
+        subnets = ("ipv4.address=10.96.0.1/24", "ipv6.address=fd96::1/64")
+        cluster[1].lxc("network", "create", "front", "--type=overlay", *subnets)
+        for address in _ADDRESSES:
+            cluster[1].lxc("network", "forward", "create", "front", address)
 
     def run(self, seed: int, fault: str = "") -> str:
         """Make one run and describe it. A given `fault` replaces the seed's, and lasts until the failover.
 
         Raises:
             TwoCopies: The fencing has failed.
+            TwoHolders: The withdrawal of an address has failed.
             AssertionError: The container did not run again, or a replicated write was lost.
         """
         rng, first = Random(seed), self._cluster[1]
         owner = self._settle()
         first.call("POST", f"/1.0/instances/{self._name}/files?path=/root/seed", str(seed).encode())
         within(scaled_timeout(30), "a replication", lambda: first.post(f"/1.0/instances/{self._name}/replica", {}))
+        for address in _ADDRESSES:
+            external_addresses.move(first, address, owner.name)
         others = rng.sample([member for member in self._cluster.members if member is not owner], 2)
         faults = {function.__name__[1:]: function for function in self._faults()}
         is_given, fault = bool(fault), fault or rng.choice(sorted(faults))
         duration = rng.choice(_DURATIONS) + rng.random()
         jumps = rng.sample(sorted(self._clocks), rng.randint(0, 3))
-        with failover.CopyObserver(self._name) as observer:
+        with failover.CopyObserver(self._name) as observer, AnswerObserver(self._neighbor, *_ADDRESSES) as answers:
             ends = faults[fault](owner, others)
             time.sleep(before_jump := rng.uniform(0, duration))
             for name in jumps:
@@ -67,12 +82,15 @@ class FailoverChaos:
             if is_given:
                 failover.wait_running(others[0], self._name, not_on=owner)
                 within(10, "the new copy is seen", lambda: len(observer.seen) > 1)
+                within(30, "the new holders are seen", lambda: len(answers.seen) >= 2 * len(_ADDRESSES))
             for end in rng.sample(ends, len(ends)):
                 end()
             if not observer.overlaps:
                 now = self._settle()
         if observer.overlaps:
             raise TwoCopies(f"seed {seed}, {fault} for {duration:.1f} s: {sorted(map(sorted, observer.overlaps))}")
+        if answers.overlaps:
+            raise TwoHolders(f"seed {seed}, {fault} for {duration:.1f} s: two answers for {sorted(answers.overlaps)}")
         assert first.request("GET", f"/1.0/instances/{self._name}/files?path=/root/seed")[2] == str(seed).encode()
         self._forget_diverged(owner)
         outcome = f"stayed on {owner.name}" if now is owner else f"failed over from {owner.name} to {now.name}"
@@ -86,6 +104,9 @@ class FailoverChaos:
         failover.wait_protected(self._cluster[1], self._name, 60)
         location = failover.wait_running(self._cluster[1], self._name)
         within(scaled_timeout(10), "one copy runs", lambda: len(failover.running_copies(self._name)) == 1)
+        for address in _ADDRESSES:
+            external_addresses.wait_status(self._cluster[1], address, "Protected")
+        within(30, "each address has an answer", lambda: all(map(self._neighbor.answering, _ADDRESSES)))
         return next(member for member in self._cluster.members if member.name == location)
 
     def _forget_diverged(self, member: Daemon) -> None:
@@ -163,12 +184,12 @@ def _kill_fence(member: Daemon) -> None:
 
 
 @contextmanager
-def failover_chaos(directory: Path, image: bytes, *, fencing: bool = True) -> Iterator[FailoverChaos]:
-    """Run the cluster for chaos runs in `directory`. Without `fencing`, its fences kill nothing."""
+def failover_chaos(directory: Path, image: bytes, *, off: str = "") -> Iterator[FailoverChaos]:
+    """Run the cluster for chaos runs in `directory`. `off` disables its fences' `fencing` or `withdrawal`."""
     cluster, library = Cluster(directory, 3, f"lf{os.getpid():x}", "10.98.0"), build(directory)
     clocks = {member.name: PreloadFaults(member, library) for member in cluster.members}
-    for member in () if fencing else cluster.members:
-        member.program = [sys.executable, "-m", "tests.harness.chaos.unsafe_daemon", "fencing"]
+    for member in cluster.members if off else ():
+        member.program = [sys.executable, "-m", "tests.harness.chaos.unsafe_daemon", off]
         member.extra["PYTHONPATH"] = f"{ROOT}:{ROOT}/src"
     with failover.failover_cluster(cluster, image):
         yield FailoverChaos(cluster, clocks)
@@ -179,19 +200,21 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/chaos failover", description=__doc__)
     parser.add_argument("--runs", type=int, default=50)
     parser.add_argument("--seed", type=int, default=0, help="seed of the first run")
-    parser.add_argument("--off", choices=["fencing"], help="disable the fence, to verify that the check notices")
+    parser.add_argument(
+        "--off", choices=["fencing", "withdrawal"], default="", help="disable a part of the fence, to test the check"
+    )
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="lxdn-chaos-", dir="/tmp"))
     directory.chmod(0o711)
     try:
-        with failover_chaos(directory, unified(assemble(find_busybox())), fencing=not options.off) as chaos:
+        with failover_chaos(directory, unified(assemble(find_busybox())), off=options.off) as chaos:
             for seed in range(options.seed, options.seed + options.runs):
                 print(chaos.run(seed), flush=True)
     except AssertionError as error:
         print(f"failed: {error}\nthe members' logs: {directory}/*.log")
         return 1
     shutil.rmtree(directory, ignore_errors=True)
-    print(f"{options.runs} runs: two copies never ran at once")
+    print(f"{options.runs} runs: two copies never ran at once, and two members never answered for one address")
     return 0
 
 

@@ -16,4 +16,7 @@ if __name__ == "__main__":
     if "fencing" in RaftNode.disabled_checks:
         arm = Fence.arm
         Fence.arm = lambda self, id, cgroup: arm(self, id, "no such cgroup")  # type: ignore[method-assign]
+    if "withdrawal" in RaftNode.disabled_checks:
+        arm_address = Fence.arm_address
+        Fence.arm_address = lambda self, address, withdrawal: arm_address(self, address, b"")  # type: ignore[method-assign]
     main()

@@ -53,7 +53,8 @@ WITHOUT_PROJECT = re.compile(
 )
 IN_PROJECT = re.compile(
     r"\w+ /1\.0/(instances|images|placement-groups|profiles|storage-pools/<pool>/volumes).*"
-    r"|GET /1\.0/(networks(?!/<name>/forwards)|storage-pools|storage-volumes|projects|operations|events|metrics).*"
+    r"|GET /1\.0/networks(?!/<name>/(forwards|load-balancers)).*"
+    r"|GET /1\.0/(storage-pools|storage-volumes|projects|operations|events|metrics).*"
     r"|GET /1\.0/network-allocations"
 )
 

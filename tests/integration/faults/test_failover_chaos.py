@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.chaos.failover import TwoCopies, failover_chaos
+from tests.harness.chaos.failover import TwoCopies, TwoHolders, failover_chaos
 
 pytestmark = pytest.mark.slow
 
@@ -18,5 +18,12 @@ def test_fence_kills_the_container_of_a_hung_daemon_even_after_its_own_death(dir
 @pytest.mark.release
 def test_check_notices_two_copies_without_fencing(directory: Path, image: bytes) -> None:
     (own := directory / "off").mkdir(mode=0o711)
-    with failover_chaos(own, image, fencing=False) as chaos, pytest.raises(TwoCopies):
+    with failover_chaos(own, image, off="fencing") as chaos, pytest.raises(TwoCopies):
+        chaos.run(1, "stop_daemon")
+
+
+@pytest.mark.release
+def test_check_notices_two_holders_without_withdrawal(directory: Path, image: bytes) -> None:
+    (own := directory / "held").mkdir(mode=0o711)
+    with failover_chaos(own, image, off="withdrawal") as chaos, pytest.raises(TwoHolders):
         chaos.run(1, "stop_daemon")

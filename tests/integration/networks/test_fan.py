@@ -1,9 +1,11 @@
 """Fan networks, which connect the containers of all members."""
 
+import socket
 from collections.abc import Iterator
 
 import pytest
 
+from lxdnode.drivers.linux.netlink import network_namespace
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of
@@ -48,9 +50,25 @@ def test_fan_connects_containers_across_members(cluster: Cluster, fan: None, clu
     leases = cluster[3].get(f"{NETWORKS}/fan0/leases")
     expected = {(name, result[name], member) for name, member in zip(names, ("m1", "m1", "m2"), strict=True)}
     assert {(one["hostname"], one["address"], one["location"]) for one in leases} == expected
+    _check_forward(cluster, result)
     _check_names(cluster, result)
     cluster[3].lxc("delete", "--force", *names)
     within(scaled_timeout(10), "the names are gone", lambda: not _remote_names(cluster[3]))
+
+
+def _check_forward(cluster: Cluster, addresses: dict[str, str]) -> None:
+    """Check that a forward on m1 leads from another host to a container there, and to one on m2."""
+    listen = host_of(cluster[1]).address
+    client = host_of(cluster[3])
+    cluster[3].lxc("network", "forward", "create", "fan0", listen, "--target", "m1")
+    for name, port, source in (("here", 8001, client.address), ("there", 8002, "240.1.0.1")):
+        cluster[3].lxc("network", "forward", "port", "add", "fan0", listen, "tcp", str(port), addresses[name])
+        with network_namespace(f"/proc/{cluster[3].get(f'/1.0/containers/{name}/state')['pid']}/ns/net"):
+            server = socket.create_server(("", port))
+        with server, network_namespace(f"/run/netns/{client.namespace}"):
+            socket.create_connection((listen, port), scaled_timeout(10)).close()
+            with server.accept()[0] as accepted:
+                assert accepted.getpeername()[0] == source
 
 
 def _remote_names(member: Daemon) -> str:

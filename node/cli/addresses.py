@@ -1,0 +1,37 @@
+"""The `lxd-node address` commands."""
+
+from urllib.parse import quote
+
+import click
+
+from lxdnode.node.cli.client import Client, state_directory
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import format_option, progress, show
+
+ADDRESSES = "/1.0/cluster/addresses"
+_COLUMNS = ("address", "project", "network", "type", "location", "interface", "status", "message")
+
+
+@click.group()
+def address() -> None:
+    """Manage the external addresses, which the forwards and load balancers of overlays listen on."""
+
+
+@address.command("list")
+@directory_option
+@format_option
+def list_addresses(directory: str | None, style: str) -> None:
+    """List the external addresses, the members that hold them, and whether they would fail over."""
+    show(Client(state_directory(directory)).request("GET", ADDRESSES), _COLUMNS, style)
+
+
+@address.command()
+@directory_option
+@click.option("--target", default="", help="The member that is to hold the address. By default, any other.")
+@click.option("--force", is_flag=True, help="Confirm that the host of a holder that does not respond is switched off.")
+@click.argument("listen_address")
+def move(directory: str | None, target: str, force: bool, listen_address: str) -> None:
+    """Move LISTEN_ADDRESS to another member, once its holder has withdrawn it or has lost its lease."""
+    url = f"{ADDRESSES}/{quote(listen_address, safe='')}"
+    with progress(f"moving {listen_address}"):
+        Client(state_directory(directory)).request("POST", url, {"target": target, "force": force})

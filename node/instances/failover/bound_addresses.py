@@ -1,0 +1,63 @@
+"""Find the addresses at which clients would no longer reach an instance after it has changed members."""
+
+from collections.abc import Iterator, Mapping
+from ipaddress import ip_address
+
+from lxdnode.drivers.network.fan import is_fan
+from lxdnode.drivers.network.keys import is_set
+from lxdnode.node.instances.records import Expanded
+from lxdnode.node.members.db import name_of
+from lxdnode.node.members.members import Members
+from lxdnode.node.networks.external.records import Service, services
+from lxdnode.node.networks.external.status import Candidates
+from lxdnode.node.networks.records import FORWARDS, NETWORKS, Network, find_network_id, ports_of
+from lxdnode.node.store.tables import DEFAULT_PROJECT, View
+
+
+def describe(view: View, instance: Expanded, members: Members) -> list[str]:
+    """Return a phrase for each address that would not follow an instance."""
+    found: list[str] = []
+    for name, device in instance.devices.items():
+        listen = device.get("listen", "")
+        if device.get("type") == "nic":
+            found += _of_nic(view, instance, name, device)
+        elif device.get("type") == "proxy" and device.get("bind", "") in ("", "host"):
+            found.append(f'{listen} of the proxy device "{name}" on {name_of(view, instance.container.member)}')
+    for port in ports_of(view, instance.id).values():
+        overlay = view.get(NETWORKS, port.network)
+        for service in (one for one in services(view) if one.network == overlay):
+            if _targets(service) & {port.ipv4, port.ipv6}:
+                status = Candidates(view, members).status(service)
+                if status.status in ("Unprotected", "Down"):
+                    found.append(f"the {service.type} {service.address} ({status.message})")
+    return found
+
+
+def _of_nic(view: View, instance: Expanded, name: str, nic: Mapping[str, str]) -> Iterator[str]:
+    project = instance.project if nic.get("network") else DEFAULT_PROJECT
+    id = find_network_id(view, nic.get("network") or nic.get("parent", ""), project) or ""
+    network = view.get(NETWORKS, id)
+    static = {version: nic[f"ipv{version}.address"] for version in (4, 6) if is_set(nic, f"ipv{version}.address")}
+    addresses = " and ".join(static.values()) or "the address"
+    if nic.get("nictype") == "p2p" or (nic.get("nictype") == "routed" and not nic.get("parent")):
+        yield f"{addresses} of {name}, which is routed to {name_of(view, instance.container.member)}"
+    if network is None or network.type != "bridge" or not _has_own_subnet(network):
+        return
+    yield f"{addresses} of {name} on the {'fan' if is_fan(network.config) else 'bridge'} {network.name}"
+    for _key, forward in view.all(FORWARDS, id):
+        own = static.get(ip_address(forward.listen_address).version)
+        phrase = f"the forward {forward.listen_address} on {name_of(view, forward.member)}"
+        if own in _targets(Service(network, forward, 0)):
+            yield phrase
+        elif own is None and (forward.member == instance.container.member or is_fan(network.config)):
+            yield f"{phrase}, if it leads to the dynamic address of {name}"  # Only that member knows its DHCP leases.
+
+
+def _has_own_subnet(bridge: Network) -> bool:
+    return is_fan(bridge.config) or any(is_set(bridge.config, f"ipv{version}.address") for version in (4, 6))
+
+
+def _targets(service: Service) -> set[str]:
+    distribution = service.distribution()
+    given = {distribution.default_target, *(target.target_address for target in distribution.targets)} - {""}
+    return given | {str(ip_address(address)) for address in given}

@@ -1,0 +1,1 @@
+"""The forwards and load balancers of overlays, whose listen addresses belong to the cluster."""

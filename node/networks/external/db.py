@@ -1,0 +1,135 @@
+"""Transaction functions that reserve external addresses and pass them between members.
+
+doc/external-addresses.md, "Design", explains why two members never answer for one address.
+"""
+
+from collections.abc import Mapping
+from ipaddress import ip_address
+
+from msgspec.structs import replace
+
+from lxdnode.drivers.network.overlay.layout import INTERNAL
+from lxdnode.node.errors import AlreadyExists, Invalid
+from lxdnode.node.instances.availability.records import LEASES
+from lxdnode.node.members.db import members, name_of
+from lxdnode.node.members.records import settings_of
+from lxdnode.node.networks.external.records import HOLDINGS, REACH, Holding, Reach, Service, find_service, holding_of
+from lxdnode.node.settings.keys import HEALING_THRESHOLD
+from lxdnode.node.settings.settings import value_of
+from lxdnode.node.store.lifecycle_events import url
+from lxdnode.node.store.tables import Tx, View
+
+_MIN_VOTERS = 3
+_REMOVAL_DELAY = 3.0
+"""Seconds that a removed member without a lease gets to notice its removal, in case it is running."""
+
+
+def why_not_automatic(view: View) -> str:
+    """Return why addresses do not fail over, or "" if they do. Only then are they held under leases."""
+    if min(len(members(view)), int(value_of(view, 0, "cluster.max_voters"))) < _MIN_VOTERS:
+        return "failover needs a cluster with three voters"
+    return "" if int(value_of(view, 0, HEALING_THRESHOLD)) else f"{HEALING_THRESHOLD} is not set"
+
+
+def lease_state(view: View, member: int) -> str:
+    """Return the state of a member's lease, or "" if it has none."""
+    lease = view.get(LEASES, str(member))
+    return lease.state if lease else ""
+
+
+def is_free(view: View, holding: Holding) -> bool:
+    """Return whether another member may take an address, once `Holding.delay` has passed."""
+    if not holding.member:
+        return True
+    if not holding.is_leased or lease_state(view, holding.member) != "expired":
+        return False
+    return bool(holding.target) or settings_of(view, holding.member).evacuated or not why_not_automatic(view)
+
+
+def url_of(service: Service) -> str:
+    """Return the API URL of a forward or load balancer."""
+    return url("networks", service.network.name, f"{service.type}s", service.address, project=service.network.project)
+
+
+def check_unused(view: View, address: str) -> None:
+    """Raise AlreadyExists if an overlay has a forward or load balancer with a listen address."""
+    if service := find_service(view, address):
+        noun = service.type.replace("-", " ")
+        raise AlreadyExists(f"A {noun} for the listen address {address} already exists. Choose another address")
+
+
+def reserve(tx: Tx, network: str, address: str) -> None:
+    """Assign an unused address to an overlay. A member that has yet to withdraw it stays its holder.
+
+    Raises:
+        Invalid: The address cannot move between members.
+    """
+    parsed = ip_address(address)
+    if parsed.is_link_local or parsed.is_reserved or parsed in INTERNAL[parsed.version]:
+        raise Invalid(f"The listen address {address} is link-local or reserved. Choose another address")
+    if any(member.address.rpartition(":")[0].strip("[]") == address for member in members(tx)):
+        raise Invalid(
+            f"The listen address {address} belongs to a cluster member. On an overlay it moves between members, so "
+            "choose an unused address"
+        )
+    tx.put(HOLDINGS, address, replace(holding_of(tx, address), network=network, applied=0))
+
+
+def report(tx: Tx, member: int, reaches: Mapping[str, Reach]) -> None:
+    """Record how a member could announce some addresses."""
+    for address, reach in reaches.items():
+        if tx.get(HOLDINGS, address):
+            tx.put(REACH, str(member), reach, address)
+
+
+def claim(tx: Tx, address: str, member: int, revision: int, is_leased: bool) -> bool:
+    """Make a member the holder of an address, or confirm that it is. Return False if it may not answer for it.
+
+    This always writes, so that a release or claim whose outcome the member does not know can no longer commit.
+
+    Args:
+        revision: That of the record on which the member has based its decision.
+    """
+    holding = holding_of(tx, address)
+    if tx.revision(HOLDINGS, address) != revision or (is_leased and lease_state(tx, member) != "active"):
+        return False
+    if holding.member == member:
+        tx.put(HOLDINGS, address, replace(holding, is_leased=is_leased))
+        return True
+    if not is_free(tx, holding) or settings_of(tx, member).evacuated:
+        return False
+    tx.put(HOLDINGS, address, Holding(network=holding.network, member=member, is_leased=is_leased))
+    if service := find_service(tx.peek, address):
+        tx.event("network-address-acquired", url_of(service), member=name_of(tx.peek, member))
+    return True
+
+
+def update(tx: Tx, address: str, old: Holding, new: Holding) -> None:
+    """Replace the record of an address, unless it has changed."""
+    if tx.get(HOLDINGS, address) == old:
+        tx.put(HOLDINGS, address, new)
+
+
+def release(tx: Tx, address: str, member: int) -> None:
+    """Record that a member has withdrawn an address. If it is free and no longer in use, delete its records."""
+    holding = holding_of(tx, address)
+    if find_service(tx, address):
+        if holding.member == member:
+            tx.put(HOLDINGS, address, Holding(network=holding.network, target=holding.target))
+    elif holding.network and (holding.member == member or is_free(tx, holding)):
+        tx.delete(HOLDINGS, address)
+        for key in list(tx.raw_records(REACH.name, address)):
+            tx.delete(REACH, key, address)
+
+
+def remove_member(tx: Tx, member: int) -> None:
+    """Free the addresses of a removed member. It may only be cut off, so its lease must run out first."""
+    lease = tx.peek.get(LEASES, str(member))  # This transaction deletes it.
+    for address, holding in list(tx.all(HOLDINGS)):
+        if tx.get(REACH, str(member), address):
+            tx.delete(REACH, str(member), address)
+        if holding.member == member:
+            delay = _REMOVAL_DELAY
+            if holding.is_leased and lease:
+                delay = 0.0 if lease.state == "expired" else lease.longest_remainder
+            tx.put(HOLDINGS, address, Holding(network=holding.network, delay=delay))

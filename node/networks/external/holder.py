@@ -1,0 +1,309 @@
+"""Take, keep and release this member's external addresses (doc/external-addresses.md, "Design")."""
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Protocol, TypeVar
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from lxdnode.drivers.fence.control import Fence
+from lxdnode.drivers.linux.timeouts import scaled_timeout
+from lxdnode.drivers.network.external.announcement import Links
+from lxdnode.drivers.network.external.probe import Endpoint
+from lxdnode.drivers.network.netlink_monitor import watch_links
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.availability.records import LEASES
+from lxdnode.node.members.db import find_member
+from lxdnode.node.members.records import MEMBER_SETTINGS, MEMBERS, is_witness, settings_of
+from lxdnode.node.networks.external import db, moves
+from lxdnode.node.networks.external.host import HostAddresses
+from lxdnode.node.networks.external.records import HOLDINGS, LOAD_BALANCERS, REACH, find_service, holding_of, services
+from lxdnode.node.networks.external.status import UNCHECKED, Candidates, announcement_problem
+from lxdnode.node.networks.records import FORWARDS
+from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx, View, in_batches
+from lxdnode.node.trio_util import Sliced
+from lxdnode.raft.node import RaftNode
+
+logger = structlog.get_logger(__name__)
+T = TypeVar("T")
+TASK = "external-addresses"
+_TABLES = (HOLDINGS, REACH, FORWARDS, LOAD_BALANCERS, LEASES, SETTINGS, MEMBERS, MEMBER_SETTINGS)
+_INTERVAL = 2.0
+"""Seconds between passes while there are addresses. They repair routes, and notice heartbeats."""
+_LINK_INTERVAL = 1.0
+"""Minimum seconds between readings of the interfaces, which change with each start of an instance."""
+_TURN = 4.0
+"""Seconds that each member gets to take a free address before the next one tries too."""
+_SHUTDOWN_TIMEOUT = 10.0
+
+
+class Lease(Protocol):
+    """This member's failover lease."""
+
+    fence: Fence
+    on_held: Callable[[], None]
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lease is valid. The local database then has every takeover from this member."""
+
+    def want_for_addresses(self, is_wanted: bool) -> None:
+        """Have the lease acquired although no address is held under it yet."""
+
+
+class ExternalAddresses:
+    """This member's part in holding the cluster's external addresses."""
+
+    def __init__(self, node: Node, lease: Lease) -> None:
+        self._node = node
+        self._lease = lease
+        self._holder: _Holder | None = None
+        self._is_shut_down = False
+
+    async def run(self, raft: RaftNode) -> None:
+        """Follow the database until cancelled. The host then keeps answering."""
+        if self._is_shut_down:
+            return
+        async with trio.open_nursery() as nursery, raft.watch(*(table.name for table in _TABLES)) as changes:
+            self._holder = holder = _Holder(self._node, self._lease, nursery)
+            self._lease.on_held = holder.wake
+            nursery.start_soon(holder.run)
+            async for _ in changes:
+                holder.wake()
+
+    def health(self, address: str) -> dict[Endpoint, str]:
+        """Return the status of each probed endpoint of a load balancer that this member holds."""
+        translator = self._holder.host.translators.get(address) if self._holder else None
+        return translator.health if translator else {}
+
+    async def shut_down(self) -> None:
+        """Stop answering because the host shuts down. With failover, hand the addresses over first."""
+        node = self._node
+        self._is_shut_down = True
+        if (holder := self._holder) is None:
+            return
+        holder.is_stopping = True
+        holder.wake()
+        if not db.why_not_automatic(node.store.view()) and any(
+            move.target for move in moves.preview(node, node.member)
+        ):
+            with trio.move_on_after(scaled_timeout(_SHUTDOWN_TIMEOUT)), suppress(NodeError):
+                await moves.wait_until_left(node, node.member)
+        await holder.stop()
+
+
+class _Holder:
+    """The passes over the addresses, for as long as one Raft node runs."""
+
+    def __init__(self, node: Node, lease: Lease, nursery: trio.Nursery) -> None:
+        self._node = node
+        self._lease = lease
+        self._wake = trio.Event()
+        self._scope = trio.CancelScope()
+        self._ended = trio.Event()
+        self._links: Links | None = None
+        self._links_changed = trio.Event()
+        self._claimed: dict[str, bool] = {}
+        """`Holding.is_leased` of each address for which this member's last proposal was a claim that has committed."""
+        self._free_since: dict[str, tuple[int, float]] = {}
+        """The revision of each free address's record, and when this member first saw it as free."""
+        self._wants_lease = False
+        self.host = HostAddresses(node.directory, lease.fence, nursery, self.wake)
+        self.is_stopping = False
+
+    def wake(self) -> None:
+        self._wake.set()
+
+    async def stop(self) -> None:
+        self._scope.cancel()
+        await self._ended.wait()
+        for address in self.host.addresses():
+            await self.host.withdraw(address)
+
+    async def run(self) -> None:
+        try:
+            with self._scope:
+                while True:
+                    if self._has_work():
+                        await self._work()
+                    self._lease.want_for_addresses(False)
+                    await self._sleep(math.inf)
+        finally:
+            self._ended.set()
+
+    def _has_work(self) -> bool:
+        return bool(self._node.store.view().raw_records(HOLDINGS.name, "") or self.host.addresses())
+
+    async def _sleep(self, seconds: float) -> None:
+        with trio.move_on_after(seconds):
+            await self._wake.wait()
+        self._wake = trio.Event()
+
+    async def _work(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_links)
+            nursery.start_soon(self._read_links)
+            while self._has_work():
+                if self._links:
+                    await self._pass(self._links)
+                await self._sleep(_INTERVAL)
+            nursery.cancel_scope.cancel()
+        self._links = None
+        self._free_since.clear()
+
+    async def _watch_links(self) -> None:
+        async for _ in watch_links():
+            self._links_changed.set()
+
+    async def _read_links(self) -> None:
+        while True:
+            self._links_changed = trio.Event()
+            self._links = await trio.to_thread.run_sync(Links)
+            self.wake()
+            await trio.sleep(_LINK_INTERVAL)
+            with trio.move_on_after(30 * _LINK_INTERVAL):  # In case of a change just before the subscription.
+                await self._links_changed.wait()
+
+    async def _pass(self, links: Links) -> None:
+        node = self._node
+        for address in self.host.addresses() | self._claimed.keys():
+            if node.store.exclusion_reason or holding_of(node.store.view(), address).member != node.member:
+                await self._withdraw(address)
+        self._wants_lease = False
+        steps = {"interfaces": partial(self._report, links)}
+        for address in sorted(node.store.view().raw_records(HOLDINGS.name, "")):
+            steps[address] = partial(self._follow, links, address)
+        failed = {""}
+        async for subject, step in Sliced(() if node.store.exclusion_reason else steps.items()):
+            try:
+                await step()
+            except Exception as error:  # One address must not keep the others from being held.
+                node.tasks.report(TASK, error, subject)
+                failed.add(subject)
+        errors = node.tasks.statuses[TASK].errors
+        for subject in errors.keys() - failed:
+            del errors[subject]
+        self._lease.want_for_addresses(self._wants_lease)
+
+    async def _report(self, links: Links) -> None:
+        view = self._node.store.view()
+        member = self._node.member
+        reaches = {service.address: self.host.reach(links, service) async for service in Sliced(services(view))}
+        for batch in in_batches(one for one, reach in reaches.items() if view.get(REACH, str(member), one) != reach):
+            changed = {address: reaches[address] for address in batch}
+            await self._commit(partial(db.report, member=member, reaches=changed), "check the external addresses")
+
+    async def _follow(self, links: Links, address: str) -> None:
+        view = self._node.store.view()
+        holding = holding_of(view, address)
+        member = self._node.member
+        if holding.member != member and db.is_free(view, holding):
+            await self._take(view, address)
+            return
+        self._free_since.pop(address, None)
+        if holding.member != member:
+            self._wants_lease |= holding.target == member and not db.why_not_automatic(view)
+            return
+        service = find_service(view, address)
+        if service is None or any(reach.is_own for _member, reach in view.all(REACH, address)):
+            await self._release(address)
+        elif not await self._hand_over(view, address):
+            await self.host.prepare(links, service)
+            await self._keep(address)
+
+    async def _take(self, view: View, address: str) -> None:
+        """Claim a free address if it is this member's turn."""
+        revision = view.revision(HOLDINGS, address)
+        if address not in self._free_since or self._free_since[address][0] != revision:
+            self._free_since[address] = (revision, trio.current_time())
+        waited = trio.current_time() - self._free_since[address][1] - holding_of(view, address).delay
+        if waited < 0 or self.is_stopping:
+            return
+        if find_service(view, address) is None:
+            await self._release(address)
+            return
+        candidates = Candidates(view, self._node.members)
+        successors = candidates.successors(address)
+        if self._node.member in successors:
+            # A member that has not reported may be the only one in the address's subnet, or have the address itself.
+            turn = successors.index(self._node.member) + (UNCHECKED in candidates.obstacles(address).values())
+            if waited >= turn * scaled_timeout(_TURN) and await self._claim(view, address):
+                logger.info("took an external address", address=address)
+
+    async def _claim(self, view: View, address: str) -> bool:
+        is_leased = not db.why_not_automatic(view)
+        if is_leased:
+            self._wants_lease = True
+            self._lease.want_for_addresses(True)
+            if not (self._lease.is_held and self._lease.fence.withdraws_addresses):
+                return False
+            self.host.arm(address)  # It is already announced if failover has just been switched on.
+        self._claimed.pop(address, None)
+        revision = view.revision(HOLDINGS, address)
+        claim = partial(db.claim, address=address, member=self._node.member, revision=revision, is_leased=is_leased)
+        if not await self._commit(claim, f"hold the external address {address}"):
+            return False
+        await self._node.watermark.advance()  # The next daemon process must not withdraw it for lack of this entry.
+        self._claimed[address] = is_leased
+        return True
+
+    async def _keep(self, address: str) -> None:
+        """Answer for an address of which the database names this member as the holder."""
+        node = self._node
+        view = node.store.view()
+        is_automatic = not db.why_not_automatic(view)
+        if holding_of(view, address).member == node.member and self._claimed.get(address) != is_automatic:
+            await self._claim(view, address)
+        holding = holding_of(node.store.view(), address)
+        is_claimed = holding.member == node.member and self._claimed.get(address) == holding.is_leased
+        if is_claimed and (self._lease.is_held or not holding.is_leased):
+            applied = await self.host.announce(address, is_leased=holding.is_leased)
+            if applied and applied != holding.applied:
+                update = partial(db.update, address=address, old=holding, new=replace(holding, applied=applied))
+                await self._commit(update, f"announce the external address {address}")
+
+    async def _hand_over(self, view: View, address: str) -> bool:
+        """Take the next step of a move, if the address has to move and can. Return whether there was one."""
+        holding = holding_of(view, address)
+        must_leave = self._must_leave(view, address)
+        if not (must_leave or holding.target):
+            return False
+        successors = Candidates(view, self._node.members).successors(address)
+        if holding.target in successors:
+            # Until its successor has a lease, the address is better off here.
+            if not db.why_not_automatic(view) and db.lease_state(view, holding.target) != "active":
+                return False
+            await self._release(address)
+            return True
+        target = successors[0] if successors and must_leave else 0
+        is_stalled = self._node.log.liveness().get(holding.target, math.inf) < scaled_timeout(2 * _TURN)
+        if target == holding.target or (is_stalled and holding.target not in self._node.members.reachable()):
+            return False
+        update = partial(db.update, address=address, old=holding, new=replace(holding, target=target))
+        await self._commit(update, f"move the external address {address}")
+        return True
+
+    def _must_leave(self, view: View, address: str) -> bool:
+        member = self._node.member
+        record = find_member(view, member)
+        if settings_of(view, member).evacuated or is_witness(view, member) or (record and record.phase == "leaving"):
+            return True
+        return bool(self.is_stopping or announcement_problem(view, address, member)) and not db.why_not_automatic(view)
+
+    async def _release(self, address: str) -> None:
+        await self._withdraw(address)
+        release = partial(db.release, address=address, member=self._node.member)
+        await self._commit(release, f"release the external address {address}")
+
+    async def _withdraw(self, address: str) -> None:
+        self._claimed.pop(address, None)
+        await self.host.withdraw(address)
+
+    async def _commit(self, func: Callable[[Tx], T], request: str) -> T:
+        return await self._node.store.transact(func, requestor=f"member:{self._node.member}", request=request)

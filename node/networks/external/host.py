@@ -1,0 +1,136 @@
+"""The external addresses for which this host answers. `holder` decides which those are."""
+
+from collections import defaultdict
+from collections.abc import Callable
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+import trio
+
+from lxdnode.drivers.fence.control import Fence
+from lxdnode.drivers.fence.process import now
+from lxdnode.drivers.network.external.announcement import Announcement, Links, SavedAnnouncements
+from lxdnode.drivers.network.overlay.layout import Uplink
+from lxdnode.drivers.network.overlay.namespace import Namespace
+from lxdnode.node.networks.external.records import Reach, Service
+from lxdnode.node.networks.external.translator import ProjectShare, Translator, remove_rules
+
+_ADVERTISE_FOR = 5.0
+"""Seconds during which a new holder repeats its advertisement, in case one is lost."""
+_ERROR_MEMORY = 60.0
+"""Seconds after which a member that has failed to announce an address may be chosen again."""
+
+
+class HostAddresses:
+    """Announces, translates and withdraws addresses. Methods may raise OSError.
+
+    Args:
+        state: The state directory.
+        nursery: Runs the translators.
+        on_change: Called when a translator has finished or failed.
+    """
+
+    def __init__(self, state: Path, fence: Fence, nursery: trio.Nursery, on_change: Callable[[], None]) -> None:
+        self._state = state
+        self._fence = fence
+        self._nursery = nursery
+        self._on_change = on_change
+        self._saved = SavedAnnouncements(fence.announcements)
+        self._shares = defaultdict[str, ProjectShare](ProjectShare)
+        self._turns = WeakValueDictionary[str, trio.Lock]()
+        self._installed_at: dict[str, float] = {}
+        self._errors: dict[str, tuple[float, str]] = {}
+        self.translators: dict[str, Translator] = {}
+
+    def addresses(self) -> set[str]:
+        """Return the addresses that may be announced, also by an earlier daemon process."""
+        return set(self._saved.by_address)
+
+    def reach(self, links: Links, service: Service) -> Reach:
+        """Return how this host could announce an address."""
+        segment = links.segment_of(service.address)
+        failed_at, error = self._errors.get(service.address, (0.0, ""))
+        problem = ""
+        if Uplink(service.network.number).host_name not in links.by_name:
+            problem = "has not started the network"
+        elif segment and not segment.is_running:
+            problem = f"has no link on {segment.name}"
+        elif error and now() - failed_at < _ERROR_MEMORY:
+            problem = f"has failed to set it up ({error})"
+        return Reach(interface=segment.name if segment else "", problem=problem, is_own=links.has(service.address))
+
+    async def prepare(self, links: Links, service: Service) -> None:
+        """Have an address translated if its overlay is running. This draws no traffic yet."""
+        address = service.address
+        number = service.network.number
+        if (uplink := links.by_name.get(Uplink(number).host_name)) is None:
+            await self.withdraw(address)
+            return
+        wanted = Announcement(address, number, uplink.number)
+        if segment := links.segment_of(address):
+            wanted = Announcement(address, number, uplink.number, segment.name, segment.number, segment.hwaddr)
+        if self._saved.by_address.get(address) != wanted:
+            await self.withdraw(address)
+            self._saved.add(wanted)
+        if address not in self.translators:
+            namespace = Namespace.of_overlay(self._state, number)
+            translator = Translator(namespace, service, self._shares[service.network.project], self._on_change)
+            self.translators[address] = translator
+            self._nursery.start_soon(translator.run, self._turns.setdefault(address, trio.Lock()))
+        self.translators[address].update(service)
+
+    def arm(self, address: str) -> None:
+        """Have the fence withdraw an address when the lease runs out, if it is prepared."""
+        if announcement := self._saved.by_address.get(address):
+            self._fence.arm_address(address, announcement.withdrawal)
+
+    async def announce(self, address: str, *, is_leased: bool) -> int:
+        """Answer for a prepared address. Return the `Service.revision` that is in effect, or 0 if it does not yet."""
+        if (translator := self.translators.get(address)) is None:
+            return 0
+        if is_leased:
+            self.arm(address)
+        else:
+            self._fence.disarm_address(address)
+        error = translator.error
+        is_installed = False
+        try:
+            if translator.applied:
+                deadline = self._fence.deadline if is_leased else None
+                is_installed = await trio.to_thread.run_sync(self._install, self._saved.by_address[address], deadline)
+        except OSError as failure:
+            error = str(failure)
+        if error:
+            self._errors[address] = (now(), error)
+        elif is_installed:
+            self._errors.pop(address, None)
+        return translator.applied if is_installed else 0
+
+    def _install(self, announcement: Announcement, deadline: float | None) -> bool:
+        """Install an announcement unless the lease has run out. A lease that was acquired meanwhile does not count."""
+
+        def is_allowed() -> bool:
+            return deadline is None or now() < min(deadline, self._fence.deadline)
+
+        announcement.enable_proxying()
+        if is_allowed() and announcement.install():
+            self._installed_at[announcement.address] = now()
+        if not is_allowed():
+            announcement.withdraw()
+            return False
+        if now() - self._installed_at.setdefault(announcement.address, now()) < _ADVERTISE_FOR:
+            announcement.advertise()
+        return True
+
+    async def withdraw(self, address: str) -> None:
+        """Stop answering for an address. Its rules may be deleted later."""
+        if (announcement := self._saved.by_address.get(address)) is None:
+            return
+        await trio.to_thread.run_sync(announcement.withdraw)
+        self._fence.disarm_address(address)
+        self._saved.remove(address)
+        self._installed_at.pop(address, None)
+        if translator := self.translators.pop(address, None):
+            translator.stop()
+        else:
+            await remove_rules(Namespace.of_overlay(self._state, announcement.overlay), address)

@@ -1,0 +1,119 @@
+"""Database records of load balancers, and of the members that hold external addresses."""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.network.external import balancing
+from lxdnode.drivers.network.external.balancing import Backend, BalancedPort, Distribution
+from lxdnode.node.networks.records import FORWARDS, NETWORKS, Forward, Network
+from lxdnode.node.store.tables import Record, Table, View
+
+
+class LoadBalancer(Record, frozen=True):
+    """Database record of a load balancer, grouped by the ID of its overlay and keyed by its listen address."""
+
+    listen_address: str = ""
+    description: str = ""
+    config: dict[str, str] = {}
+    backends: list[Backend] = []
+    ports: list[BalancedPort] = []
+
+
+class Holding(Record, frozen=True):
+    """Database record of the member that may answer for an external address, keyed by that address.
+
+    It outlives the forward or load balancer until the holder has withdrawn the address.
+
+    Attributes:
+        network: ID of the overlay.
+        member: ID of the holder, or 0. Only a member itself becomes the holder.
+        is_leased: The holder's fence withdraws the address, so it is free once that member's lease has expired.
+        applied: The `Service.revision` that is in effect on the holder, or 0 until it answers.
+        target: ID of the member to which the address is to move, or 0.
+        delay: Seconds for which a removed holder may still answer.
+    """
+
+    network: str = ""
+    member: int = 0
+    is_leased: bool = False
+    applied: int = 0
+    target: int = 0
+    delay: float = 0.0
+
+
+class Reach(Record, frozen=True):
+    """Database record of how a member could announce an external address, grouped by address and keyed by member ID.
+
+    Attributes:
+        interface: The host's interface in the address's subnet, or "".
+        problem: Why the member cannot announce the address, as a predicate of which it is the subject, or "".
+        is_own: The address is configured on the host, so no member may announce it.
+    """
+
+    interface: str = ""
+    problem: str = ""
+    is_own: bool = False
+
+
+LOAD_BALANCERS = Table("network_load_balancers", LoadBalancer)
+HOLDINGS = Table("external_addresses", Holding)
+REACH = Table("external_address_reach", Reach)
+
+
+class Service(NamedTuple):
+    """The forward or load balancer of an external address. `revision` is the log index of its last change."""
+
+    network: Network
+    record: Forward | LoadBalancer
+    revision: int
+
+    @property
+    def address(self) -> str:
+        """The listen address."""
+        return self.record.listen_address
+
+    @property
+    def type(self) -> str:
+        """`forward` or `load-balancer`."""
+        return "forward" if isinstance(self.record, Forward) else "load-balancer"
+
+    @property
+    def is_probed(self) -> bool:
+        """Whether the backends have health checks."""
+        return is_true(self.record.config.get("healthcheck"))
+
+    def distribution(self) -> Distribution:
+        """Return all targets, whatever their health."""
+        record = self.record
+        if isinstance(record, Forward):
+            return Distribution(self.address, record.for_driver.default_target, [[port] for port in record.ports])
+        choices = balancing.choices_of(record.ports, record.backends)
+        return Distribution(self.address, "", balancing.by_single_port(choices) if self.is_probed else choices)
+
+
+def find_service(view: View, address: str) -> Service | None:
+    """Return the forward or load balancer of an external address in canonical form, or None."""
+    holding = view.get(HOLDINGS, address)
+    if holding is None or (network := view.get(NETWORKS, holding.network)) is None:
+        return None
+    if balancer := view.get(LOAD_BALANCERS, address, holding.network):
+        return Service(network, balancer, view.revision(LOAD_BALANCERS, address, holding.network))
+    key = Forward(listen_address=address).key
+    forward = view.get(FORWARDS, key, holding.network)
+    return Service(network, forward, view.revision(FORWARDS, key, holding.network)) if forward else None
+
+
+def services(view: View) -> Iterator[Service]:
+    """Yield the forwards and load balancers of all overlays."""
+    return filter(None, (find_service(view, address) for address, _holding in view.all(HOLDINGS)))
+
+
+def holding_of(view: View, address: str) -> Holding:
+    """Return the record of an external address, or an empty one."""
+    return view.get(HOLDINGS, address) or Holding()
+
+
+def has_leased_addresses(view: View, member: int) -> bool:
+    """Return whether a member holds an external address under its lease."""
+    return any(holding.member == member and holding.is_leased for _address, holding in view.all(HOLDINGS))

@@ -1,0 +1,362 @@
+"""Forwards and load balancers on overlays, with real guests and a client beside the cluster."""
+
+import errno
+import select
+import signal
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from lxdnode.drivers.fence.control import Fence
+from lxdnode.drivers.linux.netlink import network_namespace
+from tests.harness import failover
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.external_addresses import ADDRESSES, SEGMENT6, AnswerObserver, Neighbor, move, status, wait_status
+from tests.harness.namespaces import run
+from tests.harness.servers import PREFIX, host_of
+
+FORWARDS = "/1.0/networks/front/forwards"
+BALANCERS = "/1.0/networks/front/load-balancers"
+PUBLIC = {4: "10.94.0.100", 6: f"{SEGMENT6}100"}
+BOTH = pytest.mark.parametrize("version", [4, 6])
+
+
+def open_socket(namespace: str, address: str, kind: int = socket.SOCK_STREAM) -> socket.socket:
+    with network_namespace(namespace):
+        opened = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind)
+    opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    opened.settimeout(scaled_timeout(10))
+    return opened
+
+
+@dataclass
+class Guest:
+    namespace: str
+    addresses: dict[int, str]
+
+    def listen(self, version: int, port: int, kind: int = socket.SOCK_STREAM) -> socket.socket:
+        listener = open_socket(self.namespace, self.addresses[version], kind)
+        listener.bind(("", port))
+        if kind == socket.SOCK_STREAM:
+            listener.listen(1024)
+        return listener
+
+
+@dataclass
+class Site:
+    """The guests `one` on m1 and `two` on m2 of the overlay `front`, and `other` on m1 of another with that subnet.
+
+    The forwards `PUBLIC` lead from port 80 to port 8080 of `one`. m3 has no guests, so tests can break it.
+    """
+
+    cluster: Cluster
+    api: Daemon
+    outside: Neighbor
+    one: Guest
+    two: Guest
+    other: Guest
+
+    @contextmanager
+    def connection(self, address: str, client: str = "") -> Iterator[tuple[socket.socket, socket.socket]]:
+        """Yield both ends of a connection through a forward, from a namespace or else from outside."""
+        with (
+            self.one.listen(6 if ":" in address else 4, 8080) as listener,
+            open_socket(client or self.outside.namespace, address) as near,
+        ):
+            near.connect((address, 80))
+            with listener.accept()[0] as far:
+                far.settimeout(scaled_timeout(10))
+                yield near, far
+
+    def seen_source(self, address: str, client: str = "") -> str:
+        with self.connection(address, client) as (near, far):
+            exchange(near, far)
+            return str(far.getpeername()[0])
+
+    def forward(self, address: str) -> None:
+        target = self.one.addresses[6 if ":" in address else 4]
+        self.api.lxc("network", "forward", "create", "front", address)
+        self.api.lxc("network", "forward", "port", "add", "front", address, "tcp", "80", target, "8080")
+
+    def hold_on_m3(self, threshold: int) -> Daemon:
+        failover.wait_for_voters(self.cluster)
+        failover.set_threshold(self.api, threshold)
+        for address in PUBLIC.values():
+            move(self.api, address, "m3")
+            wait_status(self.api, address, "Protected" if threshold else "Unprotected")
+        fence = Fence(self.cluster[3].directory)
+        within(20, "the fence knows what is leased", lambda: bool(fence.addresses()) == bool(threshold))
+        return self.cluster[3]
+
+    def wait_answering(self, address: str, *members: str) -> None:
+        within(40, f"{members} answer for {address}", lambda: self.outside.answering(address) == set(members))
+
+
+def exchange(near: socket.socket, far: socket.socket) -> None:
+    for sender, receiver in ((near, far), (far, near)):
+        sender.sendall(bytes(5000))
+        with receiver.makefile("rb") as stream:
+            assert stream.read(5000) == bytes(5000)
+
+
+def launch(api: Daemon, name: str, network: str, member: str) -> Guest:
+    api.lxc("launch", "bb", name, "--network", network, "--target", member)
+    namespace = f"/proc/{api.get(f'/1.0/instances/{name}/state')['pid']}/ns/net"
+    leases = [one["address"] for one in api.get(f"/1.0/networks/{network}/leases") if one["hostname"] == name]
+
+    def is_configured() -> bool:
+        shown = run("nsenter", f"--net={namespace}", "sh", "-c", "ip address show -tentative; ip route; ip -6 route")
+        return all(f" {address}/" in shown for address in leases) and shown.count("default via") >= 2
+
+    within(40, f"{name} has its addresses and routes", is_configured)
+    return Guest(namespace, {6 if ":" in address else 4: address for address in leases})
+
+
+@pytest.fixture(scope="module")
+def shared_site(directory: Path, image: bytes) -> Iterator[Site]:
+    with failover.failover_cluster(Cluster(directory / "c", 3, PREFIX + "x"), image, 0) as cluster:
+        api = cluster[2]
+        outside = Neighbor(cluster)
+        for name in ("front", "back"):
+            api.lxc("network", "create", name, "--type=overlay", "ipv4.address=10.96.0.1/24", "ipv6.address=fd96::1/64")
+        places = (("one", "front", "m1"), ("two", "front", "m2"), ("other", "back", "m1"))
+        created = Site(cluster, api, outside, *(launch(api, *place) for place in places))
+        for address in PUBLIC.values():
+            created.forward(address)
+        yield created
+
+
+@pytest.fixture
+def site(shared_site: Site) -> Iterator[Site]:
+    with AnswerObserver(shared_site.outside, *PUBLIC.values()) as observer:
+        yield shared_site
+    assert not observer.overlaps
+
+
+@BOTH
+@pytest.mark.parametrize("holder", ["m1", "m3"])
+def test_forward_works_from_everywhere_and_shows_the_client(site: Site, version: int, holder: str) -> None:
+    address = PUBLIC[version]
+    move(site.api, address, holder)
+    site.wait_answering(address, holder)
+    assert site.api.get(f"{FORWARDS}/{address}")["location"] == holder
+    assert site.seen_source(address) == (site.outside.host.address if version == 4 else site.outside.address6)
+    hosts = [f"/run/netns/{host_of(member).namespace}" for member in site.cluster.members]
+    for client in (*hosts, site.one.namespace, site.two.namespace, site.other.namespace):
+        assert site.seen_source(address, client)
+    with open_socket(site.outside.namespace, address) as stray, pytest.raises(ConnectionRefusedError):
+        stray.connect((address, 8443))
+
+
+@BOTH
+def test_connection_survives_a_move_between_other_members(site: Site, version: int) -> None:
+    address = PUBLIC[version]
+    move(site.api, address, "m2")
+    with site.connection(address) as ends:
+        exchange(*ends)
+        site.api.command("address", "move", address, "--target", "m3")
+        site.wait_answering(address, "m3")
+        exchange(*ends)
+
+
+def test_removed_port_resets_its_connections_and_deletion_withdraws_the_address(site: Site) -> None:
+    site.forward(address := "10.94.0.101")
+    with site.connection(address) as ends:
+        site.api.put(f"{FORWARDS}/{address}", {})
+        ends[0].sendall(b"x")
+        with pytest.raises(ConnectionResetError):
+            ends[0].recv(1)
+    site.api.delete(f"{FORWARDS}/{address}")
+    site.wait_answering(address)
+
+
+def test_addresses_of_other_machines_are_refused(site: Site) -> None:
+    for address, error in (
+        ("10.94.0.1", "belongs to a cluster member"),
+        (f"{SEGMENT6}2", "in use by a machine"),
+        (PUBLIC[4], "already exists"),
+    ):
+        with pytest.raises(ApiError, match=error):
+            site.api.post("/1.0/networks/back/load-balancers", {"listen_address": address})
+
+
+def test_routed_address_has_a_host_route_on_its_holder_only(site: Site) -> None:
+    site.forward(address := "198.51.100.7")
+    for holder in (site.cluster[3], site.cluster[2]):
+        move(site.api, address, holder.name)
+        routes = {
+            one.name: run(*host_of(one).enter, "ip", "route", "show", "proto", "76") for one in site.cluster.members
+        }
+        assert [name for name, shown in routes.items() if address in shown] == [holder.name]
+        run(*site.outside.host.enter, "ip", "route", "replace", address, "via", host_of(holder).address)
+        assert site.seen_source(address) == site.outside.host.address
+    site.api.delete(f"{FORWARDS}/{address}")
+
+
+@pytest.mark.extension("network_load_balancer")
+@pytest.mark.extension("network_load_balancer_health_check")
+@pytest.mark.extension("network_load_balancer_state")
+@BOTH
+def test_load_balancer_spreads_connections_and_skips_dead_backends(site: Site, version: int) -> None:
+    address = {4: "10.94.0.102", 6: f"{SEGMENT6}102"}[version]
+    guests = {"one": site.one, "two": site.two}
+
+    def command(verb: str, *arguments: str) -> None:
+        site.api.command("load-balancer", *verb.split(), "front", address, *arguments)
+
+    def health() -> dict[str, list[str]]:
+        backends = site.api.get(f"{BALANCERS}/{address}/state")["backend_health"]
+        return {name: [port["status"] for port in backend["ports"]] for name, backend in backends.items()}
+
+    def connect_many() -> bool:
+        for _ in range(40):
+            with open_socket(site.outside.namespace, address) as client:
+                client.connect((address, 80))
+        return True
+
+    def is_refused() -> bool:
+        with open_socket(site.outside.namespace, address) as client:
+            return client.connect_ex((address, 80)) == errno.ECONNREFUSED
+
+    command("create")
+    for name, guest in guests.items():
+        command("backend add", name, guest.addresses[version], "9000")
+    for protocol in ("tcp", "udp"):
+        command("port add", protocol, "80", "one,two")
+    move(site.api, address, "m1")
+    with ExitStack() as stack:
+        listeners = [stack.enter_context(guest.listen(version, 9000)) for guest in guests.values()]
+        pending = select.poll()
+        for listener in listeners:
+            pending.register(listener, select.POLLIN)
+        datagrams = stack.enter_context(site.two.listen(version, 9000, socket.SOCK_DGRAM))
+        within(10, "both get connections", lambda: connect_many() and len(pending.poll(0)) == 2)
+        counts = ("healthcheck.failure_count=1", "healthcheck.success_count=2")
+        command("set", "healthcheck=true", "healthcheck.interval=1", *counts)
+        within(20, "all are probed", lambda: health() == {"one": ["online", "offline"], "two": ["online", "online"]})
+        listeners[0].close()
+        within(20, "the dead backend is skipped", connect_many)
+        assert health()["one"][0] == "offline"
+        with open_socket(site.outside.namespace, address, socket.SOCK_DGRAM) as client:
+            within(20, "a datagram arrives", lambda: client.sendto(b"x", (address, 80)) and datagrams.recv(1))
+    within(20, "all are dead", lambda: health()["two"][0] == "offline" and is_refused())
+    with site.one.listen(version, 9000):
+        within(20, "the backend is used again", connect_many)
+    allocations = site.api.get("/1.0/network-allocations")
+    assert [one["used_by"] for one in allocations if one["type"] == "network-load-balancer"] == [
+        f"{BALANCERS}/{address}"
+    ]
+    command("delete")
+
+
+def test_failover_list_names_the_addresses_that_would_stay(site: Site) -> None:
+    site.hold_on_m3(0)
+    devices = {
+        "eth1": {"type": "nic", "network": "lxdbr0"},
+        "eth2": {"type": "nic", "network": "front", "ipv4.address": "10.96.0.50"},
+        "web": {"type": "proxy", "listen": "tcp:0.0.0.0:81", "connect": "tcp:127.0.0.1:80"},
+    }
+    body = {"name": "db", "source": {"type": "none"}, "config": {"cluster.failover": "true"}, "devices": devices}
+    site.api.post("/1.0/instances?target=m1", body)
+    site.api.post(FORWARDS, {"listen_address": "10.94.0.103", "config": {"target_address": "10.96.0.50"}})
+    listed = site.api.command("failover", "list").stdout.decode()
+    for phrase in ("eth1 on the bridge lxdbr0", "tcp:0.0.0.0:81 of the proxy", "the forward 10.94.0.103"):
+        assert phrase in listed
+    assert "eth2" not in listed
+    failover.set_threshold(site.api, failover.PATIENT)
+    within(30, "the forward would follow", lambda: "10.94.0.103" not in str(failover.status(site.api, "db")))
+    site.api.delete(f"{FORWARDS}/10.94.0.103")
+    site.api.lxc("delete", "db")
+
+
+@pytest.mark.parametrize("threshold", [0, failover.PATIENT])
+def test_evacuation_ends_when_the_addresses_have_left(site: Site, threshold: int) -> None:
+    site.hold_on_m3(threshold)
+    site.api.lxc("cluster", "evacuate", "--force", "m3")
+    for address in PUBLIC.values():
+        assert status(site.api, address)["location"] in ("m1", "m2")
+        assert site.seen_source(address)
+    with pytest.raises(ApiError, match="m3 is evacuated"):
+        site.api.post(f"{ADDRESSES}/{PUBLIC[4]}", {"target": "m3"})
+    site.api.lxc("cluster", "restore", "--force", "m3")
+
+
+@pytest.mark.slow
+def test_restart_keeps_the_address_and_shutdown_hands_it_over(site: Site) -> None:
+    holder = site.hold_on_m3(failover.PATIENT)
+    with site.connection(PUBLIC[4]) as ends:
+        holder.terminate()
+        exchange(*ends)
+        holder.start().wait_ready()
+        assert wait_status(site.api, PUBLIC[4], "Protected")["location"] == "m3"
+        exchange(*ends)
+    site.hold_on_m3(failover.PATIENT)
+    holder.command("shutdown")
+    for address in PUBLIC.values():
+        wait_status(site.api, address, "Protected", not_on="m3")
+        assert site.seen_source(address)
+    holder.terminate()
+    holder.start().wait_ready()
+
+
+@pytest.mark.slow
+def test_fence_withdraws_the_addresses_of_a_hung_daemon(site: Site) -> None:
+    holder = site.hold_on_m3(failover.PATIENT)
+    failover.shorten_lease(site.api, holder)
+    holder.signal(signal.SIGSTOP)
+    try:
+        for address in PUBLIC.values():
+            wait_status(site.api, address, "Protected", not_on="m3")
+        within(30, "the lease is long", lambda: failover.set_threshold(site.api, failover.PATIENT))
+        for address in PUBLIC.values():
+            within(30, "clients connect", partial(site.seen_source, address))
+            assert "m3" not in site.outside.answering(address)
+    finally:
+        holder.signal(signal.SIGCONT)
+
+
+@pytest.mark.slow
+def test_without_failover_a_dead_holder_needs_force_and_does_not_take_the_address_back(site: Site) -> None:
+    holder = site.hold_on_m3(0)
+    failover.power_off(holder)
+    assert "m3 does not respond" in wait_status(site.api, PUBLIC[4], "Down")["message"]
+    assert f"External address {PUBLIC[4]}" in site.api.command("doctor", check=False).stdout.decode()
+
+    def moved(*options: str) -> str:
+        return site.api.command("address", "move", PUBLIC[4], *options, check=False).stderr.decode()
+
+    within(30, "the move is refused", lambda: "may still answer for it" in moved())
+    within(30, "the move is forced", lambda: "Error" not in moved("--force", "--target", "m2"))
+    holder.start().wait_ready()
+    site.wait_answering(PUBLIC[6], "m3")
+    site.wait_answering(PUBLIC[4], "m2")
+    for address in PUBLIC.values():
+        assert site.seen_source(address)
+
+
+@pytest.mark.slow
+def test_holder_that_loses_the_subnet_passes_the_address_on(site: Site) -> None:
+    enter = host_of(site.hold_on_m3(failover.PATIENT)).enter
+    run(*enter, "ip", "address", "delete", f"{SEGMENT6}3/64", "dev", "eth0")
+    try:
+        wait_status(site.api, PUBLIC[6], "Protected", not_on="m3")
+        assert site.seen_source(PUBLIC[6])
+        with pytest.raises(ApiError, match="m3 has no interface in the subnet"):
+            site.api.post(f"{ADDRESSES}/{PUBLIC[6]}", {"target": "m3"})
+    finally:
+        run(*enter, "ip", "address", "add", f"{SEGMENT6}3/64", "dev", "eth0", "nodad")
+
+
+@pytest.mark.slow
+def test_removed_member_hands_its_addresses_over(site: Site) -> None:
+    """This leaves the cluster with two members, so it must stay last."""
+    site.hold_on_m3(failover.PATIENT)
+    site.api.lxc("cluster", "remove", "m3")
+    for address in PUBLIC.values():
+        site.wait_answering(address, wait_status(site.api, address, "Unprotected", not_on="m3")["location"])
+        assert site.seen_source(address)
