@@ -38,7 +38,7 @@ class Nic(msgspec.Struct, frozen=True, tag_field="part"):
         isolated: Whether the bridge port is cut off from other isolated ports.
         filtered: Whether the NIC may only send from its own address.
         names: Original alternative names of a physical NIC, or None for other NICs.
-        number: Original interface index of a physical NIC, or 0.
+        number: Original interface index of a physical NIC, the index of the host end in `namespace`, or 0.
         token: Tamper-proof identifier of a physical NIC.
         settings: Further original settings, as returned by `netlink.settings`.
         mode: Mode of an ipvlan.
@@ -47,6 +47,7 @@ class Nic(msgspec.Struct, frozen=True, tag_field="part"):
         host_addresses: Addresses of a routed NIC's host end.
         proxy_link: The host interface on which the host answers ARP and NDP requests for `addresses`, or "".
         routes_file: State file with the host's routes to the NIC, or "" if it has none.
+        namespace: Path of the namespace of the NIC's overlay, or "". The host end moves there, and changes its name.
     """
 
     name: str
@@ -73,6 +74,7 @@ class Nic(msgspec.Struct, frozen=True, tag_field="part"):
     host_addresses: tuple[str, ...] = ()
     proxy_link: str = ""
     routes_file: str = ""
+    namespace: str = ""
 
     @property
     def has_vlans(self) -> bool:

@@ -227,7 +227,9 @@ class _Daemon:
             cluster=Membership(node, sessions, configuration, endpoints, resources),
             cluster_leave=ClusterLeave(node, sessions, endpoints, resources),
             recovery=Recovery(node, sessions, resources),
-            warnings=Warnings(RunningDaemon(node, storage, containers.runner.range, containers.failover)),
+            warnings=Warnings(
+                RunningDaemon(node, storage, containers.runner.range, containers.failover, networks.overlays)
+            ),
             orphans=Orphans(node, resources),
         )
 
@@ -359,7 +361,7 @@ def _restrict_directories(directory: Path) -> None:
     lock indefinitely, by reading it into a buffer whose page fault never completes.
     """
     taken = {".": 0o006, "logs": 0o006, "networks": 0o006, "storage-pools": 0o006, "notes": 0o077, "security": 0o077}
-    for name, mask in taken.items():
+    for name, mask in (taken | {"overlays": 0o006}).items():
         with suppress(OSError):  # The disk may be full.
             (subdirectory := directory.resolve() / name).mkdir(mode=0o711, exist_ok=True)
             mode = subdirectory.lstat().st_mode

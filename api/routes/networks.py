@@ -198,14 +198,18 @@ async def list_leases(request: ApiRequest) -> Response:
 async def show_state(request: ApiRequest) -> Response:
     """Get the addresses and counters of a managed or unmanaged network interface on a member.
 
-    For a macvlan or physical network, these are the addresses and counters of its parent.
+    For a macvlan or physical network, these are the addresses and counters of its parent. For an overlay, they are
+    those of its gateway on the member.
     """
     if (target := request.other_target(await request.view())) is not None:
         return forward(request, target)
     name = _name(request)
     if (record := find_network(request.node.store.view(), name, request.project)) and record.type != "bridge":
         name = record.config_for(request.node.member).get("parent", "")
-    interface = await _interface(name, f'Network interface "{name}" not found')
+    if record and record.type == OVERLAY:
+        interface = await request.services.networks.overlays.gateway_interface(record)
+    else:
+        interface = await _interface(name, f'Network interface "{name}" not found')
     addresses = [
         Address(address.family, address.address, address.netmask, address.scope) for address in interface.addresses
     ]

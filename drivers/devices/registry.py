@@ -121,6 +121,17 @@ def _check_targets(devices: Mapping[str, Device]) -> None:
             )
 
 
+def check_not_nat_target(devices: Mapping[str, Device], nic: str) -> None:
+    """Raise `ValueError` if a NAT proxy targets the named NIC, whose overlay the host cannot route to."""
+    own = set(_static_addresses({nic: devices[nic]}))
+    for name, device in with_nat_targets(devices).items():
+        if device["type"] == "proxy" and (target := nat_target(device)) and ip_address(target) in own:
+            raise ValueError(
+                f'Proxy "{name}" cannot use nat=true with NIC "{nic}", which is on an overlay. '
+                "Unset nat, or create a network forward"
+            )
+
+
 def _check_name(name: str) -> None:
     problem = 'must not start with "." character' if name.startswith(".") else ""
     if name in RESERVED:

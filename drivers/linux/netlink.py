@@ -17,6 +17,7 @@ from itertools import islice
 from typing import Any
 
 _RTM_NEWLINK, _RTM_GETLINK, _RTM_NEWADDR, _RTM_GETADDR = 16, 18, 20, 22
+_RTM_DELLINK = 17
 _DUMP, _DONE, _ERROR = 0x301, 3, 2
 _RTM_NEWQDISC, _RTM_NEWTFILTER, _RTM_NEWLINKPROP, _RTM_DELLINKPROP = 36, 44, 108, 109
 _REQUEST, _REQUEST_ACK = 0x1, 0x5
@@ -111,7 +112,7 @@ def interfaces_of(namespace: str) -> list[Interface]:
 
 
 def host_interfaces() -> dict[str, Interface]:
-    """Return the interfaces of the daemon's network namespace, by name."""
+    """Return the interfaces of the calling thread's network namespace, usually the host's, by name."""
     with KernelSocket() as links, KernelSocket() as addresses:
         return {interface.name: interface for interface in _read(links, addresses)}
 
@@ -132,7 +133,7 @@ def set_ingress_filter(index: int, steps: Sequence[bytes]) -> None:
 
 def altnames(index: int) -> list[bytes]:
     """Return an interface's alternative names (`altname`)."""
-    return [name.rstrip(b"\0") for _kind, name in _attributes(_link(index)[1].get(_IFLA_PROP_LIST, b""), 0)]
+    return [name.rstrip(b"\0") for _kind, name in attributes_of(_link(index)[1].get(_IFLA_PROP_LIST, b""), 0)]
 
 
 def remove_altnames(index: int, kept: Sequence[bytes] = ()) -> None:
@@ -163,7 +164,7 @@ def apply_settings(index: int, saved: bytes) -> None:
     """
     if saved:
         (flags,) = struct.unpack_from("=I", saved)
-        _change_link(_RTM_NEWLINK, index, _changes(index, dict(_attributes(saved, 4))), flags, _FLAGS)
+        _change_link(_RTM_NEWLINK, index, _changes(index, dict(attributes_of(saved, 4))), flags, _FLAGS)
 
 
 def reset(index: int, name: str, hwaddr: str = "", mtu: int = 0, *, is_up: bool = False) -> None:
@@ -198,6 +199,15 @@ def move(index: int, namespace: int, name: str, number: int = 0) -> None:
         _change_link(_RTM_NEWLINK, index, where)
 
 
+def delete(index: int) -> None:
+    """Delete an interface if it exists."""
+    try:
+        _change_link(_RTM_DELLINK, index, b"")
+    except OSError as error:
+        if error.errno != errno.ENODEV:
+            raise
+
+
 def _changes(index: int, wanted: dict[int, bytes]) -> bytes:
     """Encode the netlink link attributes in `wanted` that differ from the interface's current values.
 
@@ -211,7 +221,7 @@ def _link(index: int) -> tuple[int, dict[int, bytes]]:
     """Return an interface's flags and attributes, with the alias in the form that the kernel accepts."""
     with KernelSocket() as sock:
         body = request(sock, _RTM_GETLINK, _REQUEST, struct.pack("=4xi8x", index))
-    link = dict(_attributes(body, 16))
+    link = dict(attributes_of(body, 16))
     return struct.unpack_from("=8xI", body)[0], link | {_IFLA_IFALIAS: link.get(_IFLA_IFALIAS, b"").rstrip(b"\0")}
 
 
@@ -280,12 +290,12 @@ def _read(links: KernelSocket, addresses: KernelSocket, limit: int | None = None
     """Dump links and addresses on separate sockets, since a partly read dump blocks further requests."""
     interfaces: dict[int, Interface] = {}
     dump_request = bytes(16) + attribute(_IFLA_EXT_MASK, struct.pack("=I", FULL_DUMP_MASK))
-    for body in islice(_dump(links, _RTM_GETLINK, dump_request, _RTM_NEWLINK), limit):
+    for body in islice(dump(links, _RTM_GETLINK, dump_request, _RTM_NEWLINK), limit):
         _, _, index, flags, _ = struct.unpack_from("=BxHiII", body)
-        interfaces[index] = _interface(flags, dict(_attributes(body, 16)))
-    for body in islice(_dump(addresses, _RTM_GETADDR, struct.pack("=BBBBi", 0, 0, 0, 0, 0), _RTM_NEWADDR), limit):
+        interfaces[index] = _interface(flags, dict(attributes_of(body, 16)))
+    for body in islice(dump(addresses, _RTM_GETADDR, struct.pack("=BBBBi", 0, 0, 0, 0, 0), _RTM_NEWADDR), limit):
         family, prefix, _, scope, index = struct.unpack_from("=BBBBi", body)
-        attributes = dict(_attributes(body, 8))
+        attributes = dict(attributes_of(body, 8))
         raw = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)
         if index in interfaces and raw and family in (socket.AF_INET, socket.AF_INET6):
             family_name = "inet" if family == socket.AF_INET else "inet6"
@@ -294,7 +304,7 @@ def _read(links: KernelSocket, addresses: KernelSocket, limit: int | None = None
     return list(interfaces.values())
 
 
-def _dump(query: KernelSocket, kind: int, header: bytes, reply_type: int) -> Iterator[bytes]:
+def dump(query: KernelSocket, kind: int, header: bytes, reply_type: int) -> Iterator[bytes]:
     """Send a dump request and yield the body of each reply."""
     query.send(struct.pack("=IHHII", 16 + len(header), kind, _DUMP, 1, 0) + header)
     while True:
@@ -311,7 +321,8 @@ def _dump(query: KernelSocket, kind: int, header: bytes, reply_type: int) -> Ite
             data = data[(length + 3) & ~3 :]
 
 
-def _attributes(body: bytes, offset: int) -> Iterator[tuple[int, bytes]]:
+def attributes_of(body: bytes, offset: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and value of each attribute in a message whose header has `offset` bytes."""
     while offset + 4 <= len(body):
         length, kind = struct.unpack_from("=HH", body, offset)
         if length < 4:

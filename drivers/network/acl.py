@@ -18,7 +18,7 @@ ACTIONS = {"drop": "drop", "reject": "reject", "allow": "accept"}
 _FAMILY = {4: "ip", 6: "ip6"}
 _ICMP = {"icmp4": (4, "icmp", "icmp"), "icmp6": (6, "ipv6-icmp", "icmpv6")}
 """For each ICMP protocol, its IP version, its name as a layer 4 protocol, and its name as a header in nftables."""
-_ALWAYS_FROM_BRIDGE = (
+ALWAYS_FROM_BRIDGE = (
     "meta l4proto { tcp, udp } th dport 53",
     "udp sport 68 udp dport 67",
     "udp sport 546 udp dport 547",
@@ -138,17 +138,17 @@ def chains(
     if not config.get(KEY):
         return {}
     arriving, leaving, replies = f'iifname "{network}"', f'oifname "{network}"', "ct state established,related accept"
-    outbound = [f"{arriving} {rule}" for rule in _direction(network, config, "egress", egress)]
-    inbound = [f"{leaving} {rule}" for rule in _direction(network, config, "ingress", ingress)]
+    outbound = [f"{arriving} {rule}" for rule in direction_rules(network, config, "egress", egress)]
+    inbound = [f"{leaving} {rule}" for rule in direction_rules(network, config, "ingress", ingress)]
     return {
-        "input": [replies, *(f"{arriving} {match} accept" for match in _ALWAYS_FROM_BRIDGE), *outbound],
+        "input": [replies, *(f"{arriving} {match} accept" for match in ALWAYS_FROM_BRIDGE), *outbound],
         "output": [replies, *(f"{leaving} {match} accept" for match in _ALWAYS_TO_BRIDGE), *inbound],
         # With br_netfilter, bridged traffic passes this hook too.
         "forward": [replies, f"{arriving} {leaving} accept", *outbound, *inbound],
     }
 
 
-def _direction(network: str, config: Mapping[str, str], direction: str, rules: Sequence[Rule]) -> Iterator[str]:
+def direction_rules(network: str, config: Mapping[str, str], direction: str, rules: Sequence[Rule]) -> Iterator[str]:
     """Yield the nftables rules for one direction: drops, rejections, permissions, and then the default."""
     is_logged = is_true(config.get(f"{KEY}.default.{direction}.logged"))
     default = Rule(config.get(f"{KEY}.default.{direction}.action") or "reject", state="logged" if is_logged else "")
@@ -188,7 +188,7 @@ def nic_chains(network: str, nics: Sequence[NicRules]) -> dict[str, list[str]]:
     result: dict[str, list[str]] = {}
     for direction, interface, side, local_hook, always in (
         (
-            ("egress", "iifname", "saddr", "input", _ALWAYS_FROM_BRIDGE),
+            ("egress", "iifname", "saddr", "input", ALWAYS_FROM_BRIDGE),
             ("ingress", "oifname", "daddr", "output", _ALWAYS_TO_BRIDGE),
         )
         if nics
@@ -198,7 +198,7 @@ def nic_chains(network: str, nics: Sequence[NicRules]) -> dict[str, list[str]]:
         for number, nic in enumerate(nics):
             chain = f"nic{number}_{direction}"
             rules = nic.egress if direction == "egress" else nic.ingress
-            result[chain] = list(_direction(f"{network}-{nic.hwaddr}", nic.config, direction, rules))
+            result[chain] = list(direction_rules(f"{network}-{nic.hwaddr}", nic.config, direction, rules))
             for version, own in _addresses(nic.addresses).items():
                 jumps.append(f"{_FAMILY[version]} {side} {{ {', '.join(own)} }} jump {chain}")
         for hook, allowed in ((local_hook, always), ("forward", ("icmpv6 type { 135, 136 }",))):

@@ -70,7 +70,7 @@ def ensure(name: str, config: Mapping[str, str]) -> bool:
             _ensure_addresses(ipr, index, version, config)
             _ensure_routes(ipr, index, version, config)
             if is_set(config, f"ipv{version}.address") and not is_false(config.get(f"ipv{version}.routing")):
-                _enable_forwarding(version)
+                enable_forwarding(version)
         return before is None
 
 
@@ -217,7 +217,7 @@ def _routes(config: Mapping[str, str], version: int) -> Iterator[str]:
             raise DriverError(f"ipv{version}.routes: {part} is not a subnet in CIDR notation") from None
 
 
-def _enable_forwarding(version: int) -> None:
+def enable_forwarding(version: int) -> None:
     """Enable IP forwarding on the host.
 
     Forwarding disables router advertisements unless `accept_ra` is 2, so it is raised from 1 to let interfaces keep

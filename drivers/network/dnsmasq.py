@@ -6,7 +6,7 @@ import os
 import pwd
 import signal
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -58,10 +58,16 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
     Raises:
         DriverError: dnsmasq is missing or failed to start, for example because the address is in use.
     """
+    create_hosts_directory(directory / "dnsmasq.hosts")
+    await ensure_command(network, directory, command_line(network, directory, config), config.get("raw.dnsmasq", ""))
+
+
+async def ensure_command(
+    network: str, directory: Path, command: list[str], raw_config: str = "", prefix: Sequence[str] = ()
+) -> None:
+    """Like `ensure`, for a command line from `with_options`. `prefix` is a command that executes it."""
     raw = directory / "dnsmasq.raw"
-    _create_hosts_directory(directory / "dnsmasq.hosts")
-    wanted_raw = config.get("raw.dnsmasq", "") + "\n"
-    command = command_line(network, directory, config)
+    wanted_raw = raw_config + "\n"
     make_root_only(raw)
     if any(arg.startswith("--dhcp-leasefile=") for arg in command):
         make_root_only(directory / "dnsmasq.leases")
@@ -73,7 +79,7 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
     raw.write_text(wanted_raw)
     _hide_pid_file(directory)
     try:
-        await run(*command, is_service=True, name=f"dnsmasq for network {network}")
+        await run(*prefix, *command, is_service=True, name=f"dnsmasq for network {network}")
     except DriverError as error:
         if "is not installed" in str(error):
             raise DriverError("dnsmasq is required for LXD managed bridges. Install the package dnsmasq-base") from None
@@ -93,7 +99,7 @@ def make_root_only(file: Path) -> None:
         file.chmod(0o600)
 
 
-def _create_hosts_directory(directory: Path) -> None:
+def create_hosts_directory(directory: Path) -> None:
     """Create the static lease directory, with an ACL that admits only root and the dnsmasq user.
 
     Anyone who can list the directory could keep it locked and block the daemon. The dnsmasq user must not own it,
@@ -171,18 +177,37 @@ def is_running(directory: Path) -> bool:
     return _running_command(directory) is not None
 
 
+def pid_of(directory: Path) -> int:
+    """Return the PID of a network's dnsmasq, or 0 if it is not running."""
+    proc = _open(directory)
+    return proc.pid if proc else 0
+
+
+def reload(directory: Path) -> None:
+    """Make a network's dnsmasq reread its names and static leases, if it is running."""
+    if (proc := _open(directory)) is not None:
+        proc.signal(signal.SIGHUP)
+
+
 def command_line(network: str, directory: Path, config: Mapping[str, str]) -> list[str]:
     """Return the command line that starts a network's dnsmasq.
 
     As in LXD, `--no-ping` is used. Probing an address would delay each first lease by three seconds and block other
     clients meanwhile.
     """
-    user = next(iter(_users()), "root")
+    options = [
+        "--no-ping", f"--interface={network}", "--quiet-dhcp", "--quiet-dhcp6", "--quiet-ra",
+        *_ipv4(directory, config), *_ipv6(network, directory, config), *dns_options(network, directory, config),
+    ]  # fmt: skip
+    return with_options(directory, options)
+
+
+def with_options(directory: Path, options: Iterable[str]) -> list[str]:
+    """Return the command line of an unprivileged dnsmasq that has its files in `directory`."""
     return [
         "dnsmasq", "--strict-order", "--bind-interfaces", f"--pid-file={directory / _PID_FILE}",
-        "--except-interface=lo", "--no-ping", f"--interface={network}", "--quiet-dhcp", "--quiet-dhcp6", "--quiet-ra",
-        *_ipv4(directory, config), *_ipv6(network, directory, config), *_dns(network, directory, config),
-        f"--conf-file={directory / 'dnsmasq.raw'}", "-u", user,
+        "--except-interface=lo", *options, f"--conf-file={directory / 'dnsmasq.raw'}",
+        "-u", next(iter(_users()), "root"),
     ]  # fmt: skip
 
 
@@ -193,15 +218,21 @@ def _ipv4(directory: Path, config: Mapping[str, str]) -> Iterator[str]:
     yield f"--listen-address={interface.ip}"
     if is_false(config.get("ipv4.dhcp")):
         return
-    yield from _dhcp_options(directory)
+    yield from dhcp_options(directory)
     if gateway := config.get("ipv4.dhcp.gateway"):
         yield f"--dhcp-option=3,{gateway}"
-    yield from _nameservers(config, 4)
-    if search := split_list(config.get("dns.search", "")):
-        yield f"--dhcp-option-force=option:domain-search,{','.join(search)}"
+    yield from resolver_options(config, 4)
     expiry = NETWORK.value(config, "ipv4.dhcp.expiry")
     for first, last in ranges(config.get("ipv4.dhcp.ranges", ""), interface):
         yield from ("--dhcp-range", f"{first},{last},{expiry}")
+
+
+def resolver_options(config: Mapping[str, str], version: int) -> Iterator[str]:
+    """Yield the options that announce `dns.nameservers` and `dns.search` to the clients of one IP version."""
+    yield from _nameservers(config, version)
+    if search := split_list(config.get("dns.search", "")):
+        option = "--dhcp-option-force=option" if version == 4 else "--dhcp-option=option6"
+        yield f"{option}:domain-search,{','.join(search)}"
 
 
 def _nameservers(config: Mapping[str, str], version: int) -> Iterator[str]:
@@ -219,14 +250,12 @@ def _ipv6(network: str, directory: Path, config: Mapping[str, str]) -> Iterator[
     interface = ipaddress.ip_interface(config["ipv6.address"])
     yield f"--listen-address={interface.ip}"
     yield "--enable-ra"
-    yield from _nameservers(config, 6)
-    if search := split_list(config.get("dns.search", "")):
-        yield f"--dhcp-option=option6:domain-search,{','.join(search)}"
+    yield from resolver_options(config, 6)
     if is_false(config.get("ipv6.dhcp")) or is_false(config.get("ipv6.firewall")):
         yield from ("--dhcp-range", f"::,constructor:{network},ra-only")
         return
     if not is_set(config, "ipv4.address") or is_false(config.get("ipv4.dhcp")):
-        yield from _dhcp_options(directory)
+        yield from dhcp_options(directory)
     if not is_true(config.get("ipv6.dhcp.stateful")):
         yield from ("--dhcp-range", f"::,constructor:{network},ra-stateless,ra-names")
         return
@@ -235,7 +264,7 @@ def _ipv6(network: str, directory: Path, config: Mapping[str, str]) -> Iterator[
         yield from ("--dhcp-range", f"{first},{last},{interface.network.prefixlen},{expiry}")
 
 
-def _dhcp_options(directory: Path) -> tuple[str, ...]:
+def dhcp_options(directory: Path) -> tuple[str, ...]:
     """Return the dnsmasq options that DHCPv4 and DHCPv6 share."""
     return (
         "--dhcp-no-override",
@@ -245,7 +274,8 @@ def _dhcp_options(directory: Path) -> tuple[str, ...]:
     )
 
 
-def _dns(network: str, directory: Path, config: Mapping[str, str]) -> tuple[str, ...]:
+def dns_options(network: str, directory: Path, config: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the options that make dnsmasq answer for the domain of the bridge `network`."""
     if config.get("dns.mode") == "none":
         return ()
     domain = NETWORK.value(config, "dns.domain")
@@ -284,8 +314,7 @@ def write_hosts(
         if present.get(name) != line:
             (subdirectory / name).write_text(line)
             (subdirectory / name).chmod(0o644)
-    if (proc := _open(directory)) is not None:
-        proc.signal(signal.SIGHUP)
+    reload(directory)
 
 
 def dns_label(name: str) -> str:
@@ -312,8 +341,7 @@ def write_remote_names(directory: Path, config: Mapping[str, str], names: Iterab
     temporary.write_text(wanted)
     temporary.chmod(0o644)
     temporary.replace(path)
-    if (proc := _open(directory)) is not None:
-        proc.signal(signal.SIGHUP)
+    reload(directory)
 
 
 def host_files(config: Mapping[str, str], hosts: Iterable[StaticLease]) -> dict[str, str]:

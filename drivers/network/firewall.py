@@ -8,7 +8,7 @@ import ipaddress
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.config import is_false, is_true
@@ -25,6 +25,18 @@ uses it, and then treats later traffic to that port as replies.
 """
 Ruleset = list[dict[str, Any]]
 """A parsed nftables JSON ruleset: tables, chains and rules, each as {kind: fields}."""
+
+
+class Opening(NamedTuple):
+    """Traffic that a network needs accepted in the netfilter hook `input`, `output` or `forward`, in nft syntax."""
+
+    hook: str
+    version: int
+    match: str
+
+
+Needs = Mapping[str, str] | Sequence[Opening]
+"""The traffic that a network needs accepted: a list, or the configuration of a bridge, from which it follows."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +64,16 @@ async def apply(network: str, config: Mapping[str, str], policy: Policy) -> None
     """Atomically replace a network's nftables table. A network that needs no rules gets no table."""
     if policy.nics:
         await bridge_netfilter.enable(network)
-    await run("nft", "-f", "-", stdin=(_delete_script(network) + ruleset(network, config, policy)).encode())
+    await _replace(network, ruleset(network, config, policy))
+
+
+async def apply_chains(network: str, chains: Mapping[str, list[str]]) -> None:
+    """Atomically replace a network's table, given its rules by `CHAIN hook HOOK priority PRIORITY`."""
+    await _replace(network, _render(network, chains))
+
+
+async def _replace(network: str, definition: str) -> None:
+    await run("nft", "-f", "-", stdin=(_delete_script(network) + definition).encode())
 
 
 async def remove(network: str) -> None:
@@ -62,8 +83,12 @@ async def remove(network: str) -> None:
 
 def is_complete(listing: Iterable[Mapping[str, Any]], network: str, config: Mapping[str, str], policy: Policy) -> bool:
     """Return whether a ruleset listing has the expected number of rules for a network."""
-    present = [item for item in listing if item.get("rule", {}).get("table") == table(network)]
-    return len(present) == sum(map(len, _chains(network, config, policy).values()))
+    return count_rules(listing, table(network)) == sum(map(len, _chains(network, config, policy).values()))
+
+
+def count_rules(listing: Iterable[Mapping[str, Any]], name: str) -> int:
+    """Return the number of rules that a ruleset listing has in the tables with a name."""
+    return sum(item.get("rule", {}).get("table") == name for item in listing)
 
 
 def _delete_script(network: str) -> str:
@@ -73,7 +98,11 @@ def _delete_script(network: str) -> str:
 
 def ruleset(network: str, config: Mapping[str, str], policy: Policy = Policy()) -> str:
     """Return a network's table in nft syntax, or "" if its configuration needs no rules."""
-    lines = [line for head, rules in _chains(network, config, policy).items() if rules for line in _chain(head, rules)]
+    return _render(network, _chains(network, config, policy))
+
+
+def _render(network: str, chains: Mapping[str, list[str]]) -> str:
+    lines = [line for head, rules in chains.items() if rules for line in _chain(head, rules)]
     return "\n".join([f"table inet {table(network)} {{", *lines, "}", ""]) if lines else ""
 
 
@@ -113,12 +142,15 @@ def ip_versions(config: Mapping[str, str]) -> Iterator[int]:
     return (version for version in (4, 6) if is_set(config, f"ipv{version}.address"))
 
 
-def required_matches(network: str, config: Mapping[str, str], hook: str) -> Iterator[tuple[int, str]]:
+def required_matches(network: str, config: Needs, hook: str) -> Iterator[tuple[int, str]]:
     """Yield (IP version, nftables match) for the DHCP, DNS or routed traffic that a network needs accepted.
 
     Args:
         hook: Netfilter hook: `input`, `output` or `forward`.
     """
+    if not isinstance(config, Mapping):
+        yield from ((opening.version, opening.match) for opening in config if opening.hook == hook)
+        return
     for version in ip_versions(config):
         if is_false(config.get(f"ipv{version}.firewall")):
             continue
@@ -157,7 +189,12 @@ def _masquerade(network: str, config: Mapping[str, str], *, after: bool) -> Iter
             action, with_ports = "masquerade", "masquerade to "
             if source := config.get(f"ipv{version}.nat.address"):
                 action = with_ports = f"snat {FAMILY[version]} to {source if version == 4 else f'[{source}]'}"
-            yield f"{outbound} meta l4proto {{ tcp, udp }} {with_ports}:{_MASQUERADE_PORTS}"
-            # Behind an IPv6 authentication header, the rule above sees no ports but the kernel's NAT does.
-            yield f"{outbound} ct protocol {{ tcp, udp }} drop"
-            yield f"{outbound} {action}"
+            yield from source_nat(outbound, action, with_ports)
+
+
+def source_nat(outbound: str, action: str = "masquerade", with_ports: str = "masquerade to ") -> Iterator[str]:
+    """Yield the rules that translate what `outbound` matches. `with_ports` is `action` as it precedes a port range."""
+    yield f"{outbound} meta l4proto {{ tcp, udp }} {with_ports}:{_MASQUERADE_PORTS}"
+    # Behind an IPv6 authentication header, the rule above sees no ports but the kernel's NAT does.
+    yield f"{outbound} ct protocol {{ tcp, udp }} drop"
+    yield f"{outbound} {action}"

@@ -25,7 +25,7 @@ ChainId = tuple[str, str, str]
 """An nftables chain as (family, table, name)."""
 
 
-async def sync_rules(network: str, config: Mapping[str, str]) -> None:
+async def sync_rules(network: str, config: firewall.Needs) -> None:
     """Update a network's accept rules in the host's other firewalls. An empty `config` removes them.
 
     Raises:
@@ -42,12 +42,12 @@ async def sync_rules(network: str, config: Mapping[str, str]) -> None:
             raise DriverError(f"{error}. Allow the network manually: {_advice(network, chain_id)}") from None
 
 
-def has_rules(listing: Ruleset, network: str, config: Mapping[str, str]) -> bool:
+def has_rules(listing: Ruleset, network: str, config: firewall.Needs) -> bool:
     """Return whether third-party firewall chains (Docker, ufw) have all the accept rules a network needs."""
     return not blocking_tables(listing, network, config)
 
 
-def blocking_tables(listing: Ruleset, network: str, config: Mapping[str, str]) -> dict[str, str]:
+def blocking_tables(listing: Ruleset, network: str, config: firewall.Needs) -> dict[str, str]:
     """Return the names of the tables that lack a network's accept rules, each with advice on how to allow it.
 
     Only the number of rules in each chain is compared.
@@ -72,7 +72,7 @@ def _present(listing: Ruleset, network: str) -> dict[ChainId, list[int]]:
     return handles
 
 
-def _wanted(listing: Ruleset, network: str, config: Mapping[str, str]) -> dict[ChainId, list[str]]:
+def _wanted(listing: Ruleset, network: str, config: firewall.Needs) -> dict[ChainId, list[str]]:
     """Return the accept rules that a network needs, keyed by the chain that would otherwise drop its traffic."""
     rules: dict[ChainId, list[dict[str, Any]]] = {}
     for rule in (item["rule"] for item in listing if "rule" in item):
@@ -93,7 +93,7 @@ def _wanted(listing: Ruleset, network: str, config: Mapping[str, str]) -> dict[C
     return by_chain
 
 
-def _accept_rules(network: str, config: Mapping[str, str], hook: str, family: str) -> Iterator[str]:
+def _accept_rules(network: str, config: firewall.Needs, hook: str, family: str) -> Iterator[str]:
     """Yield a network's accept rules for one hook, in a form that iptables-nft can still parse in its own tables."""
     for version, match in firewall.required_matches(network, config, hook):
         if family in ("inet", firewall.FAMILY[version]):

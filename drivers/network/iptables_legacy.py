@@ -8,7 +8,7 @@ import ctypes
 import os
 import socket
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -31,7 +31,7 @@ _FAMILIES = {
 """
 
 
-def suggested_commands(network: str, config: Mapping[str, str]) -> str:
+def suggested_commands(network: str, config: firewall.Needs) -> str:
     """Return the iptables-legacy commands that would allow a network's traffic.
 
     Returns "" if nothing is dropped, or if existing rules mention the network, since the administrator has then
@@ -40,7 +40,7 @@ def suggested_commands(network: str, config: Mapping[str, str]) -> str:
     return " && ".join(command for version in _FAMILIES for command in _commands(network, config, version))
 
 
-def _commands(network: str, config: Mapping[str, str], version: int) -> Iterator[str]:
+def _commands(network: str, config: firewall.Needs, version: int) -> Iterator[str]:
     tool = _FAMILIES[version][-1]
     rules, policies = _read(version)
     if network.encode() + b"\0" in rules:
@@ -49,7 +49,11 @@ def _commands(network: str, config: Mapping[str, str], version: int) -> Iterator
         needed = [match for label, match in firewall.required_matches(network, config, hook) if label == version]
         if needed and policies.get(hook) == _DROP:
             sides = dict.fromkeys(match.split()[0] for match in needed)
-            yield from (f"{tool} -I {hook.upper()} {_SIDES[side]} {network} -j ACCEPT" for side in sides)
+            yield from (
+                f"{tool} -I {hook.upper()} {_SIDES[side]} {network} -j ACCEPT" for side in sides if side in _SIDES
+            )
+            ports = dict.fromkeys(match.split()[-1] for match in needed if match.split()[0] not in _SIDES)  # Tunnels.
+            yield from (f"{tool} -I {hook.upper()} -p udp --dport {port} -j ACCEPT" for port in ports)
 
 
 def _read(version: int) -> tuple[bytes, dict[str, int]]:

@@ -70,7 +70,7 @@ def _overlay_gateway(version: int) -> Check:
             if gateway.network.overlaps(reserved):
                 raise ValueError(f"The subnet overlaps {reserved}, which is reserved. Choose another one")
 
-    return or_keywords(check, "none", "auto")
+    return or_keywords(check, "", "none", "auto")
 
 
 def _route(version: int) -> Check:

@@ -1,14 +1,19 @@
 """Subscribe to netlink notifications about interfaces and nftables rules.
 
-Subscribers learn only that something changed, and must query the current state themselves.
+Subscribers learn only that something changed, and must query the current state themselves. They watch the host,
+or the network namespace at a path.
 """
 
 import errno
 import socket
 import struct
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
+from pathlib import Path
 
 import trio
+
+from lxdnode.drivers.linux.netlink import network_namespace
 
 _LINKS, _ADDRESSES = 0x1, 0x10 | 0x100
 _RTM_NEWLINK = 16
@@ -20,9 +25,9 @@ _RULES = frozenset({2, 3, 5, 6, 8})
 _BYTES = 65_536
 
 
-async def watch_links() -> AsyncIterator[None]:
+async def watch_links(namespace: Path | None = None) -> AsyncIterator[None]:
     """Yield whenever an interface or IP address is added, removed or changed."""
-    async for data in _subscribe(socket.NETLINK_ROUTE, _LINKS | _ADDRESSES):
+    async for data in _subscribe(socket.NETLINK_ROUTE, _LINKS | _ADDRESSES, namespace):
         if not _is_port_status(data):
             yield
 
@@ -36,16 +41,18 @@ def _is_port_status(data: bytes) -> bool:
     return len(data) > 16 and struct.unpack_from("=IH10xB", data) == (len(data), _RTM_NEWLINK, socket.AF_BRIDGE)
 
 
-async def watch_rules() -> AsyncIterator[None]:
+async def watch_rules(namespace: Path | None = None) -> AsyncIterator[None]:
     """Yield whenever nftables chains or rules change, including those of iptables-nft."""
-    async for data in _subscribe(_NETFILTER, _TABLES):
+    async for data in _subscribe(_NETFILTER, _TABLES, namespace):
         if not data or not _RULES.isdisjoint(_message_types(data)):
             yield
 
 
-async def _subscribe(protocol: int, groups: int) -> AsyncIterator[bytes]:
+async def _subscribe(protocol: int, groups: int, namespace: Path | None) -> AsyncIterator[bytes]:
     """Yield each netlink notification packet, or b"" if some were lost, which also indicates a change."""
-    with trio.socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol) as sock:
+    with network_namespace(str(namespace)) if namespace else nullcontext():
+        sock = trio.socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol)
+    with sock:
         await sock.bind((0, groups))
         while True:
             try:

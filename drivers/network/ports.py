@@ -39,7 +39,7 @@ _LINK_LOCAL_FILTER = (
 )
 """Classic BPF, which can be loaded in a user namespace too. Not every kernel has tc's `action drop`."""
 
-_ALL_BUT_PAUSE = 0xFFFD
+ALL_BUT_PAUSE = 0xFFFD
 """`group_fwd_mask` for 01:80:c2:00:00:00 to 0f, except 01 (pause frames), whose bit the bridge rejects."""
 _PVID_UNTAGGED = 0x2 | 0x4
 
@@ -87,7 +87,7 @@ def set_flags(ipr: Any, nic: Nic) -> None:
     if openvswitch.is_switch(nic.link):
         openvswitch.add_port(nic.link, nic.host_name, f"protected={str(nic.isolated).lower()}")
         return
-    mask = _ALL_BUT_PAUSE if nic.filtered else 0
+    mask = ALL_BUT_PAUSE if nic.filtered else 0
     ipr.brport("set", index=socket.if_nametoindex(nic.host_name), group_fwd_mask=mask, isolated=int(nic.isolated))
 
 
@@ -159,12 +159,12 @@ def disable_ra_and_redirects(interface: str) -> None:
     Otherwise a container could become the host's router or divert its traffic. Also clears the host-wide
     `net.ipv4.conf.all.accept_redirects`.
     """
-    _write_sysctls(_RA_AND_REDIRECT_SYSCTLS, interface, "0")
+    write_sysctls(_RA_AND_REDIRECT_SYSCTLS, interface, "0")
 
 
 def disable_ipv6(interface: str) -> None:
     """Disable IPv6 on an interface, so that containers cannot reach the host at its link-local address."""
-    _write_sysctls(["ipv6/conf/{}/disable_ipv6"], interface, "1")
+    write_sysctls(["ipv6/conf/{}/disable_ipv6"], interface, "1")
 
 
 def drop_link_local(port: str) -> None:
@@ -177,7 +177,7 @@ def drop_link_local(port: str) -> None:
         DriverError: The tc filter could not be added.
         OSError: The port does not exist or a sysctl could not be set.
     """
-    _write_sysctls(_DROP_INPUT_SYSCTLS, port, "1")
+    write_sysctls(_DROP_INPUT_SYSCTLS, port, "1")
     index = socket.if_nametoindex(port)
     try:
         netlink.set_ingress_filter(index, [struct.pack("=HBBI", *step) for step in _LINK_LOCAL_FILTER])
@@ -188,7 +188,8 @@ def drop_link_local(port: str) -> None:
         ) from None
 
 
-def _write_sysctls(files: Iterable[str], interface: str, value: str) -> None:
+def write_sysctls(files: Iterable[str], interface: str, value: str) -> None:
+    """Set the sysctls below /proc/sys/net that exist. `{}` in a path stands for `interface`."""
     for file in (Path("/proc/sys/net", file.format(interface)) for file in files):
         if file.exists():  # Missing if the host has no IPv6.
             file.write_text(value)

@@ -15,6 +15,7 @@ from lxdnode.node.health import (
     cluster_checks,
     failover_checks,
     host_checks,
+    overlay_checks,
     project_checks,
     resource_checks,
 )
@@ -58,6 +59,7 @@ CHECKS: dict[str, Check] = {
     "placement-groups": _in_thread(project_checks.check_placement_groups),
     "project-budgets": _in_thread(project_checks.check_budgets),
     "networks": resource_checks.check_networks,
+    "overlays": overlay_checks.check_overlays,
     "background-tasks": resource_checks.check_tasks,
     "lxcfs": _in_thread(host_checks.check_lxcfs),
     "subordinate-ids": _in_thread(host_checks.check_subordinate_ids),

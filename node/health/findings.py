@@ -8,6 +8,7 @@ import msgspec
 
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.instances.failover.manager import Failover
+from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View
@@ -57,6 +58,7 @@ class RunningDaemon:
     storage: Storage
     id_range: Range | None
     failover: Failover
+    overlays: Overlays
 
 
 @dataclass(frozen=True)

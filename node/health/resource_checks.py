@@ -1,13 +1,13 @@
 """Health checks of this member's disks, storage pools and networks."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import trio
 
 from lxdnode.drivers.config import is_false
 from lxdnode.drivers.hardware.sysfs import text
-from lxdnode.drivers.network import firewall, firewall_compat
+from lxdnode.drivers.network import firewall, firewall_compat, iptables_legacy
 from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.registry import find as find_driver
@@ -110,24 +110,30 @@ async def check_networks(context: Context) -> list[Finding]:
         elif state.state == "created" and network.type == "bridge":
             bridges.append(Bridge(context.directory, network.name, network.config_for(context.member)))
     rules = await firewall.read() if bridges else []
-    return findings + await trio.to_thread.run_sync(lambda: [one for each in bridges for one in _blockers(each, rules)])
+    return findings + await trio.to_thread.run_sync(
+        lambda: [one for each in bridges for one in _bridge_blockers(each, rules)]
+    )
 
 
-def _blockers(bridge: Bridge, rules: firewall.Ruleset) -> Iterator[Finding]:
-    """Yield a finding for each setting of the host that blocks a network's traffic."""
-    name, config = bridge.name, bridge.effective_config
+def _bridge_blockers(bridge: Bridge, rules: firewall.Ruleset) -> Iterator[Finding]:
+    config = bridge.effective_config
+    return blockers(bridge.name, f"/1.0/networks/{bridge.name}", bridge.name, config, config, rules)
+
+
+def blockers(
+    name: str, url: str, interface: str, config: Mapping[str, str], needs: firewall.Needs, rules: firewall.Ruleset
+) -> Iterator[Finding]:
+    """Yield a finding for each setting of the host that blocks the traffic of a network with a host `interface`."""
 
     def blocked(culprit: str, remedy: str) -> Finding:
         message = f'Traffic of network "{name}" is blocked by {culprit}'
-        return Finding(
-            "Network traffic is blocked", "high", message, remedy, f"{name}: {culprit}", f"/1.0/networks/{name}"
-        )
+        return Finding("Network traffic is blocked", "high", message, remedy, f"{interface}: {culprit}", url)
 
-    if not Path("/sys/class/net", name).exists():  # The network is stopped, and starting it opens what it can.
+    if not Path("/sys/class/net", interface).exists():  # The network is stopped, and starting it opens what it can.
         return
-    for table, command in firewall_compat.blocking_tables(rules, name, config).items():
+    for table, command in firewall_compat.blocking_tables(rules, interface, needs).items():
         yield blocked(f'nftables table "{table}"', f"Start lxd-node if it is stopped, or else: {command}")
-    if command := bridge.iptables_legacy_advice:
+    if command := iptables_legacy.suggested_commands(interface, needs):
         yield blocked("iptables-legacy rules, such as Docker's", f"Run: {command}")
     for version in firewall.ip_versions(config):
         sysctl = _FORWARDING[version]

@@ -13,7 +13,13 @@ from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic.keys import expand_network, network_type_error, static_address_error
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, missing_address_error, with_implied
-from lxdnode.drivers.devices.registry import DEVICE_TYPES, root_disk, validate_devices, without_kept_keys
+from lxdnode.drivers.devices.registry import (
+    DEVICE_TYPES,
+    check_not_nat_target,
+    root_disk,
+    validate_devices,
+    without_kept_keys,
+)
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network.dnsmasq import dns_label
 from lxdnode.drivers.network.fan import is_fan
@@ -72,6 +78,9 @@ def validate_and_expand(
     for name, device in expanded_devices.items():
         if device["type"] == "nic":
             _check_network_type(view, project, name, device)
+            if is_on_overlay(view, device, project):
+                with _as_invalid(device_prefix):
+                    check_not_nat_target(expanded_devices, name)
         if device["type"] == "disk" and device.get("pool"):
             _check_pool(view, name, device, is_new)
             if device.get("source"):

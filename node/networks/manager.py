@@ -33,7 +33,8 @@ from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import acls, db, forwards, nic_acls, used_by
 from lxdnode.node.networks.external import db as external_db
 from lxdnode.node.networks.fan_names import FanNames
-from lxdnode.node.networks.records import FAN_LEASES, FORWARDS, NETWORKS, NOUN, Network, find_bridge
+from lxdnode.node.networks.overlays import Overlays
+from lxdnode.node.networks.records import ENDPOINTS, FAN_LEASES, FORWARDS, NETWORKS, NOUN, OVERLAY, Network, find_bridge
 from lxdnode.node.networks.repairs import NetworkRepairer
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import PROJECTS, qualify, split_qualified, with_project
@@ -68,12 +69,16 @@ class Networks(ResourceReconciler[Network]):
         """Returns the addresses in use by running containers. Set by the container runner, which is created later."""
         self._dnsmasq_lock = trio.Lock()
         self.repairs = NetworkRepairer(node, self._running, self._dnsmasq_lock, self._repair)
+        self.overlays = Overlays(node)
         self.fan_names = FanNames(node, self._running, self._hosts, self._dnsmasq_lock)
 
     # Host state
 
     async def ensure_on_host(self, record: Network) -> dict[str, str]:
         part = record.member_state(self._node.member)
+        if record.type == OVERLAY:
+            await self.overlays.ensure(record)
+            return part.config
         if record.type != "bridge":
             await self._check_new_parent(record)
             return part.config
@@ -111,6 +116,8 @@ class Networks(ResourceReconciler[Network]):
         for id, _network in tx.all(NETWORKS):
             forwards.delete_all(tx, id, number)
         external_db.remove_member(tx, number)
+        if tx.get(ENDPOINTS, str(number)) is not None:
+            tx.delete(ENDPOINTS, str(number))
         if tx.get(FAN_LEASES, str(number)) is not None:
             tx.delete(FAN_LEASES, str(number))
         super().remove_member(tx, number)
@@ -125,6 +132,9 @@ class Networks(ResourceReconciler[Network]):
             raise InvalidSetting(f'Parent interface "{parent}" not found')
 
     async def remove_from_host(self, record: Network) -> None:
+        if record.type == OVERLAY:
+            await self.overlays.remove(record.number)
+            return
         self._running.pop(record.name, None)  # Otherwise its dnsmasq would be restarted when it exits.
         self._hosts.pop(record.name, None)
         async with self._dnsmasq_lock:
@@ -135,6 +145,7 @@ class Networks(ResourceReconciler[Network]):
 
     async def shut_down(self) -> None:
         """Stop all networks, for host shutdown."""
+        await self.overlays.shut_down()
         running = dict(self._running)
         self._running.clear()
         for name, bridge in running.items():
@@ -157,6 +168,12 @@ class Networks(ResourceReconciler[Network]):
                 await self._write_hosts()
                 await self._write_nic_acls()
                 await trio.sleep(_MIN_LEASE_WRITE_INTERVAL)
+
+    async def prepare_nics(self, instance: Expanded) -> None:
+        """Make the networks ready for a local instance whose NICs are about to be attached or updated."""
+        await self.write_static_leases(instance)
+        await self.enforce_nic_acls(instance)
+        await self.overlays.prepare(instance.id)
 
     async def write_static_leases(self, container: Expanded) -> None:
         """Ensure that a local container's static DHCP leases are written, before it requests an address."""

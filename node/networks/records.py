@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from lxdnode.drivers.devices.nic.keys import OVERLAY_NUMBER
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import forwards
 from lxdnode.drivers.network.acl import Rule
@@ -37,6 +38,8 @@ class Network(ClusterResource, frozen=True):
 
     def nic_settings(self, member: int) -> dict[str, str]:
         """Return the keys that a NIC on a member inherits if its `network` key names this network."""
+        if self.type == OVERLAY:
+            return {"nictype": OVERLAY, OVERLAY_NUMBER: str(self.number)}
         inherited = {key: value for key, value in self.config_for(member).items() if key in _INHERITED_KEYS}
         return inherited if self.type == "bridge" else {"nictype": self.type, "parent": "", **inherited}
 
@@ -129,6 +132,23 @@ class Forward(Record, frozen=True):
         return forwards.Forward(self.listen_address, self.config.get(forwards.DEFAULT_TARGET, ""), self.ports)
 
 
+class OverlayEndpoint(Record, frozen=True):
+    """Database record of a member's end of the overlays' tunnels, keyed by member ID. Only that member writes it.
+
+    Attributes:
+        address: The IP address of its cluster address, whose interface has the MTU `mtu`.
+        addresses: All IP addresses of its host.
+        public_key: Its WireGuard key, in base64.
+        secret: The key from which the tags of its frames are derived. It is hidden from clients.
+    """
+
+    address: str = ""
+    mtu: int = 0
+    addresses: list[str] = []
+    public_key: str = ""
+    secret: str = ""
+
+
 class FanLease(Record, frozen=True):
     """A DHCP lease on a fan network: the ID of its container, and the host name in the lease file."""
 
@@ -146,6 +166,7 @@ PORTS = Table("network_ports", Port)
 PORT_BACKLOG = Table("network_port_backlog", PortBacklog)
 PORT_CURSORS = Table("network_port_cursors", PortCursor)
 PORT_INDEX = Table("network_port_index", PortIndex)
+ENDPOINTS = Table("overlay_endpoints", OverlayEndpoint)
 FAN_LEASES = Table("fan_leases", FanLeases)
 ACLS = Table("network_acls", Acl, "network_acl")
 FORWARDS = Table("network_forwards", Forward)

@@ -7,6 +7,7 @@ from typing import Any, Protocol
 
 import trio
 
+from lxdnode.drivers.network.overlay import wireguard
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.members.db import is_clustered, set_address
 from lxdnode.node.server.tls_endpoints import Listener
@@ -16,6 +17,7 @@ from lxdnode.node.settings.keys import (
     CLUSTER_ADDRESS,
     DAEMON_STORAGE,
     DEBUG_ADDRESS,
+    OVERLAY_ENCRYPTION,
     PASSWORD,
     TRUST_CA,
     default_to_loopback,
@@ -74,6 +76,8 @@ class Configuration:
                 f"Cannot enable {TRUST_CA}: this server has no CA. Put the CA's certificate in "
                 f"{self._node.directory / 'server.ca'} on every member, and restart the daemons"
             )
+        if stored.get(OVERLAY_ENCRYPTION) == "true" != self._node.settings.get(OVERLAY_ENCRYPTION):
+            wireguard.require_tools()
 
         def rule(tx: Tx) -> None:
             check(tx)

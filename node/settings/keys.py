@@ -55,6 +55,7 @@ def _minutes(value: str) -> None:
 
 LOGIN_EXPIRY = "core.ui_login_hours"
 HEALING_THRESHOLD, WATCHDOG_DEVICE = "cluster.healing_threshold", "cluster.watchdog_device"
+OVERLAY_ENCRYPTION = "network.overlay.encryption"
 HEALING_BOOT_GRACE = "cluster.healing_boot_grace"
 HEALING_RESTART_GRACE = "cluster.healing_restart_grace"
 MIN_HEALING_THRESHOLD = 5
@@ -284,6 +285,13 @@ SERVER_KEYS = Table(
             extension="clustering_sizing",
             doc="Number of non-voters that have the role database-standby. All members have a copy of the database",
         ),
+        Key(
+            OVERLAY_ENCRYPTION,
+            _boolean,
+            "false",
+            live=True,
+            doc="Whether to encrypt the traffic of overlay networks between members with WireGuard",
+        ),
         Key("cluster.max_voters", _voters, "3", live=True, doc="Maximum number of Raft voters in the cluster"),
         Key(
             "cluster.move_cache_expiry",
@@ -480,6 +488,7 @@ SERVER_KEYS = Table(
 )
 BOOLEAN_KEYS = frozenset(
     {
+        OVERLAY_ENCRYPTION,
         "backups.trusted",
         "core.https_allowed_credentials",
         "core.metrics_authentication",

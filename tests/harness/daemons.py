@@ -170,6 +170,8 @@ class Daemon:
                 try:
                     mounts, net = (stack.enter_context(open(f"/proc/{pid}/ns/{kind}", "rb")) for kind in ("mnt", "net"))
                     Path(f"/proc/{pid}/root/{self.directory}").stat()  # Fails for a process inside a container.
+                    if "uplink:" in Path(f"/proc/{pid}/net/dev").read_text():
+                        continue  # A dnsmasq in the namespace of an overlay.
                 except OSError:
                     continue
                 own = f"/proc/{os.getpid()}/fd"

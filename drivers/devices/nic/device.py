@@ -12,11 +12,13 @@ from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
 from lxdnode.drivers.devices.nic import hotplug, keys, routing, spoof_filter, sriov, vlans
 from lxdnode.drivers.devices.nic.keys import ADDRESSED_TYPES, NIC_KEYS, expand_network
-from lxdnode.drivers.errors import InvalidSetting
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.drivers.linux import netlink
 from lxdnode.drivers.network import interfaces, openvswitch
 from lxdnode.drivers.network.allocation import NONE
+from lxdnode.drivers.network.overlay import layout
+from lxdnode.drivers.network.overlay.namespace import Namespace
 
 _LXC_TYPES: dict[str, Literal["veth", "macvlan", "ipvlan", "phys"]] = {
     "bridged": "veth",
@@ -37,6 +39,8 @@ def _start(context: DeviceContext) -> list[Part]:
     # The network may have been created after the profile with the NIC.
     if nic.get("network") and kind != "bridged" and (message := keys.network_type_error(context.entry, kind)):
         raise InvalidSetting(f'Failed start validation for device "{context.name}": {message}')
+    if kind == "overlay":
+        return [_on_overlay(context, nic)]
     parent = nic.get("parent", "") if kind != "p2p" else ""
     _check_host(context.name, nic, parent)
     if nic.get("vlan") and kind in ("macvlan", "physical", *ADDRESSED_TYPES):
@@ -64,6 +68,24 @@ def _start(context: DeviceContext) -> list[Part]:
     if kind == "ipvlan":  # The routes of a veth pair are installed once it exists.
         hotplug.install_routes(part)
     return [part]
+
+
+def _on_overlay(context: DeviceContext, nic: Device) -> Nic:
+    """Return a NIC on an overlay, whose filters the overlay itself derives from the database."""
+    namespace = Namespace.of_overlay(context.directory.parent.parent, int(nic[keys.OVERLAY_NUMBER]))
+    with namespace.entered():
+        bridge = netlink.host_interfaces().get(layout.BRIDGE)
+    if bridge is None:
+        raise DriverError(f"The network of nic '{context.name}' is not running here. Run: lxd-node doctor")
+    return Nic(
+        name=nic.get("name") or context.volatile["name"],
+        host_name=f"veth{secrets.token_hex(4)}",
+        link="",
+        hwaddr=nic.get("hwaddr") or context.volatile["hwaddr"],
+        mtu=str(bridge.mtu),
+        number=(1 << 30) + secrets.randbits(29),  # Unlike the index of any host interface, or of an earlier port.
+        namespace=str(namespace.path),
+    )
 
 
 def _check_host(name: str, nic: Device, parent: str) -> None:
@@ -162,7 +184,9 @@ def _update_port(context: DeviceContext, part: Nic) -> Nic:
 def _update(context: DeviceContext, part: Part) -> Part:
     """Change a NIC's bridge port and routes in place, so that the guest keeps its interface. Blocks."""
     assert isinstance(part, Nic)
-    if part.type != "veth":
+    if part.namespace and (message := keys.network_type_error(context.entry, "overlay")):
+        raise InvalidSetting(message)
+    if part.type != "veth" or part.namespace:
         return part
     part = routing.save_routes(context, expand_network(context.entry), part)
     hotplug.install_routes(part)
@@ -181,7 +205,7 @@ async def _set(context: DeviceContext, parts: list[Part], fresh: bool) -> None:
         return
     for part in parts:
         if isinstance(part, Nic) and part.type == "veth":
-            await hotplug.limit(part.host_name, *limits)
+            await hotplug.limit(part, *limits)
         elif any(limits):
             raise InvalidSetting("Network limits are only supported on bridged, p2p and routed interfaces")
 

@@ -10,6 +10,7 @@ import secrets
 import socket
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from ipaddress import ip_address, ip_interface
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,6 @@ from typing import Any
 import msgspec
 from pyroute2 import IPRoute, NetlinkError
 
-from lxdnode.drivers.command import run
 from lxdnode.drivers.device_parts import PHYSICAL_NIC_KIND, Nic, OriginalSettings
 from lxdnode.drivers.devices.device import DeviceContext
 from lxdnode.drivers.devices.nic import host_routes, physical
@@ -27,6 +27,9 @@ from lxdnode.drivers.linux.netlink import FULL_DUMP_MASK, Interface, KernelSocke
 from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.linux.procfs import namespace_of
 from lxdnode.drivers.network import openvswitch, ports
+from lxdnode.drivers.network.overlay import layout
+from lxdnode.drivers.network.overlay import links as overlay_links
+from lxdnode.drivers.network.overlay.namespace import HOST, Namespace
 
 _POLICER_PRIORITY = "49152"
 """Priority of the tc policer: after the filter of `ports.drop_link_local`, and the same as in earlier releases."""
@@ -158,6 +161,9 @@ def _secure_host_end(nic: Nic) -> None:
 
 def _connect(ipr: Any, nic: Nic) -> None:
     """Secure and configure the host end of a veth pair, and bring it up."""
+    if nic.namespace:
+        _join_overlay(nic)
+        return
     index = socket.if_nametoindex(nic.host_name)
     _secure_host_end(nic)
     if nic.link:
@@ -169,12 +175,22 @@ def _connect(ipr: Any, nic: Nic) -> None:
     install_routes(nic)
 
 
+def _join_overlay(nic: Nic) -> None:
+    try:
+        overlay_links.attach(nic)
+    except (NetlinkError, OSError) as error:
+        raise DriverError(f"Failed to attach interface {nic.name} to its overlay: {error.args[-1]}") from None
+
+
 def finish_host_end(nic: Nic) -> None:
     """Secure and configure the host end of a veth pair that liblxc has created, and attached to a native bridge.
 
     Raises:
         DriverError: A setting could not be applied.
     """
+    if nic.namespace:
+        _join_overlay(nic)
+        return
     if not (nic.filtered or nic.isolated or nic.has_vlans or nic.on_switch or nic.host_addresses or nic.routes_file):
         _secure_host_end(nic)  # Spares most starts the cost of pyroute2.
         return
@@ -354,7 +370,7 @@ def detach(nic: Nic, namespace: str) -> None:
             if exists(nic.host_name):
                 with _netlink() as ipr:
                     ipr.link("del", index=socket.if_nametoindex(nic.host_name))
-            _remove_ovs_port(nic)
+            _remove_port(nic)
             return
         if nic.type == "phys":
             nic = nic if nic.token else _guess_inside(nic, namespace)
@@ -369,12 +385,12 @@ def detach(nic: Nic, namespace: str) -> None:
 
 
 def restore(nic: Nic) -> None:
-    """Clean up after a NIC has left its container: restore a physical NIC or remove an Open vSwitch port.
+    """Clean up after a NIC has left its container: restore a physical NIC or remove its port.
 
     Raises:
         DriverError: The cleanup failed.
     """
-    _remove_ovs_port(nic)
+    _remove_port(nic)
     if nic.type == "phys":
         physical.restore(nic if nic.token else _guess_on_host(nic))
 
@@ -421,8 +437,10 @@ def _guess_inside(nic: Nic, namespace: str) -> Nic:
         return msgspec.structs.replace(nic, token=physical.token(socket.if_indextoname(indexes[0]))) if indexes else nic
 
 
-def _remove_ovs_port(nic: Nic) -> None:
-    """Remove a NIC's Open vSwitch port, which would otherwise outlive the interface."""
+def _remove_port(nic: Nic) -> None:
+    """Remove a NIC's Open vSwitch port, which would otherwise outlive the interface, or its port on an overlay."""
+    if nic.namespace:
+        overlay_links.detach(nic)
     if nic.type == "veth" and nic.link and openvswitch.is_switch(nic.link):
         openvswitch.remove_port(nic.link, nic.host_name)
 
@@ -505,7 +523,7 @@ def remove(interface: str) -> None:
         raise DriverError(f"Failed to remove interface {interface}: {error.args[-1]}") from None
 
 
-async def limit(interface: str, ingress: int, egress: int) -> None:
+async def limit(nic: Nic, ingress: int, egress: int) -> None:
     """Set bandwidth limits on the host end of a veth pair, using a tc HTB class and a policer.
 
     Args:
@@ -515,26 +533,24 @@ async def limit(interface: str, ingress: int, egress: int) -> None:
     Raises:
         DriverError: tc failed.
     """
+    interface = layout.port_name(nic.hwaddr) if nic.namespace else nic.host_name
+    tc = partial((Namespace(Path(nic.namespace)) if nic.namespace else HOST).run, "tc")
     policer = ("dev", interface, "parent", "ffff:0", "protocol", "all", "pref", _POLICER_PRIORITY)
     for args in (("qdisc", "del", "dev", interface, "root"), ("filter", "del", *policer)):
         with suppress(DriverError):  # Usually no limit is set.
-            await _tc(*args)
+            await tc(*args)
     try:
         if ingress:
-            await _tc("qdisc", "add", "dev", interface, "root", "handle", "1:0", "htb", "default", "10")
+            await tc("qdisc", "add", "dev", interface, "root", "handle", "1:0", "htb", "default", "10")
             rate = ("htb", "rate", f"{ingress}bit")
-            await _tc("class", "add", "dev", interface, "parent", "1:0", "classid", "1:10", *rate)
+            await tc("class", "add", "dev", interface, "parent", "1:0", "classid", "1:10", *rate)
         if egress:
-            await _tc("qdisc", "replace", "dev", interface, "handle", "ffff:0", "ingress")
+            await tc("qdisc", "replace", "dev", interface, "handle", "ffff:0", "ingress")
             match = ("u32", "match", "u32", "0", "0")
             police = ("police", "rate", f"{egress}bit", "burst", "1024k", "mtu", "64kb", "drop")
-            await _tc("filter", "add", *policer, *match, *police)
+            await tc("filter", "add", *policer, *match, *police)
     except DriverError as error:
         raise DriverError(f"Failed to set bandwidth limits on {interface}: {error}") from None
-
-
-async def _tc(*args: str) -> None:
-    await run("tc", *args)
 
 
 @contextmanager

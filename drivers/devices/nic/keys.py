@@ -27,6 +27,7 @@ from lxdnode.drivers.config import (
 )
 from lxdnode.drivers.devices.device import INVALID_OPTION, UNKNOWN_OPTION, Device
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
+from lxdnode.drivers.devices.nic.spoof_filter import KEYS as FILTER_KEYS
 from lxdnode.drivers.network import acl
 from lxdnode.drivers.network.addresses import is_within
 from lxdnode.drivers.network.allocation import NONE
@@ -223,6 +224,8 @@ _ONLY_FOR = {
     },
 }
 """Keys that apply only to some NIC types, and those types."""
+OVERLAY_NUMBER = "overlay.number"
+"""The key by which a NIC inherits the number of its overlay. Clients cannot set it."""
 
 
 def expand_network(nic: Device, inherited: Mapping[str, str] | None = None) -> Device:
@@ -317,6 +320,14 @@ def _check_configured_addresses(nic: Device, version: int) -> None:
 def network_type_error(nic: Device, kind: str) -> str:
     """Return an error message if a NIC has a key that does not fit the type of its managed network, otherwise ""."""
     keys = [] if kind == "bridge" else [*unused({**nic, "nictype": kind}), *(["vlan"] if nic.get("vlan") else [])]
+    if kind == "overlay":  # It has one MTU, and its filters cannot be turned off.
+        keys = [
+            key
+            for key in keys
+            if key not in (*IP_FILTERS, *FILTER_KEYS) and not key.startswith(("hwaddr", "security.acls"))
+        ]
+        keys += [key for key in ("mtu", "maas.subnet.ipv4", "maas.subnet.ipv6") if nic.get(key)]
+        keys += [key for key in FILTER_KEYS if is_false(nic.get(key))]
     return f'Cannot use "{keys[0]}" with network "{nic["network"]}" of type {kind}. Remove the key' if keys else ""
 
 

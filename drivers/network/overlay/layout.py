@@ -14,16 +14,16 @@ HOST_PREFIX = "lxdovl"
 """Prefix of the interfaces that overlays have on the host."""
 NIC_PREFIX = "nic"
 GATEWAY_HWADDR = "02:16:3e:00:00:01"
-GATEWAY_LINK_LOCAL = "fe80::16:3eff:fe00:1"
 VXLAN_PORT = 4789
 WIREGUARD_PORT = 8474
 RESOLVER_PORT = 8475
 """Port of the DNS forwarder on an uplink's host end. The host's own DNS server may have port 53 on all addresses."""
 INTERNAL = {4: ip_network("169.254.0.0/16"), 6: ip_network("fd6c:7864:6f76::/112")}
 """The subnets of the uplinks and of `TRANSIT`, by IP version."""
+MEMBERS = {4: ip_network("169.254.192.0/18"), 6: ip_network("fd6c:7864:6f76::c000/114")}
+"""The part of `INTERNAL` that `TRANSIT` has."""
 _UPLINKS = 0x4000
-_MEMBERS = 0xC000
-"""Offsets in `INTERNAL`. They avoid the gateway of routed NICs and the metadata services of clouds."""
+"""Offset of the uplinks in `INTERNAL`. Both parts avoid the gateway of routed NICs and clouds' metadata services."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,12 @@ class Uplink:
 
 def member_address(member: int, version: int) -> str:
     """Return a member's address on `TRANSIT`, which it also has inside WireGuard."""
-    return str(INTERNAL[version][_MEMBERS + member])
+    return str(MEMBERS[version][member])
+
+
+def member_interface(member: int, version: int) -> str:
+    """Return `member_address` in CIDR notation."""
+    return f"{member_address(member, version)}/{MEMBERS[version].prefixlen}"
 
 
 def port_name(hwaddr: str) -> str:

@@ -211,6 +211,7 @@ class InstanceHandle(ABC):
             for name, device in self.attached_devices.items()
             for part in device.parts
             if isinstance(part, Nic) and part.type == "veth" and device.entry and "host_name" not in device.entry
+            if not part.namespace
         }
 
     def save_attached_devices(self) -> None:

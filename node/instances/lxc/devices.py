@@ -22,7 +22,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic import hotplug
 from lxdnode.drivers.devices.proxy import supervisor
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
-from lxdnode.drivers.devices.registry import DEVICE_TYPES, DEVLXD, RESERVED, with_nat_targets
+from lxdnode.drivers.devices.registry import DEVICE_TYPES, DEVLXD, RESERVED, check_not_nat_target, with_nat_targets
 from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.idmap import has_map, supports_idmapped_mount
@@ -37,7 +37,7 @@ from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
 from lxdnode.node.instances.lxc.idmap_shift import VolumeShifter
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.volatile import device_keys
-from lxdnode.node.networks.records import find_bridge
+from lxdnode.node.networks.records import OVERLAY, find_bridge
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import get_project
 from lxdnode.node.state import Node
@@ -419,6 +419,9 @@ class DeviceManager:
             network = instance.networks.get(
                 name, {} if find_bridge(self._store.view(), entry.get("parent", "")) else None
             )
+            if network and network.get("nictype") == OVERLAY:  # The overlay may be newer than the profile.
+                with _as_device_error(name):
+                    check_not_nat_target(instance.effective_devices, name)
             yield DeviceContext(
                 name, entry, kept, paths.devices, idmap, volume, shifted, nvidia, pools, beneath, network=network
             )

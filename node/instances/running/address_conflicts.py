@@ -185,7 +185,9 @@ def _addresses(nics: Iterable[used_by.Nic]) -> Addresses:
 def _attached_nics(live: InstanceHandle) -> Iterator[used_by.Nic]:
     for name, plugged in live.attached_devices.items():
         for part in plugged.parts:
-            if isinstance(part, Nic) and (nic := used_by.describe(live.running.name, name, plugged.entry, part.hwaddr)):
+            if not isinstance(part, Nic) or part.namespace:  # The database keeps the addresses on an overlay unique.
+                continue
+            if nic := used_by.describe(live.running.name, name, plugged.entry, part.hwaddr):
                 yield nic
 
 

@@ -332,8 +332,7 @@ class Runner:
         self._maas.schedule_sync(instance)  # Do not wait for MAAS: it may be running in one of the containers.
         await self._storage.make_ready(instance.container.pool, instance.qualified_name)
         await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
-        await self._networks.write_static_leases(instance)
-        await self._networks.enforce_nic_acls(instance)
+        await self._networks.prepare_nics(instance)
         await trio.to_thread.run_sync(self.paths(instance.qualified_name).create_directories)
 
     def _allocate(self, id: str, tx: Tx) -> None:
@@ -400,8 +399,7 @@ class Runner:
         await self.driver(live.type).update(instance, live)
         await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
         with self.addresses.changing(instance, live):
-            await self._networks.write_static_leases(instance)  # Before a new NIC asks for its address.
-            await self._networks.enforce_nic_acls(instance)
+            await self._networks.prepare_nics(instance)  # Before a new NIC asks for its address.
             await self.driver(live.type).update_devices(instance, live)
         if not live.held:
             await self._reports.report_host_names(instance, live.host_names)

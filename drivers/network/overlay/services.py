@@ -1,0 +1,135 @@
+"""DHCP, router advertisements and DNS of an overlay on this host.
+
+One dnsmasq serves the namespace. It passes other names to a second one on the host, because only there can the host's
+resolver be reached, which is often on the loopback interface.
+"""
+
+import zlib
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.config import is_false, is_true
+from lxdnode.drivers.network import dnsmasq, leases
+from lxdnode.drivers.network.keys import OVERLAY
+from lxdnode.drivers.network.overlay import layout
+from lxdnode.drivers.network.overlay.namespace import Namespace
+from lxdnode.drivers.network.overlay.spec import Port, Spec
+
+_NAME_FILES = 128
+"""Number of files over which the names are spread. dnsmasq rereads only a file that has changed."""
+
+
+class Services:
+    """The dnsmasq processes of the overlay in a namespace. `directories` has the directory of each."""
+
+    def __init__(self, namespace: Namespace) -> None:
+        self._namespace = namespace
+        self._directory = namespace.path.parent
+        self._resolver = self._directory / "resolver"
+        self._names = self._directory / "names"
+        self.directories = (self._directory, self._resolver)
+        self._files: dict[str, set[Port]] = {}
+        self._offered: list[dnsmasq.StaticLease] | None = None
+
+    async def ensure(self, spec: Spec) -> None:
+        """Start, restart or stop the processes to match the configuration."""
+        if not spec.gateways:
+            await self.stop()
+            return
+        name = spec.uplink.host_name
+        self._resolver.mkdir(mode=0o711, exist_ok=True)
+        forwarder = [f"--listen-address={spec.uplink.host_address(4)}", f"--port={layout.RESOLVER_PORT}"]
+        command = dnsmasq.with_options(self._resolver, [*forwarder, "--no-hosts", "--cache-size=0"])
+        await dnsmasq.ensure_command(name, self._resolver, command)
+        command = dnsmasq.with_options(self._directory, [*self._dns_options(spec), *self._dhcp_options(spec)])
+        await dnsmasq.ensure_command(name, self._directory, command, prefix=self._namespace.prefix)
+
+    async def stop(self) -> None:
+        """Stop the processes if they are running."""
+        for directory in self.directories:
+            await dnsmasq.stop(directory)
+
+    def _dns_options(self, spec: Spec) -> Iterator[str]:
+        yield from (f"--interface={layout.BRIDGE}", "--no-hosts", "--no-resolv")
+        yield f"--server={spec.uplink.host_address(4)}#{layout.RESOLVER_PORT}"
+        if spec.config.get("dns.mode") != "none":
+            yield from dnsmasq.dns_options(layout.BRIDGE, self._directory, spec.config)
+            yield f"--hostsdir={self._names}"
+
+    def _dhcp_options(self, spec: Spec) -> Iterator[str]:
+        yield from dnsmasq.dhcp_options(self._directory)
+        yield from ("--no-ping", "--quiet-dhcp", "--quiet-dhcp6", "--quiet-ra")
+        yield from ("--dhcp-ignore-names", "--dhcp-ignore-clid", "--dhcp-lease-max=65536")
+        for version, gateway in spec.gateways.items():
+            yield f"--listen-address={gateway.ip}"
+            yield from dnsmasq.resolver_options(spec.config, version)
+            has_dhcp = not is_false(spec.config.get(f"ipv{version}.dhcp"))
+            if version == 6:
+                modes = ["static"] if has_dhcp else []
+                modes += [] if is_true(spec.config.get("ipv6.dhcp.stateful")) else ["slaac"]
+                yield from ("--enable-ra", f"--dhcp-range={gateway.network[0]},{','.join(modes)},64,1h")
+            elif has_dhcp:
+                yield f"--dhcp-range={gateway.network[0]},static,{gateway.netmask},1h"
+                yield f"--dhcp-option-force=option:mtu,{spec.mtu}"
+
+    def replace_names(self, spec: Spec, ports: Iterable[Port]) -> None:
+        """Publish the names of exactly these ports. Blocks."""
+        for directory in (self._names, self._directory / "dnsmasq.hosts"):
+            dnsmasq.create_hosts_directory(directory)
+        self._files = {path.name: set() for path in self._names.glob("[0-9]*")}
+        for port in ports:
+            self._files.setdefault(_file_of(port), set()).add(port)
+        self._write_names(spec, self._files)
+
+    def update_names(self, spec: Spec, old: Collection[Port], new: Collection[Port]) -> None:
+        """Replace the names of some ports with those of others. Blocks."""
+        for port in old:
+            self._files[_file_of(port)].discard(port)
+        for port in new:
+            self._files.setdefault(_file_of(port), set()).add(port)
+        self._write_names(spec, {_file_of(port) for port in (*old, *new)})
+
+    def _write_names(self, spec: Spec, files: Iterable[str]) -> None:
+        domain = OVERLAY.value(spec.config, "dns.domain").rstrip(".")
+        has_removals = False
+        for file in files:
+            ports = self._files[file]
+            lines = {f"{one} {port.name}.{domain} {port.name}" for port in ports for one in port.addresses.values()}
+            has_removals |= _write_lines(self._names / file, lines)
+        if has_removals:  # Before version 2.88, dnsmasq only adds names by itself.
+            dnsmasq.reload(self._directory)
+
+    async def offer(self, ports: Iterable[Port]) -> None:
+        """Offer exactly these ports their addresses by DHCP."""
+        hosts = [dnsmasq.StaticLease(layout.port_name(one.hwaddr), one.hwaddr, one.ipv4, one.ipv6) for one in ports]
+        if hosts != self._offered:
+            await trio.to_thread.run_sync(
+                dnsmasq.write_hosts, self._directory, {"dns.mode": "none"}, hosts, self._offered
+            )
+            self._offered = hosts
+
+    async def release(self, spec: Spec, ports: Iterable[Port]) -> None:
+        """End the leases that other clients have on the ports' addresses, for which dnsmasq would withhold them."""
+        owners = {address: port.hwaddr for port in ports for address in port.addresses.values()}
+        leased = await trio.to_thread.run_sync(leases.read, self._directory) if owners else []
+        if stale := {lease.hwaddr for lease in leased if owners.get(lease.address, lease.hwaddr) != lease.hwaddr}:
+            await dnsmasq.stop(self._directory)
+            leases.drop(self._directory, stale)
+            await self.ensure(spec)
+
+
+def _file_of(port: Port) -> str:
+    return str(zlib.crc32(port.hwaddr.encode()) % _NAME_FILES)
+
+
+def _write_lines(path: Path, lines: set[str]) -> bool:
+    """Replace a file atomically if its lines differ, and return whether any was removed."""
+    before = set(path.read_text().splitlines()) if path.exists() else set()
+    if before != lines:
+        temporary = path.with_name(".new")  # dnsmasq ignores hidden files.
+        temporary.write_text("".join(f"{line}\n" for line in sorted(lines)))
+        temporary.chmod(0o644)
+        temporary.replace(path)
+    return bool(before - lines)

@@ -1,0 +1,90 @@
+"""Publish this member's end of the overlays' tunnels, and read those of all members."""
+
+import secrets
+import socket
+from ipaddress import ip_address
+
+import msgspec
+import trio
+
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.linux import netlink
+from lxdnode.drivers.network.overlay import layout
+from lxdnode.drivers.network.overlay.spec import ETHERNET_MTU, Endpoint, Mesh, OffLimits
+from lxdnode.drivers.network.overlay.wireguard import WireGuard
+from lxdnode.node.members.db import is_clustered, members
+from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.networks.records import ENDPOINTS, NETWORKS, OverlayEndpoint
+from lxdnode.node.settings.keys import OVERLAY_ENCRYPTION
+from lxdnode.node.settings.settings import value_of
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx, View
+
+
+def mesh_of(view: View, member: int) -> Mesh:
+    """Return the tunnels of a member. A VXLAN interface can reach only addresses of its own IP version."""
+    is_encrypted = is_true(value_of(view, member, OVERLAY_ENCRYPTION))
+    endpoints = {
+        number: Endpoint(record.address, record.mtu, record.secret, record.public_key)
+        for number, record in _records(view).items()
+    }
+    own = endpoints.get(member)
+    reachable = {number: endpoint for number, endpoint in endpoints.items() if own and endpoint.version == own.version}
+    return Mesh(member, reachable, is_encrypted)
+
+
+def off_limits(view: View) -> OffLimits:
+    """Return what the instances on overlays must not connect to."""
+    addresses = {address for record in _records(view).values() for address in record.addresses}
+    for member in members(view):  # Witnesses publish nothing.
+        try:
+            addresses.add(str(ip_address(_host(member.address).partition("%")[0])))
+        except ValueError:
+            continue
+    bridges = (network.name for _id, network in view.all(NETWORKS) if network.type == "bridge")
+    return OffLimits(frozenset(addresses), frozenset(bridges))
+
+
+def _records(view: View) -> dict[int, OverlayEndpoint]:
+    return {int(key): record for key, record in view.all(ENDPOINTS) if _is_member(view, key)}
+
+
+def _is_member(view: View, key: str) -> bool:
+    member = view.get(MEMBERS, key)
+    return member is not None and member.phase != "removed" and is_clustered(view)
+
+
+def _host(address: str) -> str:
+    return address.rpartition(":")[0].strip("[]")
+
+
+async def publish(node: Node, wireguard: WireGuard) -> None:
+    """Update this member's record if the host has changed. Only that needs a quorum."""
+    key = str(node.member)
+    member = node.store.view().get(MEMBERS, key)
+    if member is None or not _is_member(node.store.view(), key):
+        return
+    found = await trio.to_thread.run_sync(_inspect_host, _host(member.address), wireguard)
+
+    def write(tx: Tx) -> None:
+        known = tx.get(ENDPOINTS, key) or OverlayEndpoint(mtu=ETHERNET_MTU, secret=secrets.token_hex(16))
+        wanted = msgspec.structs.replace(found, secret=known.secret, mtu=found.mtu or known.mtu)
+        if wanted != known and _is_member(tx, key):
+            tx.put(ENDPOINTS, key, wanted)
+
+    write(trial := Tx(node.log.state))
+    if not trial.is_empty:
+        await node.store.transact(write, requestor=f"member:{key}", request="publish the endpoint of overlay networks")
+
+
+def _inspect_host(host: str, wireguard: WireGuard) -> OverlayEndpoint:
+    """Return this member's record without its secret. The MTU is 0 if no link tells it. Blocks."""
+    mtus = {
+        address.address: 0 if link.type == "loopback" else link.mtu
+        for link in netlink.host_interfaces().values()
+        for address in link.addresses
+        if address.scope == "global" and not link.name.startswith(layout.HOST_PREFIX)
+    }
+    resolved = {str(ip_address(info[4][0])) for info in socket.getaddrinfo(host, None, type=socket.SOCK_DGRAM)}
+    own = min(resolved, key=lambda address: (address not in mtus, ":" in address, address))
+    return OverlayEndpoint(own, mtus.get(own, 0), sorted({own, *mtus}), wireguard.public_key())
