@@ -16,6 +16,7 @@ from lxdnode.node.instances.evacuation.policy import MODES, SKIP
 from lxdnode.node.instances.evacuation.steps import Relocation, Resumption
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members import db as member_db
+from lxdnode.node.networks.external import moves as address_moves
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.store.lifecycle_events import attribute_to
 
@@ -71,7 +72,8 @@ async def preview_evacuation(request: ApiRequest) -> Response:
     view = await request.view()
     member = member_db.get_by_name(view, request.arguments["name"]).number
     request.node.store.dry_run(lambda tx: evacuation_db.set_evacuated(tx, member, True))
-    return sync({"instances": await plan.preview(view, request.node, member, mode), "addresses": []})
+    addresses = [move._asdict() for move in address_moves.preview(request.node, member)]
+    return sync({"instances": await plan.preview(view, request.node, member, mode), "addresses": addresses})
 
 
 def _check_mode(mode: str, known: tuple[str, ...]) -> None:

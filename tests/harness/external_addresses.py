@@ -18,6 +18,7 @@ ADDRESSES = "/1.0/cluster/addresses"
 SEGMENT6 = "2001:db8:94::"
 _ARP = 0x0806
 _REPLY_TIME = 0.03
+_CONFIRMATIONS = 3
 
 
 def status(member: Daemon, address: str) -> dict[str, Any]:
@@ -122,5 +123,7 @@ class AnswerObserver:
                 members = self._neighbor.answering(address)
                 self.seen |= {(address, member) for member in members}
                 # One reading can have the old holder's last reply and the new holder's advertisement.
-                if len(members) > 1 and len(both := members & self._neighbor.answering(address)) > 1:
-                    self.overlaps.add((address, *sorted(both)))
+                for _ in range(_CONFIRMATIONS if len(members) > 1 else 0):
+                    members &= self._neighbor.answering(address)
+                if len(members) > 1:
+                    self.overlaps.add((address, *sorted(members)))

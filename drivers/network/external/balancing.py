@@ -166,7 +166,8 @@ def ruleset(distribution: Distribution) -> list[str]:
         *_target_rules(distribution, family),
         "}",
         f"chain translate {{ type nat hook prerouting priority -100; {untranslated} jump targets; }}",
-        "chain refuse { type filter hook forward priority -50;",
+        # Before the overlay's own rejection by ICMP, which an established connection ignores.
+        "chain refuse { type filter hook forward priority -160;",
         f"{untranslated} ct state invalid drop",  # A reset in reply to a late packet would end its connection.
         f"{untranslated} meta l4proto tcp reject with tcp reset",
         f"{untranslated} reject",

@@ -23,6 +23,7 @@ from lxdnode.node.instances.records import CONTAINERS, STATUS, STOPPED, Expanded
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.members.records import settings_of
+from lxdnode.node.networks.external import moves as address_moves
 from lxdnode.node.operations import cancellation
 from lxdnode.node.state import Node
 from lxdnode.node.store import lifecycle_events
@@ -154,14 +155,25 @@ class Evacuations:
                 for instance in plan.in_order(due, priority):
                     if failure := await self._attempt(job, instance, is_due, handle):
                         failures.append(f"\n - {_label(instance)}: {failure}")
+            subject = "containers" if failures else "addresses"
+            if action == "evacuate" and (failure := await self._wait_for_addresses()):
+                failures.append(f"\n - {failure}")
             if failures:
                 raise NodeError(
-                    f'Failed to {action} some containers of member {name}. Fix the causes, and run "lxc cluster '
+                    f'Failed to {action} some {subject} of member {name}. Fix the causes, and run "lxc cluster '
                     f'{action} {name}" again:{"".join(failures)}'
                 )
             await self._transact(
                 job, request, lambda tx: db.announce_completion(tx, member, f"cluster-member-{action}d")
             )
+
+    async def _wait_for_addresses(self) -> str:
+        """Wait until this member's external addresses have left, and return why some have not, or ""."""
+        try:
+            await address_moves.wait_until_left(self._node, self._node.member)
+        except NodeError as error:
+            return str(error)
+        return ""
 
     def _containers(self, excluded: set[str]) -> list[Expanded]:
         view = self._node.store.view()

@@ -90,11 +90,11 @@ class ExternalAddresses:
             return
         holder.is_stopping = True
         holder.wake()
-        if not db.why_not_automatic(node.store.view()) and any(
-            move.target for move in moves.preview(node, node.member)
-        ):
+        if moves.preview(node, node.member) and not db.why_not_automatic(node.store.view()):
+            await moves.wait_for_members(node)
             with trio.move_on_after(scaled_timeout(_SHUTDOWN_TIMEOUT)), suppress(NodeError):
-                await moves.wait_until_left(node, node.member)
+                if any(move.target for move in moves.preview(node, node.member)):
+                    await moves.wait_until_left(node, node.member)
         await holder.stop()
 
 
@@ -231,8 +231,10 @@ class _Holder:
         candidates = Candidates(view, self._node.members)
         successors = candidates.successors(address)
         if self._node.member in successors:
-            # A member that has not reported may be the only one in the address's subnet, or have the address itself.
-            turn = successors.index(self._node.member) + (UNCHECKED in candidates.obstacles(address).values())
+            # A silent target may have stalled. A member that has not reported may be the only one in the subnet.
+            target = holding_of(view, address).target
+            is_awaiting = target not in successors if target else UNCHECKED in candidates.obstacles(address).values()
+            turn = successors.index(self._node.member) + is_awaiting
             if waited >= turn * scaled_timeout(_TURN) and await self._claim(view, address):
                 logger.info("took an external address", address=address)
 

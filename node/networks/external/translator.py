@@ -23,6 +23,8 @@ UNKNOWN = "unknown"
 _PROBE_SPACING = 0.01
 _MAX_OPEN_PROBES = balancing.MAX_TARGETS
 _RETRY_INTERVAL = 2.0
+_REFRESH_INTERVAL = 60.0
+"""Seconds after which the rules are written again, in case something has deleted them."""
 _ROUND_DELAY = 0.1
 """Seconds to let the other probes of a round finish, so that they cause one update of the rules."""
 
@@ -103,7 +105,7 @@ class Translator:
             while service is self._service and not self._is_stopped:
                 await trio.sleep(_ROUND_DELAY if endpoints else 0)
                 await self._try_apply(service, distribution)
-                with trio.move_on_after(_RETRY_INTERVAL if self.error else float("inf")):
+                with trio.move_on_after(_RETRY_INTERVAL if self.error else _REFRESH_INTERVAL):
                     await self._wake.wait()
                 self._wake = trio.Event()
             nursery.cancel_scope.cancel()

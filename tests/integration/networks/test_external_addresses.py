@@ -17,12 +17,15 @@ from lxdnode.drivers.linux.netlink import network_namespace
 from tests.harness import failover
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.external_addresses import ADDRESSES, SEGMENT6, AnswerObserver, Neighbor, move, status, wait_status
+from tests.harness.metrics import scrape
 from tests.harness.namespaces import run
+from tests.harness.restricted import Client
 from tests.harness.servers import PREFIX, host_of
 
 FORWARDS = "/1.0/networks/front/forwards"
 BALANCERS = "/1.0/networks/front/load-balancers"
 PUBLIC = {4: "10.94.0.100", 6: f"{SEGMENT6}100"}
+UP_METRIC = "lxd_node_external_address_up"
 BOTH = pytest.mark.parametrize("version", [4, 6])
 
 
@@ -164,6 +167,30 @@ def test_connection_survives_a_move_between_other_members(site: Site, version: i
         exchange(*ends)
 
 
+@BOTH
+def test_new_holder_updates_its_neighbours(site: Site, version: int) -> None:
+    address = PUBLIC[version]
+    neighbors = (*host_of(site.cluster[1]).enter, "ip", "neighbour")
+    outdated = "02:00:00:00:00:99"
+    move(site.api, address, "m2")
+    run(*neighbors, "replace", address, "lladdr", outdated, "dev", "eth0", "nud", "stale")
+    move(site.api, address, "m3")
+    hwaddr = site.cluster[3].get("/1.0/networks/eth0/state")["hwaddr"]
+    within(10, "the entry is updated without traffic", lambda: hwaddr in run(*neighbors, "show", address))
+
+
+@pytest.mark.parametrize(("old", "new"), [("m1", "m3"), ("m3", "m1")])
+def test_connection_does_not_hang_after_a_move_from_or_to_its_instance(site: Site, old: str, new: str) -> None:
+    move(site.api, PUBLIC[4], old)
+    with site.connection(PUBLIC[4]) as (near, far):
+        move(site.api, PUBLIC[4], new)
+        near.sendall(b"x")
+        events = select.poll()
+        for end in (near, far):
+            events.register(end, select.POLLIN)
+        within(20, "the data arrives, or the client is reset", lambda: events.poll(0))
+
+
 def test_removed_port_resets_its_connections_and_deletion_withdraws_the_address(site: Site) -> None:
     site.forward(address := "10.94.0.101")
     with site.connection(address) as ends:
@@ -254,6 +281,29 @@ def test_load_balancer_spreads_connections_and_skips_dead_backends(site: Site, v
     command("delete")
 
 
+def test_tenant_manages_only_its_own_addresses(site: Site, directory: Path) -> None:
+    config = {"features.networks": "true", "restricted": "true", "restricted.networks.subnets": "10.94.0.112/29"}
+    site.api.post("/1.0/projects", {"name": "shop", "config": config})
+    tenant = Client.generate(directory / "tenant").trust(site.cluster.members, ["shop"])
+
+    def call(method: str, path: str, body: object = None) -> object:
+        return tenant.call(site.api, method, f"{path}?project=shop", body)
+
+    call("POST", "/1.0/networks", {"name": "front", "type": "overlay"})
+    for collection, address in ((FORWARDS, "10.94.0.112"), (BALANCERS, "10.94.0.113")):
+        assert call("GET", collection) == []
+        with pytest.raises(ApiError, match=r"not in restricted\.networks\.subnets"):
+            call("POST", collection, {"listen_address": PUBLIC[4]})
+        call("POST", collection, {"listen_address": address})
+        site.wait_answering(address, status(site.api, address)["location"])
+    with pytest.raises(ApiError, match="not found"):
+        call("DELETE", f"{FORWARDS}/{PUBLIC[4]}")
+    call("DELETE", "/1.0/networks/front")
+    tenant.close()
+    for address in ("10.94.0.112", "10.94.0.113"):
+        site.wait_answering(address)
+
+
 def test_failover_list_names_the_addresses_that_would_stay(site: Site) -> None:
     site.hold_on_m3(0)
     devices = {
@@ -261,7 +311,8 @@ def test_failover_list_names_the_addresses_that_would_stay(site: Site) -> None:
         "eth2": {"type": "nic", "network": "front", "ipv4.address": "10.96.0.50"},
         "web": {"type": "proxy", "listen": "tcp:0.0.0.0:81", "connect": "tcp:127.0.0.1:80"},
     }
-    body = {"name": "db", "source": {"type": "none"}, "config": {"cluster.failover": "true"}, "devices": devices}
+    config = {"cluster.failover": "true", "cluster.failover.standby": "m2"}
+    body = {"name": "db", "source": {"type": "none"}, "config": config, "devices": devices}
     site.api.post("/1.0/instances?target=m1", body)
     site.api.post(FORWARDS, {"listen_address": "10.94.0.103", "config": {"target_address": "10.96.0.50"}})
     listed = site.api.command("failover", "list").stdout.decode()
@@ -277,6 +328,8 @@ def test_failover_list_names_the_addresses_that_would_stay(site: Site) -> None:
 @pytest.mark.parametrize("threshold", [0, failover.PATIENT])
 def test_evacuation_ends_when_the_addresses_have_left(site: Site, threshold: int) -> None:
     site.hold_on_m3(threshold)
+    planned = site.api.get("/1.0/cluster/members/m3/evacuation")["addresses"]
+    assert {one["address"] for one in planned} == set(PUBLIC.values())
     site.api.lxc("cluster", "evacuate", "--force", "m3")
     for address in PUBLIC.values():
         assert status(site.api, address)["location"] in ("m1", "m2")
@@ -326,6 +379,7 @@ def test_without_failover_a_dead_holder_needs_force_and_does_not_take_the_addres
     failover.power_off(holder)
     assert "m3 does not respond" in wait_status(site.api, PUBLIC[4], "Down")["message"]
     assert f"External address {PUBLIC[4]}" in site.api.command("doctor", check=False).stdout.decode()
+    within(20, "the metric", lambda: scrape(site.cluster.leader()).value(UP_METRIC, address=PUBLIC[4]) == 0)
 
     def moved(*options: str) -> str:
         return site.api.command("address", "move", PUBLIC[4], *options, check=False).stderr.decode()
@@ -336,7 +390,7 @@ def test_without_failover_a_dead_holder_needs_force_and_does_not_take_the_addres
     site.wait_answering(PUBLIC[6], "m3")
     site.wait_answering(PUBLIC[4], "m2")
     for address in PUBLIC.values():
-        assert site.seen_source(address)
+        within(30, "clients connect", partial(site.seen_source, address))
 
 
 @pytest.mark.slow
@@ -353,10 +407,15 @@ def test_holder_that_loses_the_subnet_passes_the_address_on(site: Site) -> None:
 
 
 @pytest.mark.slow
-def test_removed_member_hands_its_addresses_over(site: Site) -> None:
+def test_removed_member_hands_its_addresses_over_and_holds_its_own_when_standalone(site: Site) -> None:
     """This leaves the cluster with two members, so it must stay last."""
     site.hold_on_m3(failover.PATIENT)
     site.api.lxc("cluster", "remove", "m3")
     for address in PUBLIC.values():
         site.wait_answering(address, wait_status(site.api, address, "Unprotected", not_on="m3")["location"])
         assert site.seen_source(address)
+    alone = site.cluster[3]
+    within(30, "m3 is standalone", lambda: not alone.get("/1.0/cluster")["enabled"])
+    alone.lxc("network", "create", "front", "--type=overlay", "ipv4.address=10.96.0.1/24")
+    alone.lxc("network", "forward", "create", "front", "10.94.0.104")
+    site.wait_answering("10.94.0.104", "m3")
