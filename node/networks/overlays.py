@@ -12,6 +12,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import netlink
 from lxdnode.drivers.network import acl, dnsmasq, firewall, interfaces, netlink_monitor
+from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.network.overlay import layout, overlay, rules, spec
 from lxdnode.drivers.network.overlay.namespace import HOST, Namespace
 from lxdnode.drivers.network.overlay.overlay import Overlay
@@ -115,8 +116,9 @@ class Overlays:
             for port in ports:
                 if (tracked := self._tracked.get(port.network)) is None:
                     raise DriverError(f'The network of NIC "{port.device}" is not running here. Run: lxd-node doctor')
-                tracked.used.add(port_key(instance, port.device))
-                tracked.changed.add(port_key(instance, port.device))
+                if (key := port_key(instance, port.device)) not in tracked.used:
+                    tracked.used.add(key)
+                    tracked.changed.add(key)
             await self._sync_or_raise({port.network for port in ports})
 
     async def remove(self, number: int) -> None:
@@ -250,6 +252,8 @@ class Overlays:
             if port := view.get(PORTS, key, id):
                 tracked.ports[key] = _for_driver(record, port)
                 new.add(tracked.ports[key])
+            else:
+                tracked.used.discard(key)
         await tracked.driver.update(old - new, new - old, self._active(view, id, record))
 
     def _active(self, view: View, id: str, record: Network) -> rules.Active:
@@ -275,10 +279,12 @@ class Overlays:
                     self._check_wakeup.set()
 
         async def await_exit(directory: Path) -> None:
-            while dnsmasq.is_running(directory):
+            while True:
                 await dnsmasq.wait_for_exit(directory)
                 async with self._lock:  # The daemon may be restarting it.
-                    self._check_wakeup.set()
+                    if not dnsmasq.is_running(directory):
+                        self._check_wakeup.set()
+                        return
 
         while True:
             self._rewatch = trio.Event()
@@ -327,7 +333,10 @@ class Overlays:
 
 def _for_driver(network: Network, port: Port) -> spec.Port:
     name = port.name if port.project == network.project else qualify(port.project, port.name)
-    return spec.Port(port.hwaddr, port.member, dnsmasq.dns_label(name), port.ipv4, port.ipv6)
+    # The ports of a large network follow a change of its subnets in later transactions.
+    ipv4 = port.ipv4 if is_set(network.config, "ipv4.address") else ""
+    ipv6 = port.ipv6 if is_set(network.config, "ipv6.address") else ""
+    return spec.Port(port.hwaddr, port.member, dnsmasq.dns_label(name), ipv4, ipv6)
 
 
 def _policy(view: View, network: Network, own: Mapping[str, str]) -> Policy | None:

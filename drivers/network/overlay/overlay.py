@@ -67,7 +67,7 @@ class Overlay:
         await self.namespace.call(entries.replace_all, spec, ports)
         await self.namespace.call(entries.pin, [port.hwaddr for port in active])
         await trio.to_thread.run_sync(self.services.replace_names, spec, ports)
-        await self.services.offer(active)
+        await self.services.offer(self.spec, active)
         await self.services.ensure(spec)
         await self.open_firewalls()
         self._active = active
@@ -80,10 +80,9 @@ class Overlay:
         if old or new:
             await self.namespace.call(entries.update, self.spec, old, new)
             await trio.to_thread.run_sync(self.services.update_names, self.spec, old, new)
-        await self.services.offer(active)
+        await self.services.offer(self.spec, active)
         if added := active.keys() - self._active.keys():
             await self.namespace.call(entries.pin, [port.hwaddr for port in added])
-            await self.services.release(self.spec, added)
         self._active = active
 
     async def _apply_rules(self, old: Collection[Port], new: Collection[Port], active: rules.Active) -> None:

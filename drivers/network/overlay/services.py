@@ -1,16 +1,19 @@
 """DHCP, router advertisements and DNS of an overlay on this host.
 
-One dnsmasq serves the namespace. It passes other names to a second one on the host, because only there can the host's
-resolver be reached, which is often on the loopback interface.
+One dnsmasq answers DNS queries in the namespace. It passes other names to a second one on the host, because only there
+can the host's resolver be reached, which is often on the loopback interface. A third one serves DHCP: it must restart
+to forget a lease, which should not interrupt DNS, and it would otherwise publish the names of its leases.
 """
 
 import zlib
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import trio
 
 from lxdnode.drivers.config import is_false, is_true
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import dnsmasq, leases
 from lxdnode.drivers.network.keys import OVERLAY
 from lxdnode.drivers.network.overlay import layout
@@ -29,7 +32,8 @@ class Services:
         self._directory = namespace.path.parent
         self._resolver = self._directory / "resolver"
         self._names = self._directory / "names"
-        self.directories = (self._directory, self._resolver)
+        self._dhcp = self._directory / "dhcp"
+        self.directories = (self._directory, self._resolver, self._dhcp)
         self._files: dict[str, set[Port]] = {}
         self._offered: list[dnsmasq.StaticLease] | None = None
 
@@ -43,8 +47,10 @@ class Services:
         forwarder = [f"--listen-address={spec.uplink.host_address(4)}", f"--port={layout.RESOLVER_PORT}"]
         command = dnsmasq.with_options(self._resolver, [*forwarder, "--no-hosts", "--cache-size=0"])
         await dnsmasq.ensure_command(name, self._resolver, command)
-        command = dnsmasq.with_options(self._directory, [*self._dns_options(spec), *self._dhcp_options(spec)])
+        command = dnsmasq.with_options(self._directory, self._dns_options(spec))
         await dnsmasq.ensure_command(name, self._directory, command, prefix=self._namespace.prefix)
+        command = dnsmasq.with_options(self._dhcp, self._dhcp_options(spec))
+        await dnsmasq.ensure_command(name, self._dhcp, command, prefix=self._namespace.prefix)
 
     async def stop(self) -> None:
         """Stop the processes if they are running."""
@@ -53,18 +59,22 @@ class Services:
 
     def _dns_options(self, spec: Spec) -> Iterator[str]:
         yield from (f"--interface={layout.BRIDGE}", "--no-hosts", "--no-resolv")
+        yield from (f"--listen-address={gateway.ip}" for gateway in spec.gateways.values())
         yield f"--server={spec.uplink.host_address(4)}#{layout.RESOLVER_PORT}"
         if spec.config.get("dns.mode") != "none":
             yield from dnsmasq.dns_options(layout.BRIDGE, self._directory, spec.config)
             yield f"--hostsdir={self._names}"
 
     def _dhcp_options(self, spec: Spec) -> Iterator[str]:
-        yield from dnsmasq.dhcp_options(self._directory)
+        yield from (f"--interface={layout.BRIDGE}", "--port=0", *dnsmasq.dhcp_options(self._dhcp))
+        yield "--dhcp-broadcast"  # For a unicast reply, dnsmasq would replace the client's static neighbour entry.
+        if spec.config.get("dns.mode") != "none":
+            yield f"--domain={OVERLAY.value(spec.config, 'dns.domain')}"
         yield from ("--no-ping", "--quiet-dhcp", "--quiet-dhcp6", "--quiet-ra")
         yield from ("--dhcp-ignore-names", "--dhcp-ignore-clid", "--dhcp-lease-max=65536")
         for version, gateway in spec.gateways.items():
-            yield f"--listen-address={gateway.ip}"
-            yield from dnsmasq.resolver_options(spec.config, version)
+            servers = spec.config.get("dns.nameservers") or str(gateway.ip)
+            yield from dnsmasq.resolver_options({**spec.config, "dns.nameservers": servers}, version)
             has_dhcp = not is_false(spec.config.get(f"ipv{version}.dhcp"))
             if version == 6:
                 modes = ["static"] if has_dhcp else []
@@ -76,8 +86,7 @@ class Services:
 
     def replace_names(self, spec: Spec, ports: Iterable[Port]) -> None:
         """Publish the names of exactly these ports. Blocks."""
-        for directory in (self._names, self._directory / "dnsmasq.hosts"):
-            dnsmasq.create_hosts_directory(directory)
+        dnsmasq.create_hosts_directory(self._names)
         self._files = {path.name: set() for path in self._names.glob("[0-9]*")}
         for port in ports:
             self._files.setdefault(_file_of(port), set()).add(port)
@@ -101,23 +110,29 @@ class Services:
         if has_removals:  # Before version 2.88, dnsmasq only adds names by itself.
             dnsmasq.reload(self._directory)
 
-    async def offer(self, ports: Iterable[Port]) -> None:
-        """Offer exactly these ports their addresses by DHCP."""
+    async def offer(self, spec: Spec, ports: Iterable[Port]) -> None:
+        """Offer exactly these ports their addresses by DHCP, and end the leases of all others."""
         hosts = [dnsmasq.StaticLease(layout.port_name(one.hwaddr), one.hwaddr, one.ipv4, one.ipv6) for one in ports]
-        if hosts != self._offered:
-            await trio.to_thread.run_sync(
-                dnsmasq.write_hosts, self._directory, {"dns.mode": "none"}, hosts, self._offered
-            )
-            self._offered = hosts
-
-    async def release(self, spec: Spec, ports: Iterable[Port]) -> None:
-        """End the leases that other clients have on the ports' addresses, for which dnsmasq would withhold them."""
-        owners = {address: port.hwaddr for port in ports for address in port.addresses.values()}
-        leased = await trio.to_thread.run_sync(leases.read, self._directory) if owners else []
-        if stale := {lease.hwaddr for lease in leased if owners.get(lease.address, lease.hwaddr) != lease.hwaddr}:
-            await dnsmasq.stop(self._directory)
-            leases.drop(self._directory, stale)
+        before = self._offered
+        if hosts == before:
+            return
+        self._offered = None
+        # dnsmasq would withhold a leased address from its next owner.
+        must_restart = before is None or not set(before) <= set(hosts)
+        if must_restart:
+            await dnsmasq.stop(self._dhcp)
+            await trio.to_thread.run_sync(self._clear_leases)
+        await trio.to_thread.run_sync(dnsmasq.write_hosts, self._dhcp, {"dns.mode": "none"}, hosts, before)
+        if must_restart:
             await self.ensure(spec)
+        self._offered = hosts
+
+    def _clear_leases(self) -> None:
+        """Forget all leases. Clients can still renew them, because their addresses are static."""
+        self._dhcp.mkdir(mode=0o711, exist_ok=True)
+        dnsmasq.create_hosts_directory(self._dhcp / "dnsmasq.hosts")
+        with suppress(DriverError):  # There are none yet.
+            leases.drop(self._dhcp, {lease.hwaddr for lease in leases.read(self._dhcp)})
 
 
 def _file_of(port: Port) -> str:
