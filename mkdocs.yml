@@ -25,6 +25,7 @@ nav:
       - failover.md
       - storage.md
       - networking.md
+      - overlays.md
       - external-addresses.md
       - authentication.md
       - projects.md

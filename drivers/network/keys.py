@@ -265,6 +265,8 @@ def check_name(name: str) -> None:
     if not name:
         raise ValueError(with_remedy("No name provided", 'Set "name" in the request body'))
     interface_name(name)
+    if name.startswith(layout.HOST_PREFIX):
+        raise ValueError(f'Names that start with "{layout.HOST_PREFIX}" are reserved for the interfaces of overlays')
     if name in (".", ".."):
         raise ValueError("Network interface contains invalid characters")
 

@@ -27,6 +27,7 @@ from lxdnode.node.projects.records import (
     project_of_url,
     with_project,
 )
+from lxdnode.node.networks.records import ENDPOINTS
 from lxdnode.node.settings.keys import SECRETS
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.storage.records import Volume, name_index
@@ -376,7 +377,7 @@ def decode_redacted(table: str, name: str, value: bytes) -> Any:
     decoded = msgspec.msgpack.decode(value)
     if isinstance(decoded, dict) and decoded.get("private_key"):
         decoded["private_key"] = HIDDEN
-    if any(table == tokens.name for tokens in TOKEN_TABLES):
+    if any(table == one.name for one in (*TOKEN_TABLES, ENDPOINTS)):
         decoded["secret"] = HIDDEN
     if table == LOGINS.name:
         decoded["secret_hash"] = HIDDEN

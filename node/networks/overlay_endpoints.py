@@ -2,6 +2,7 @@
 
 import secrets
 import socket
+from collections.abc import Iterable
 from ipaddress import ip_address
 
 import msgspec
@@ -33,16 +34,16 @@ def mesh_of(view: View, member: int) -> Mesh:
     return Mesh(member, reachable, is_encrypted)
 
 
-def off_limits(view: View) -> OffLimits:
-    """Return what the instances on overlays must not connect to."""
+def off_limits(view: View, own: Iterable[str]) -> OffLimits:
+    """Return what the instances on overlays must not connect to, given this host's `own` addresses."""
     addresses = {address for record in _records(view).values() for address in record.addresses}
     for member in members(view):  # Witnesses publish nothing.
         try:
             addresses.add(str(ip_address(_host(member.address).partition("%")[0])))
         except ValueError:
             continue
-    bridges = (network.name for _id, network in view.all(NETWORKS) if network.type == "bridge")
-    return OffLimits(frozenset(addresses), frozenset(bridges))
+    bridges = (network.name for _id, network in view.all(NETWORKS) if network.type == "bridge" and network.phase != "defined")
+    return OffLimits(frozenset(addresses.union(own)), frozenset(bridges))
 
 
 def _records(view: View) -> dict[int, OverlayEndpoint]:
@@ -77,14 +78,19 @@ async def publish(node: Node, wireguard: WireGuard) -> None:
         await node.store.transact(write, requestor=f"member:{key}", request="publish the endpoint of overlay networks")
 
 
-def _inspect_host(host: str, wireguard: WireGuard) -> OverlayEndpoint:
-    """Return this member's record without its secret. The MTU is 0 if no link tells it. Blocks."""
-    mtus = {
+def host_addresses() -> dict[str, int]:
+    """Return this host's IP addresses, each with the MTU of its interface, or 0 for the loopback. Blocks."""
+    return {
         address.address: 0 if link.type == "loopback" else link.mtu
         for link in netlink.host_interfaces().values()
         for address in link.addresses
-        if address.scope == "global" and not link.name.startswith(layout.HOST_PREFIX)
+        if address.scope != "link" and not ip_address(address.address).is_loopback and not link.name.startswith(layout.HOST_PREFIX)
     }
+
+
+def _inspect_host(host: str, wireguard: WireGuard) -> OverlayEndpoint:
+    """Return this member's record without its secret. The MTU is 0 if no link tells it. Blocks."""
+    mtus = host_addresses()
     resolved = {str(ip_address(info[4][0])) for info in socket.getaddrinfo(host, None, type=socket.SOCK_DGRAM)}
     own = min(resolved, key=lambda address: (address not in mtus, ":" in address, address))
     return OverlayEndpoint(own, mtus.get(own, 0), sorted({own, *mtus}), wireguard.public_key())

@@ -75,6 +75,7 @@ class Overlays:
         self._log: RaftNode | None = None
         self._index = 0
         self._retry_at = 0.0
+        self._own_addresses: Collection[str] = ()
         self._suspects: set[str] = set()
         """The IDs of the overlays in whose namespaces something has changed, and `_HOST_RULES`."""
         self._sync_wakeup = Wakeup()
@@ -98,10 +99,12 @@ class Overlays:
         view = self._node.store.view()
         ids = [id for id, other in view.all(NETWORKS) if other.number == record.number]
         async with self._lock:
+            await self._read_own_addresses()
             for id in set(ids) - self._tracked.keys():
                 self._forget(record.number)  # This server has joined a cluster, where the number means another network.
                 empty = Spec(record.number, record.vni, {}, Mesh(self._node.member, {}))
                 self._tracked[id] = _Tracked(Overlay(self._node.directory, empty))
+        self._publish_wakeup.set()
         if view.get(ENDPOINTS, str(self._node.member)) is None:
             await self._publish()
         async with self._lock:
@@ -153,6 +156,13 @@ class Overlays:
             self.errors.pop(id, None)
             self._rewatch.set()
 
+    async def _read_own_addresses(self) -> None:
+        addresses = await trio.to_thread.run_sync(overlay_endpoints.host_addresses)
+        if addresses != self._own_addresses:
+            self._own_addresses = addresses
+            self._sync_wakeup.set()
+            self._publish_wakeup.set()
+
     async def _publish(self) -> None:
         if self._tracked:
             async with self._publish_lock:
@@ -180,7 +190,7 @@ class Overlays:
             return
         view = self._take_changes()
         mesh, mesh_error = await self._connect(overlay_endpoints.mesh_of(view, self._node.member))
-        off_limits = overlay_endpoints.off_limits(view)
+        off_limits = overlay_endpoints.off_limits(view, self._own_addresses)
         for id in ids:
             record = view.get(NETWORKS, id)
             message = ""
@@ -225,7 +235,10 @@ class Overlays:
         wanted = Spec(record.number, record.vni, config, mesh)
         applied = tracked.version
         tracked.version = None  # Until it has succeeded.
-        if applied is None or wanted != tracked.driver.spec:
+        must_build = applied is None or wanted != tracked.driver.spec
+        if must_build or tracked.changed:  # A restart without quorum must not return to older ports.
+            await self._node.watermark.advance()
+        if must_build:
             await self._build(view, id, record, wanted, off_limits)
         else:
             await tracked.driver.guard(off_limits)
@@ -307,10 +320,10 @@ class Overlays:
         """Have the overlays that another program has damaged built again."""
         if not self.running:
             return
-        self._publish_wakeup.set()
         suspects = self._suspects
         self._suspects = set()
         async with self._lock:
+            await self._read_own_addresses()
             if not await self._wireguard.check():
                 self._sync_wakeup.set()
             links = await trio.to_thread.run_sync(netlink.host_interfaces)

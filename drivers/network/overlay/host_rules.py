@@ -15,14 +15,10 @@ def chains(spec: Spec, off_limits: OffLimits) -> dict[str, list[str]]:
     resolver = f"ip daddr {spec.uplink.host_address(4)} meta l4proto {{ tcp, udp }} th dport {layout.RESOLVER_PORT}"
     tunnel = f"udp dport {layout.VXLAN_PORT} @th,96,24 {{ {spec.vni}, {spec.vni + 1} }}"
     endpoints = [endpoint.address for endpoint in spec.mesh.endpoints.values()]
-    from_members = [f"{tunnel} {match} accept" for match in _matches("saddr", endpoints)]
+    from_members = [f"{tunnel} {match} accept" for match in address_matches("saddr", endpoints)]
     bridges = [f'"{bridge}"' for bridge in sorted(off_limits.bridges)]
     guests = [*bridges, f'"{layout.HOST_PREFIX}*"']
     return {
-        # Before destination NAT, by which proxy devices and Docker publish ports on a member's address.
-        "members hook prerouting priority mangle": [
-            f"{arriving} ct state new {match} drop" for match in _matches("daddr", off_limits.addresses)
-        ],
         "input hook input priority filter": [
             *(f"{tunnel} iifname {guest} drop" for guest in guests),
             *from_members,
@@ -42,7 +38,7 @@ def chains(spec: Spec, off_limits: OffLimits) -> dict[str, list[str]]:
             "ct state established,related accept",
             f"{arriving} ct state != new drop",
             *(f'oifname "{name}" {FAMILY[version]} daddr {subnet} drop' for version, subnet in layout.INTERNAL.items()),
-            "ct status dnat accept",  # A bridge's forwards are public.
+            "ct status dnat accept",  # Forwards are public. The namespace refuses those on the hosts' own addresses.
             *(f"{arriving} oifname {bridge} drop" for bridge in bridges),
         ],
         "outbound hook postrouting priority srcnat - 1": [
@@ -53,7 +49,7 @@ def chains(spec: Spec, off_limits: OffLimits) -> dict[str, list[str]]:
     }
 
 
-def _matches(side: str, addresses: Iterable[str]) -> Iterator[str]:
+def address_matches(side: str, addresses: Iterable[str]) -> Iterator[str]:
     """Yield a match on `saddr` or `daddr` for each IP version that occurs in the addresses."""
     for version, family in FAMILY.items():
         if own := sorted({address for address in addresses if (":" in address) == (version == 6)}):

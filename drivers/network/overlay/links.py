@@ -26,8 +26,8 @@ _LINK_PREFIX = {4: 31, 6: 127}
 _BRIDGE_NETFILTER = ("bridge/bridge-nf-call-iptables", "bridge/bridge-nf-call-ip6tables")
 
 
-async def ensure(namespace: Namespace, underlay: Namespace, spec: Spec) -> bool:
-    """Create or update the interfaces without interrupting traffic, and return whether the bridge is new.
+async def ensure(namespace: Namespace, underlay: Namespace, spec: Spec) -> None:
+    """Create or update the interfaces without interrupting traffic.
 
     Args:
         underlay: The namespace of the tunnels' UDP socket.
@@ -43,7 +43,6 @@ async def ensure(namespace: Namespace, underlay: Namespace, spec: Spec) -> bool:
     name = spec.uplink.host_name
     addresses = [_add_address(name, address) for address in _host_addresses(spec)]
     await HOST.batch("ip", [f"link set {name} mtu {spec.mtu} up", *addresses])
-    return BRIDGE not in present
 
 
 async def remove(namespace: Namespace) -> None:
@@ -104,7 +103,7 @@ async def _ensure_tunnels(namespace: Namespace, underlay: Namespace, spec: Spec,
             details = link["linkinfo"]["info_data"]
             if (link["address"], details.get("local") or details.get("local6")) == wanted:
                 continue
-            await namespace.run("ip", "link", "del", name)
+            await namespace.call(netlink.delete, link["ifindex"])  # It may be vanishing with its underlay.
         if wanted:
             hwaddr, local = wanted
             options = f"address {hwaddr} type vxlan id {vni} local {local} dstport {layout.VXLAN_PORT} nolearning"

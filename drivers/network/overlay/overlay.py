@@ -9,7 +9,7 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux.netlink import Interface
+from lxdnode.drivers.linux.netlink import Interface, host_interfaces
 from lxdnode.drivers.network import dnsmasq, firewall, firewall_compat
 from lxdnode.drivers.network.overlay import entries, host_rules, layout, links, rules
 from lxdnode.drivers.network.overlay.namespace import Namespace
@@ -30,7 +30,7 @@ class Overlay:
         self._directory = self.namespace.path.parent
         self._active: rules.Active = {}
         self._chains: rules.Chains = {}
-        self._off_limits: OffLimits | None = None
+        self._off_limits = OffLimits()
 
     @property
     def has_logging(self) -> bool:
@@ -58,12 +58,12 @@ class Overlay:
             underlay: The namespace of the tunnels' UDP socket.
         """
         self.spec = spec
-        self._off_limits = None
         self._chains = {}
-        await self.guard(off_limits)
+        await self._apply_host_rules(off_limits)
         await self._apply_rules((), ports, active)
-        if await links.ensure(self.namespace, underlay, spec):
+        if layout.BRIDGE not in await self.namespace.call(host_interfaces):
             await self.services.stop()  # dnsmasq is bound to the old bridge.
+        await links.ensure(self.namespace, underlay, spec)
         await self.namespace.call(entries.replace_all, spec, ports)
         await self.namespace.call(entries.pin, [port.hwaddr for port in active])
         await trio.to_thread.run_sync(self.services.replace_names, spec, ports)
@@ -88,8 +88,8 @@ class Overlay:
     async def _apply_rules(self, old: Collection[Port], new: Collection[Port], active: rules.Active) -> None:
         def script() -> list[str]:
             before = self._chains
-            if not before or active != self._active:
-                self._chains = rules.chains(self.spec, active)
+            if not before or active != self._active or not (old or new):
+                self._chains = rules.chains(self.spec, self._off_limits, active)
             start = () if before else rules.reset()
             return [*start, *rules.change_chains(before, self._chains), *rules.change_senders(self.spec, old, new)]
 
@@ -98,10 +98,14 @@ class Overlay:
         await self.namespace.batch("nft", await trio.to_thread.run_sync(script))
 
     async def guard(self, off_limits: OffLimits) -> None:
-        """Update the overlay's table on the host."""
+        """Change what the instances must not connect to."""
         if off_limits != self._off_limits:
-            await firewall.apply_chains(self.spec.uplink.host_name, host_rules.chains(self.spec, off_limits))
-            self._off_limits = off_limits
+            await self._apply_host_rules(off_limits)
+            await self._apply_rules((), (), self._active)
+
+    async def _apply_host_rules(self, off_limits: OffLimits) -> None:
+        await firewall.apply_chains(self.spec.uplink.host_name, host_rules.chains(self.spec, off_limits))
+        self._off_limits = off_limits
 
     async def open_firewalls(self, listing: firewall.Ruleset | None = None) -> None:
         """Allow the overlay's traffic in the host's other firewalls, unless `listing` shows that it is allowed."""
@@ -119,7 +123,7 @@ class Overlay:
             return "its uplink was changed"
         if self.spec.gateways and not all(map(dnsmasq.is_running, self.services.directories)):
             return "its dnsmasq has exited"
-        if listing is None or self._off_limits is None:
+        if listing is None:
             return ""
         wanted = sum(map(len, host_rules.chains(self.spec, self._off_limits).values()))
         present = firewall.count_rules(listing, firewall.table(self.spec.uplink.host_name))

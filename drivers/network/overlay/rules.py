@@ -13,8 +13,9 @@ from lxdnode.drivers.network import acl, spoof_rules
 from lxdnode.drivers.network.allocation import NONE
 from lxdnode.drivers.network.firewall import FAMILY
 from lxdnode.drivers.network.overlay import layout
+from lxdnode.drivers.network.overlay.host_rules import address_matches
 from lxdnode.drivers.network.overlay.layout import BRIDGE, TRANSIT, TUNNEL, UPLINK
-from lxdnode.drivers.network.overlay.spec import Policy, Port, Spec
+from lxdnode.drivers.network.overlay.spec import OffLimits, Policy, Port, Spec
 from lxdnode.drivers.network.spoof_rules import TARGET, link_local
 
 TABLE = "overlay"
@@ -39,11 +40,11 @@ _FROM_LINK_LOCAL = "ip6 saddr fe80::/64 @nh,152,16"
 """Selects the two bytes that are 0xfffe if a link-local source address is derived from a MAC address."""
 
 
-def chains(spec: Spec, active: Active) -> Chains:
+def chains(spec: Spec, off_limits: OffLimits, active: Active) -> Chains:
     """Return all chains of an overlay."""
     policies = dict.fromkeys(policy for policy in active.values() if policy)
     marks = {policy: _POLICY_MARKS + position for position, policy in enumerate(policies)}
-    return _bridge_chains(spec, active, marks) | _router_chains(spec) | _acl_chains(spec, active, marks)
+    return _bridge_chains(spec, active, marks) | _router_chains(spec, off_limits) | _acl_chains(spec, active, marks)
 
 
 def reset() -> Iterator[str]:
@@ -147,7 +148,7 @@ def _ipv6_filter(port: Port) -> Iterator[str]:
     )
 
 
-def _router_chains(spec: Spec) -> Chains:
+def _router_chains(spec: Spec, off_limits: OffLimits) -> Chains:
     members = {spec.tag(member, TRANSIT): member for member in spec.mesh.peers}
     inside = [*(gateway.network for gateway in spec.gateways.values()), *layout.MEMBERS.values()]
     with_nat = [version for version in spec.gateways if not is_false(spec.config.get(f"ipv{version}.nat"))]
@@ -171,6 +172,8 @@ def _router_chains(spec: Spec) -> Chains:
             f'iifname "{UPLINK}" oifname != "{UPLINK}" ct status dnat accept',
             "ct state != new drop",  # NAT would skip the packet.
             *(f"{FAMILY[version]} daddr {subnet} reject" for version, subnet in layout.INTERNAL.items()),
+            # Here, because a reload of the host's firewall flushes the rules there.
+            *(f"{match} reject" for match in address_matches("daddr", off_limits.addresses)),
             *(f'iifname "{BRIDGE}" oifname "{UPLINK}" meta nfproto ipv{version} accept' for version in with_nat),
             "reject",
         ],

@@ -5,7 +5,10 @@ can the host's resolver be reached, which is often on the loopback interface. A 
 to forget a lease, which should not interrupt DNS, and it would otherwise publish the names of its leases.
 """
 
+import re
+import subprocess
 import zlib
+from functools import cache
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -20,7 +23,7 @@ from lxdnode.drivers.network.overlay import layout
 from lxdnode.drivers.network.overlay.namespace import Namespace
 from lxdnode.drivers.network.overlay.spec import Port, Spec
 
-_NAME_FILES = 128
+_NAME_FILES = 2048
 """Number of files over which the names are spread. dnsmasq rereads only a file that has changed."""
 
 
@@ -98,7 +101,7 @@ class Services:
             self._files[_file_of(port)].discard(port)
         for port in new:
             self._files.setdefault(_file_of(port), set()).add(port)
-        self._write_names(spec, {_file_of(port) for port in (*old, *new)})
+        self._write_names(spec, dict.fromkeys(_file_of(port) for port in (*old, *new)))
 
     def _write_names(self, spec: Spec, files: Iterable[str]) -> None:
         domain = OVERLAY.value(spec.config, "dns.domain").rstrip(".")
@@ -107,7 +110,7 @@ class Services:
             ports = self._files[file]
             lines = {f"{one} {port.name}.{domain} {port.name}" for port in ports for one in port.addresses.values()}
             has_removals |= _write_lines(self._names / file, lines)
-        if has_removals:  # Before version 2.88, dnsmasq only adds names by itself.
+        if has_removals and not _notices_removals():
             dnsmasq.reload(self._directory)
 
     async def offer(self, spec: Spec, ports: Iterable[Port]) -> None:
@@ -133,6 +136,13 @@ class Services:
         dnsmasq.create_hosts_directory(self._dhcp / "dnsmasq.hosts")
         with suppress(DriverError):  # There are none yet.
             leases.drop(self._dhcp, {lease.hwaddr for lease in leases.read(self._dhcp)})
+
+
+@cache
+def _notices_removals() -> bool:
+    """Return whether dnsmasq forgets the names that leave a file, without a reload, which stalls DNS. Blocks."""
+    version = re.search(rb"(\d+)\.(\d+)", subprocess.run(["dnsmasq", "--version"], capture_output=True).stdout)
+    return version is not None and (int(version[1]), int(version[2])) >= (2, 88)
 
 
 def _file_of(port: Port) -> str:

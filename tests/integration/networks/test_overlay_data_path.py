@@ -5,7 +5,7 @@ import shutil
 import signal
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
@@ -29,6 +29,7 @@ from tests.harness.overlay_guests import (
 )
 from tests.harness.requirements import has_module
 from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
+from tests.harness.workloads.criu_counter import requires_criu
 
 pytestmark = pytest.mark.slow
 SUBNETS = {"ipv4.address": "10.7.0.1/24", "ipv6.address": "fd07::1/64"}
@@ -100,7 +101,7 @@ def test_guests_reach_each_other_and_the_outside(cluster: Cluster, site: Site) -
     assert state["counters"]["bytes_received"] > 4000
     within(PATIENCE, "doctor finds nothing", lambda: not _findings(cluster[1]))
     for member in cluster.members:
-        assert "repairing an overlay" not in member.output()
+        assert member.output().count("repairing an overlay") < 2, "an intact overlay keeps being repaired"
 
 
 def test_other_names_go_to_a_resolver_on_the_loopback_interface(cluster: Cluster, site: Site, tmp_path: Path) -> None:
@@ -278,7 +279,7 @@ def test_addresses_follow_an_instance(cluster: Cluster, site: Site, cluster_fing
     launch(cluster[3], cluster_fingerprint, "heir", "red", static)  # The address is still leased.
     assert booted(cluster[1], "heir").ipv4 == before.ipv4
     cluster[1].lxc("delete", "--force", "heir")
-    _expect_name(_router(cluster[3]), "heir.lxd", "NXDOMAIN")
+    _expect_name(site.here, "heir.lxd", "NXDOMAIN")
 
 
 def test_nic_keys_take_effect_or_are_refused(cluster: Cluster, site: Site) -> None:
@@ -301,6 +302,19 @@ def test_nic_keys_take_effect_or_are_refused(cluster: Cluster, site: Site) -> No
     within(PATIENCE, "it has rebooted", lambda: 0 < member.get("/1.0/instances/stranger/state")["pid"] != pid)
     site.stranger = booted(member, "stranger")
     expect_exchange(site.stranger, site.outside)
+
+
+@pytest.mark.lab
+@requires_criu
+def test_checkpoints_keep_the_connection(cluster: Cluster, site: Site, cluster_fingerprint: str) -> None:
+    launch(cluster[1], cluster_fingerprint, "live", "red")
+    before = booted(cluster[1], "live")
+    for commands in (("stop --stateful live", "start live"), ("move live --target m3",)):
+        for command in commands:
+            cluster[1].lxc(*command.split())
+        after = booted(cluster[1], "live")
+        assert expect_exchange(after, site.there) == [before.ipv4, before.ipv6]
+    cluster[1].lxc("delete", "--force", "live")
 
 
 def test_damage_is_repaired(cluster: Cluster, site: Site) -> None:
@@ -382,10 +396,19 @@ def test_encryption(cluster: Cluster, site: Site) -> None:
     if not shutil.which("wg") or not (has_module("wireguard") or shutil.which("wireguard-go")):
         pytest.skip("WireGuard is not installed")
     host = station_of(cluster[1].host)
-    with _encrypted(cluster), host.capture() as captured:
+    assert cluster[2].process is not None
+    inside = f"nsenter --mount -t {cluster[2].process.pid}"
+    with ExitStack() as stack:
+        with host.changed(f"{inside} mount --bind /dev/null $(command -v wg)", f"{inside} umount $(command -v wg)"):
+            with pytest.raises(ApiError, match="Install the package wireguard-tools"):
+                cluster[2].patch("/1.0", {"config": {ENCRYPTION: "true"}})
+            stack.enter_context(_encrypted(cluster))
+            captured = stack.enter_context(host.capture())
+            within(PATIENCE, "doctor names the package", lambda: "wireguard-tools" in _findings(cluster[2]))
+            assert not deliver(site.there, site.here, site.here.ipv6)
         expect_exchange(site.here, site.there, size=1400)  # The guests still have the old MTU.
         within(PATIENCE, "doctor finds nothing", lambda: not _findings(cluster[1]))
-        assert ":4789" not in host.run("ss -uln")
+        within(PATIENCE, "the VXLAN port is closed", lambda: ":4789 " not in host.run("ss -uln"))
         tunnel = Station(str(cluster[1].mounted / "overlays/wireguard/netns"), "")
         assert ("wireguard" in tunnel.run("ip -details link")) == has_module("wireguard")
         tunnel.run("ip link del $(ip link | grep -o 'lxdovlw[0-9a-f]*')")

@@ -1,9 +1,12 @@
 """Validation of network names and configuration, with LXD's error messages."""
 
+import msgspec
 import pytest
 
 from lxdnode.drivers.config import InvalidKey
 from lxdnode.drivers.network import keys
+from lxdnode.node.history.queries import decode_redacted
+from lxdnode.node.networks.records import ENDPOINTS, OverlayEndpoint
 
 _TUNNEL = {"tunnel.one.protocol": "vxlan"}
 _FAN = {"bridge.mode": "fan"}
@@ -73,3 +76,24 @@ def test_valid_config_is_accepted() -> None:
 def test_invalid_name_is_rejected(name: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         keys.check_name(name)
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        *(("ipv4.address", one) for one in ("169.254.64.1/24", "160.0.0.1/3", "127.0.0.2/8", "10.0.0.255/24")),
+        *(("ipv6.address", one) for one in ("fd6c:7864:6f76::1/64", "fe80::1/64", "fd00::1/48", "fd00::1%a\nb/64")),
+        ("dns.domain", "a/192.0.2.1"),
+        ("dns.search", "a\nb"),
+        ("raw.dnsmasq", "dhcp-script=/bin/sh"),
+        ("bridge.external_interfaces", "eth0"),
+    ],
+)
+def test_overlay_refuses_hostile_settings(key: str, value: str) -> None:
+    with pytest.raises(InvalidKey, match=key):
+        keys.check("net", {key: value}, "overlay")
+
+
+def test_history_hides_the_secret_of_an_overlay_endpoint() -> None:
+    stored = msgspec.msgpack.encode(OverlayEndpoint(secret="0123abcd"))
+    assert "0123abcd" not in str(decode_redacted(ENDPOINTS.name, "1", stored))
