@@ -16,6 +16,7 @@ from lxdnode.node.certificates.records import TOKEN_TABLES
 from lxdnode.node.errors import Invalid
 from lxdnode.node.history.edits import edits_of
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.networks.records import ENDPOINTS
 from lxdnode.node.projects.records import (
     ALLOCATION_LOCKS,
     HELD_ALLOCATIONS,
@@ -27,7 +28,6 @@ from lxdnode.node.projects.records import (
     project_of_url,
     with_project,
 )
-from lxdnode.node.networks.records import ENDPOINTS
 from lxdnode.node.settings.keys import SECRETS
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.storage.records import Volume, name_index

@@ -42,7 +42,9 @@ def off_limits(view: View, own: Iterable[str]) -> OffLimits:
             addresses.add(str(ip_address(_host(member.address).partition("%")[0])))
         except ValueError:
             continue
-    bridges = (network.name for _id, network in view.all(NETWORKS) if network.type == "bridge" and network.phase != "defined")
+    bridges = (
+        network.name for _id, network in view.all(NETWORKS) if network.type == "bridge" and network.phase != "defined"
+    )
     return OffLimits(frozenset(addresses.union(own)), frozenset(bridges))
 
 
@@ -84,7 +86,9 @@ def host_addresses() -> dict[str, int]:
         address.address: 0 if link.type == "loopback" else link.mtu
         for link in netlink.host_interfaces().values()
         for address in link.addresses
-        if address.scope != "link" and not ip_address(address.address).is_loopback and not link.name.startswith(layout.HOST_PREFIX)
+        if address.scope != "link"
+        and not ip_address(address.address).is_loopback
+        and not link.name.startswith(layout.HOST_PREFIX)
     }
 
 

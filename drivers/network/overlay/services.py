@@ -8,9 +8,9 @@ to forget a lease, which should not interrupt DNS, and it would otherwise publis
 import re
 import subprocess
 import zlib
-from functools import cache
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 import trio
