@@ -44,7 +44,7 @@ from lxdnode.node.instances import (
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.evacuation.manager import Job
-from lxdnode.node.instances.evacuation.policy import LIVE_MIGRATE
+from lxdnode.node.instances.evacuation.policy import LIVE_MIGRATE, needs_restart
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.moves import volumes as move_volumes
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
@@ -491,10 +491,11 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
         raise Invalid(with_remedy("Target node is offline", "Start that cluster member, or choose another target"))
     own = request.services.containers
     is_running = container.status.state != STOPPED
-    has_volumes = bool(move_volumes.carried(view, container, target))
+    if target in obstacles:
+        raise Invalid(obstacles[target])
     # Clients ask for a live move by default, so only the container's key says that a restart is not acceptable.
     if container.config.get("cluster.evacuate") != LIVE_MIGRATE:
-        live = live and own.runner.can_checkpoint(container.type) and not has_volumes
+        live = live and own.runner.can_checkpoint(container.type) and not needs_restart(view, container)
     if is_running and live and not own.runner.can_checkpoint(container.type):
         raise Invalid(
             "Unable to perform container live migration. CRIU isn't installed on the source server. Install the "

@@ -97,6 +97,7 @@ class MoveIntent(msgspec.Struct):
         operation: ID of the move operation that brought the data.
         volumes: The custom volumes that move along, and their snapshots.
         is_replicated: Some of the data moves as a replica.
+        receiver: On the sending side, the ID of the target member.
     """
 
     side: Literal["send", "receive", "take", "pool"]
@@ -108,6 +109,7 @@ class MoveIntent(msgspec.Struct):
     operation: str = ""
     volumes: list[VolumeRef] = []
     is_replicated: bool = False
+    receiver: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from lxdnode.drivers.config import is_false
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.network.fan import is_fan
+from lxdnode.drivers.storage import registry
 from lxdnode.node.instances.availability import policy as failover_policy
 from lxdnode.node.instances.moves import volumes
 from lxdnode.node.instances.records import Expanded
@@ -55,13 +56,17 @@ def backup_obstacle(view: View, id: str) -> str:
     return names and f"It has backups, which a move would delete. Download and delete them first: {names}"
 
 
+def needs_restart(view: View, instance: Expanded) -> bool:
+    """Return whether a container's storage rules out a live move, or it would lose its replica in one."""
+    is_shared = registry.find(failover_policy.pool_driver(view, instance.container.pool)).is_shared
+    return is_shared or any(volumes.local_disks(view, instance)) or failover_policy.is_eligible(view, instance.id)
+
+
 def move_mode(view: View, instance: Expanded, override: str) -> str:
     """Return the mode for a container that moves. `auto` remains only for one that may be moved live."""
     if (mode := requested_mode(instance, override)) != AUTO:
         return LIVE_MIGRATE if mode == LIVE_MIGRATE else MIGRATE
-    # A live move carries no volumes, and neither starts from a replica nor leaves one.
-    has_volumes = any(volumes.local_disks(view, instance))
-    if has_volumes or failover_policy.is_eligible(view, instance.id) or _host_device(view, instance):
+    if needs_restart(view, instance) or _host_device(view, instance):
         return MIGRATE
     # Restored processes would keep a fan address that belongs to the old member.
     networks = (find_bridge(view, nic.parent) for nic in used_by.nics_of(instance))

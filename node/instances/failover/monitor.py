@@ -19,6 +19,7 @@ from lxdnode.node.instances.availability.records import (
     Lease,
     pending_handover,
 )
+from lxdnode.node.instances.evacuation.policy import STOP_MODES
 from lxdnode.node.instances.failover import db, handover
 from lxdnode.node.instances.failover.targets import choose_target
 from lxdnode.node.instances.moves import db as move_db
@@ -155,8 +156,8 @@ def _reason_to_wait(node: Node, instance: Expanded, lease: Lease, cold_start: Co
     """Return why a fenced container waits for its member although it could fail over, or ""."""
     view = node.store.view()
     member = instance.container.member
-    if settings_of(view, member).evacuated and instance.config.get("cluster.evacuate") == "stop":
-        return "it is evacuated, and the container has cluster.evacuate=stop"
+    if settings_of(view, member).evacuated and (mode := instance.config.get("cluster.evacuate")) in STOP_MODES:
+        return f"it is evacuated, and the container has cluster.evacuate={mode}"
     if not policy.needs_replica(view, instance):
         return ""
     if instance.id in lease.awaited:

@@ -17,6 +17,7 @@ from lxdnode.node.instances.moves.replicator import Replicator
 from lxdnode.node.instances.records import CONTAINERS, Instance
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
+from lxdnode.node.members.db import members
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.manager import Storage
@@ -78,8 +79,9 @@ class MoveRecovery:
         with log_recovery_errors(move=id):
             try:
                 await self._node.store.barrier()
-                async with self._node.locks.hold(id, Action.MOVE):
-                    await self._finalize(id)
+                if self._node.local_state.get(MOVES, id):  # Otherwise the lock would only make a client fail as busy.
+                    async with self._node.locks.hold(id, Action.MOVE):
+                        await self._finalize(id)
             except Unavailable:
                 return False
         return True
@@ -108,9 +110,13 @@ class MoveRecovery:
             if intent.side == "take" and container is not None:
                 await self._roll_back(id, container.member)
                 container = self._node.store.view().get(CONTAINERS, id)
-            if container is not None and container.phase == "moving":
-                raise Unavailable("the container's move to another member is still in progress")
             has_stayed = container is not None and container.member == member
+            if (
+                container
+                and container.phase == "moving"
+                and (has_stayed or intent.operation in ("", container.operation))
+            ):
+                raise Unavailable("the container's move to another member is still in progress")
         else:
             has_stayed = await self._roll_back(id)
         if intent.side == "pool":
@@ -143,17 +149,21 @@ class MoveRecovery:
     async def remove_local_data(self, id: str, intent: MoveIntent) -> None:
         """Stop a moved container and delete its local data, unless another local container has taken its name."""
         has_failed_over = has_diverged(self._node.store.view(), self._node.member, id)  # Its data is then kept.
-        # Records that were dropped with the target member leave these volumes as the only copy.
-        is_only_copy = intent.side == "send" and self._node.store.view().get(CONTAINERS, id) is None
         if not has_failed_over and intent.side == "send" and intent.is_replicated:
             await self.replicator.left(id)
         if not self._is_name_reused(id, intent.name) and not has_failed_over:
             await self._containers.runner.kill_by_name(intent.name)
             created = Instance(name=intent.name, member=self._node.member, pool=intent.pool)
             await self._root_volumes.release(created, intent.snapshots)
-        if not (has_failed_over or is_only_copy):
+        if not (has_failed_over or self._is_only_copy(id, intent)):
             await self._remove_volumes(intent)
         remove_backups(self._node.directory, intent.backups)
+
+    def _is_only_copy(self, id: str, intent: MoveIntent) -> bool:
+        """Return whether a container that has left was dropped together with its new member."""
+        view = self._node.store.view()
+        is_removed = intent.side == "send" and all(member.number != intent.receiver for member in members(view))
+        return is_removed and view.get(CONTAINERS, id) is None
 
     async def _remove_volumes(self, intent: MoveIntent) -> None:
         """Delete the local copies of a move's custom volumes, except what this member has a record for."""

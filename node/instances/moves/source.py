@@ -74,8 +74,8 @@ class MoveSource:
         Args:
             live_migration: Move the processes of a running container with it.
             stop: Stops a running container after most of its data has been copied. With `live_migration`, it is called
-                only if the container cannot be checkpointed. The caller starts the container again, also after a
-                failure.
+                only if the container cannot be checkpointed and its pool cannot replicate. The caller starts the
+                container again, also after a failure.
         """
         await self._node.wait_until_ready()
         async with self._containers.exclusive(id, Action.MOVE), AsyncExitStack() as locks:
@@ -141,7 +141,7 @@ class MoveSource:
         return is_useful and any(policy.is_replicated(view, pool) for pool in pools)
 
     async def _hand_over(self, id: str, target: int, handover: HandoverRequest, requestor: str) -> None:
-        await self._begin(id, handover, requestor)
+        await self._begin(id, target, handover, requestor)
         if self.is_shared(id):
             point_of_no_return()
             await self._storage.shared.release(
@@ -153,7 +153,7 @@ class MoveSource:
             await self._send_pass(id, target, handover)
         point_of_no_return()
 
-    async def _begin(self, id: str, handover: HandoverRequest, requestor: str) -> None:
+    async def _begin(self, id: str, target: int, handover: HandoverRequest, requestor: str) -> None:
         container = get_instance(self._node, id)
         backups = [backup_id for backup_id, _ in self._node.store.view().all(BACKUPS, id)]
         intent = MoveIntent(
@@ -164,6 +164,7 @@ class MoveSource:
             backups,
             volumes=handover.parts,
             is_replicated=handover.is_replicated,
+            receiver=target,
         )
         await self._node.local_state.put(MOVES, id, intent)
         await transact(self._node, requestor, partial(_begin, id=id, handover=handover))
@@ -217,13 +218,15 @@ class MoveSource:
         if handover.live:
             check_not_frozen(live)
         try:
-            await self._begin(id, handover, requestor)
+            await self._begin(id, target, handover, requestor)
             previous = math.inf
             duration = await self._precopy(id, target, handover)
             while stop and (previous == math.inf or _SHORT_PASS < duration < _MIN_GAIN * previous):
                 previous = duration
                 duration = await self._precopy(id, target, handover)  # Catches up with the writes during the last.
-            has_left = handover.live and await self._send_processes(id, live, target, handover, may_fail=bool(stop))
+            # With a replica, a new move has a much shorter final pass than this one, which must continue with rsync.
+            may_fail = bool(stop) and not self._uses_replica(id, msgspec.structs.replace(handover, live=False))
+            has_left = handover.live and await self._send_processes(id, live, target, handover, may_fail=may_fail)
             if stop and not has_left:
                 point_of_no_return()
                 await stop(live)

@@ -174,7 +174,8 @@ class RunningMoveFixture(MoveFixture):
     def _look(self, member: Daemon) -> StateSnapshot:
         """Leave out the cached replica, which is optional, and what is written in the background."""
         lines = super()._look(member).elements()
-        return StateSnapshot(line for line in lines if "/images/.replica-" not in line and "backup.yaml" not in line)
+        ignored = ("/images/.replica-", "backup.yaml", "custom-metadata")
+        return StateSnapshot(line for line in lines if not any(part in line for part in ignored))
 
 
 @contextmanager

@@ -95,6 +95,32 @@ def test_volumes_move_along_and_return_incrementally(cluster: Cluster, api: Daem
     api.lxc("config", "unset", "cluster.move_cache_expiry")
 
 
+def test_guest_that_cannot_be_checkpointed_is_evacuated_with_streams(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "intercepted", "bb", [], {"security.syscalls.intercept.mknod": "true"})
+    api.lxc("cluster", "evacuate", "m1", "--force")
+    assert guest.check() != "m1"
+    within(30, "m1 has a replica", lambda: any(cluster[1].mounted.glob("storage-pools/*/images/.replica-received-*")))
+
+
+def test_move_needs_no_room_in_the_limits_of_a_restricted_project(cluster: Cluster, api: Daemon) -> None:
+    def lxc(command: str) -> str:
+        return api.lxc("--project", "tenant", *command.split()).stdout.decode()
+
+    limits = {"restricted": "true", "features.images": "false", "limits.disk": "64MiB", "limits.instances": "1"}
+    api.post("/1.0/projects", {"name": "tenant", "config": limits})
+    lxc("profile device add default root disk path=/ pool=default size=32MiB")
+    lxc("storage volume create default data size=32MiB --target m1")
+    lxc("launch bb c --target m1")
+    lxc("storage volume attach default data c /data")
+    lxc("exec c -- touch /data/kept")
+    lxc("move c renamed --target m2")
+    assert lxc("exec renamed -- ls /data") == "kept\n"
+    wait_for_cleanup(cluster)
+    lxc("delete -f renamed")
+    lxc("storage volume delete default data --target m2")
+    api.delete("/1.0/projects/tenant")
+
+
 def test_move_starts_from_the_replica_and_reverses_it(cluster: Cluster, api: Daemon) -> None:
     guest = BootLog(api, "reversed", "bb", ["default"], PROTECTED | {"cluster.failover.standby": "m2"})
     digest = fill(guest)

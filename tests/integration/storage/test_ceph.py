@@ -130,8 +130,9 @@ def test_move_and_rename_copy_no_data(pool: CephCluster) -> None:
     launch(pool)
     write(pool.one, "kept")
     pool.one.post(f"{C1}/snapshots", {"name": "s1"})
-    with pytest.raises(ApiError, match="running"):
-        move(pool.one, pool.two)
+    pool.one.patch(C1, {"config": {"cluster.evacuate": "live-migrate"}})
+    with pytest.raises(ApiError, match="running|CRIU isn't installed"):
+        pool.one.post(f"{C1}?target=m2", {"migration": True})
     pool.one.put(f"{C1}/state", {"action": "stop", "force": True})
     before = pool.ceph.run("rbd", "info", "shared/container_c1")
     move(pool.one, pool.two)
