@@ -11,7 +11,6 @@ from typing import Any
 import click
 import yaml
 
-from lxdnode.drivers.network import fan
 from lxdnode.node.cli import installed_lxd
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.cli.join import confirm_certificate, decode_token, fetch_certificate
@@ -42,8 +41,8 @@ def ask(client: Client) -> Preseed:
     if "server_address" not in preseed.get("cluster", {}):  # A joining server gets everything else from its cluster.
         devices = _ask_storage(client, preseed)
         config |= _ask_maas()
-        fan_nic = _ask_fan(client, preseed) if "cluster" in preseed else {}
-        devices |= fan_nic or _ask_network(client, preseed)
+        overlay_nic = _ask_overlay(client, preseed) if "cluster" in preseed else {}
+        devices |= overlay_nic or _ask_network(client, preseed)
         preseed["profiles"] = [{"name": "default", "devices": devices}]
         if not is_member and "cluster" not in preseed:
             config |= _ask_https()
@@ -174,34 +173,15 @@ def _ask_maas() -> _Config:
     }
 
 
-def _ask_fan(client: Client, preseed: Preseed) -> dict[str, _Config]:
-    """Add a fan network to a new cluster's preseed if the user wants one, and return the default profile's devices."""
-    try:
-        underlay = ipaddress.IPv4Interface(preseed["config"]["core.https_address"].rpartition(":")[0] + "/24").network
-    except ValueError:  # The member's address is a DNS name or an IPv6 address.
-        underlay = None
-    question = (
-        "Would you like to create a fan network, on which the containers of all members reach each other by name?"
-    )
-    if not click.confirm(question, default=underlay is not None):
+def _ask_overlay(client: Client, preseed: Preseed) -> dict[str, _Config]:
+    """Add an overlay to a new cluster's preseed if the user wants one, and return the default profile's devices."""
+    question = "Would you like to create an overlay network, on which instances keep their addresses on every member?"
+    if not click.confirm(question, default=True):
         return {}
     networks = [network["name"] for network in client.request("GET", "/1.0/networks?recursion=1")]
-    name = click.prompt("What should the fan network be called?", default="lxdfan0", value_proc=_unused_name(networks))
-    subnet = click.prompt(
-        "Which /24 or /16 IPv4 subnet contains the addresses of all members?",
-        default=str(underlay) if underlay else None,
-        value_proc=_underlay_subnet,
-    )
-    config = {"bridge.mode": "fan", "fan.underlay_subnet": subnet}
-    preseed["networks"] = [{"name": name, "type": "bridge", "config": config}]
+    name = click.prompt("What should the overlay be called?", default="overlay0", value_proc=_unused_name(networks))
+    preseed["networks"] = [{"name": name, "type": "overlay", "config": _ask_subnet(4, "auto")}]
     return {"eth0": {"type": "nic", "network": name, "name": "eth0"}}
-
-
-def _underlay_subnet(value: str) -> str:
-    try:
-        return str(fan.from_config({"fan.underlay_subnet": value}).underlay)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
 
 
 def _ask_network(client: Client, preseed: Preseed) -> dict[str, _Config]:
@@ -235,13 +215,13 @@ def _ask_subnet(version: int, default: str) -> _Config:
                 return value
         except ValueError as error:
             raise click.BadParameter(str(error)) from None
-        raise click.BadParameter(f"Enter the bridge's IPv{version} address with its prefix length")
+        raise click.BadParameter(f"Enter the gateway's IPv{version} address with its prefix length")
 
     question = f'What IPv{version} address should be used? (CIDR notation, "auto" or "none")'
     address = click.prompt(question, default=default, value_proc=validate)
     config = {f"ipv{version}.address": address}
     if address not in ("auto", "none"):  # An automatic subnet has NAT.
-        has_nat = click.confirm(f"Would you like to NAT IPv{version} traffic on your bridge?", default=True)
+        has_nat = click.confirm(f"Would you like to NAT IPv{version} traffic on this network?", default=True)
         config[f"ipv{version}.nat"] = str(has_nat).lower()
     return config
 

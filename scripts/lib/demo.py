@@ -82,7 +82,7 @@ def _start(members: list[Daemon]) -> None:
 
 
 def _form(members: list[Daemon]) -> None:
-    """Initialize the first member with a pool and a bridge, and join the others to it."""
+    """Initialize the first member with a pool and a network, and join the others to it."""
     first = members[0]
     if len(members) == 1:
         first.command("init", "--auto")
@@ -91,19 +91,13 @@ def _form(members: list[Daemon]) -> None:
     first.bootstrap(
         config={"core.https_address": first.address},
         storage_pools=[{"name": "default", "driver": "dir"}],
-        networks=[
-            {
-                "name": "lxdbr0",
-                "type": "bridge",
-                "config": {"bridge.mode": "fan", "fan.underlay_subnet": f"{NETWORK}.0/24"},
-            }
-        ],
+        networks=[{"name": "overlay0", "type": "overlay"}],
         profiles=[
             {
                 "name": "default",
                 "devices": {
                     "root": {"type": "disk", "path": "/", "pool": "default"},
-                    "eth0": {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth0"},
+                    "eth0": {"type": "nic", "network": "overlay0", "name": "eth0"},
                 },
             }
         ],

@@ -215,13 +215,15 @@ def test_conflicting_options_are_rejected(tmp_path: Path, options: str, error: s
     assert result.exit_code == 2 and error in result.output
 
 
-def test_questions_offer_a_fan_for_a_new_cluster(directory: Path) -> None:
+def test_questions_offer_an_overlay_for_a_new_cluster(directory: Path) -> None:
     created = Cluster(directory / "f", 1, PREFIX + "f", "10.97.0")
     try:
         server = created.start()[1]
-        cluster, fan = ("yes", server.address, "no", "first", "no"), ("", "", "10.0.0.0/8", "")
-        assert "Only /16 or /24 underlays" in _answer(server, *cluster, "no", "no", *fan, "yes", "no")
-        assert server.get("/1.0/networks/lxdfan0")["config"]["fan.underlay_subnet"] == "10.97.0.0/24"
-        assert server.get("/1.0/profiles/default")["devices"]["eth0"]["network"] == "lxdfan0"
+        cluster = ("yes", server.address, "no", "first", "no")
+        overlay = ("", "", "10.5.0.1", "10.5.0.1/24", "")
+        assert "with its prefix length" in _answer(server, *cluster, "no", "no", *overlay, "yes", "no")
+        network = server.get("/1.0/networks/overlay0")
+        assert (network["type"], network["config"]["ipv4.address"]) == ("overlay", "10.5.0.1/24")
+        assert server.get("/1.0/profiles/default")["devices"]["eth0"]["network"] == "overlay0"
     finally:
         created.stop()

@@ -32,7 +32,7 @@ def test_interactive_init_then_join_and_remove_member(servers: Cluster) -> None:
     answers = ["y", first.address, "n", "alpha", "y", PASSWORD, PASSWORD, "y", "default", "dir", *[""] * 7]
     out(first, "init", stdin="\n".join(answers) + "\n")
     assert json.loads(out(first, "cluster", "list", "--format", "json"))[0]["name"] == "alpha"
-    assert first.get("/1.0/networks/lxdfan0")["managed"]
+    assert first.get("/1.0/networks/overlay0")["managed"]
 
     fingerprint = first.get("/1.0")["environment"]["certificate_fingerprint"]
     join = ["cluster", "join", first.address, "--name", "beta", "--address", second.address, "--password", PASSWORD]
