@@ -20,7 +20,7 @@ from lxdnode.node.instances import logs
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import db as project_db
-from lxdnode.node.projects import limits, record_budget
+from lxdnode.node.projects import limits, network_restrictions, record_budget
 from lxdnode.node.projects.records import Project as Record
 from lxdnode.node.projects.records import get_project, project_names
 from lxdnode.node.store.tables import Tx, View
@@ -149,7 +149,7 @@ async def show_project_state(request: ApiRequest) -> Response:
     view = await request.view()
     record = get_project(view, request.arguments["name"])
     await take_turn()
-    maximums = limits.configured(record)
+    maximums = network_restrictions.default_limits(record) | limits.configured(record)
     resources = {
         limit.replace(limits.POOL_PREFIX, "disk.", 1).removeprefix("limits."): ProjectResource(
             maximums.get(limit, -1), usage

@@ -247,6 +247,12 @@ def _missing_filter_address(view: View, device: Device) -> str:
 def check_start(view: View, instance: Expanded) -> None:
     """Raise Invalid if a NIC's ACLs or static addresses do not fit the current state of its network."""
     nic_acls.check(view, instance.project, instance.devices)
+    for name, device in instance.devices.items():
+        if name in instance.networks and not find_network(view, device["network"], instance.project):
+            raise Invalid(
+                f'Failed start validation for device "{name}": project "{instance.project}" has its own networks, and '
+                f'none is named "{device["network"]}". Create it, or change the device'
+            )
     for name, nic, key in _static_addresses(view, instance.project, instance.devices):
         if message := _address_error(view, instance.container.member, nic, key):
             raise Invalid(f'Failed start validation for device "{name}": {message}')

@@ -10,7 +10,7 @@ from lxdnode.drivers.network import acl
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.networks.records import NETWORKS, Acl, Network
 from lxdnode.node.projects.keys import RESTRICTED_NETWORKS
-from lxdnode.node.projects.records import Project
+from lxdnode.node.projects.records import NETWORKS_FEATURE, Project
 from lxdnode.node.projects.restrictions import MAX_ACLS, allows_network, is_restricted
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
@@ -23,6 +23,11 @@ _MAX_RULE_BYTES = 64 << 10
 
 def _applies(project: Project) -> bool:
     return is_restricted(project) and project.name != DEFAULT_PROJECT
+
+
+def default_limits(project: Project) -> dict[str, int]:
+    """Return the limits that apply to a project's networks unless its configuration sets them, by key."""
+    return {"limits.networks": RESTRICTED_NETWORKS} if _applies(project) and project.has(NETWORKS_FEATURE) else {}
 
 
 def check_count(view: View, project: Project) -> None:

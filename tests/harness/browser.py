@@ -163,6 +163,7 @@ def page_paths(member: Daemon, instance: str, volume: str) -> list[str]:
         *(f"/instances/{instance}{tab}" for tab in tabs),
         *("/images", image, "/profiles", "/profiles/default", "/profiles/default/used-by"),
         *("/networks", "/networks/lxdbr0", "/pools", "/pools/default"),
+        *("/networks/lxdbr0/forwards", "/acls", "/addresses", "/placement-groups"),
         *("/volumes", f"/volumes/default/{member.name}/{volume}", "/projects", "/projects/default"),
         *("/certificates", certificate, "/operations", "/history", "/settings", "/no-such-page"),
     ]

@@ -18,14 +18,16 @@ import { Instances, Launch } from "./pages/Instances";
 import { Operations, isRunning } from "./pages/Operations";
 import { CertificateDetail, Certificates } from "./pages/access";
 import {
-  NetworkDetail,
-  Networks,
+  PlacementGroupDetail,
+  PlacementGroups,
   ProfileDetail,
   Profiles,
   ProjectDetail,
   Projects,
   Settings,
 } from "./pages/configuration";
+import { FORWARD, ListenerDetail, LOAD_BALANCER } from "./pages/listeners";
+import { AclDetail, Acls, Addresses, NetworkDetail, Networks } from "./pages/networks";
 import { PoolDetail, Pools, VolumeDetail, Volumes } from "./pages/storage";
 
 const ROUTES: Record<string, ReactNode> = {
@@ -40,6 +42,13 @@ const ROUTES: Record<string, ReactNode> = {
   "profiles/:name/*": <ProfileDetail />,
   networks: <Networks />,
   "networks/:name/*": <NetworkDetail />,
+  "networks/:name/forwards/:address": <ListenerDetail kind={FORWARD} />,
+  "networks/:name/load-balancers/:address": <ListenerDetail kind={LOAD_BALANCER} />,
+  acls: <Acls />,
+  "acls/:name/*": <AclDetail />,
+  addresses: <Addresses />,
+  "placement-groups": <PlacementGroups />,
+  "placement-groups/:name/*": <PlacementGroupDetail />,
   pools: <Pools />,
   "pools/:name/*": <PoolDetail />,
   volumes: <Volumes />,
@@ -57,8 +66,18 @@ const ROUTES: Record<string, ReactNode> = {
     </Page>
   ),
 };
-const OF_PROJECT = ["Instances", "Images", "Profiles", "Volumes", "Operations"];
-const OF_SERVER = ["Cluster", "Networks", "Pools", "Projects", "Certificates", "History", "Settings"];
+const OF_PROJECT = [
+  "Instances",
+  "Images",
+  "Profiles",
+  "Volumes",
+  "Networks",
+  "ACLs",
+  "Addresses",
+  "Placement groups",
+  "Operations",
+];
+const OF_SERVER = ["Cluster", "Pools", "Projects", "Certificates", "History", "Settings"];
 const FOR_ADMINS = ["Cluster", "Certificates", "History", "Settings"];
 const isForAdmins = (path: string) => FOR_ADMINS.some((title) => path.startsWith(title.toLowerCase()));
 const FORBIDDEN = (
@@ -125,8 +144,9 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
   const links = (titles: string[]) =>
     titles
       .filter((title) => isAdmin || !FOR_ADMINS.includes(title))
+      .filter((title) => isClustered || title !== "Placement groups")
       .map((title) => (
-        <NavLink key={title} to={link(`/${title.toLowerCase()}`)}>
+        <NavLink key={title} to={link(`/${title.toLowerCase().replace(" ", "-")}`)}>
           {title === "Cluster" && !isClustered ? "Server" : title}
           {title === "Operations" && running > 0 && <span className="badge">{running}</span>}
         </NavLink>

@@ -4,7 +4,7 @@ import { createContext, useContext } from "react";
 import { useLocation, useSearchParams } from "react-router-dom";
 import { query } from "./api/client";
 import { useApi } from "./api/live";
-import type { Member } from "./api/types";
+import type { Member, Named } from "./api/types";
 import * as urls from "./api/urls";
 
 export interface Scope {
@@ -50,4 +50,12 @@ export function useTargets(): string[] {
   return members
     .filter((one) => one.status === "Online" && !one.roles.includes("witness"))
     .map((one) => one.server_name);
+}
+
+/** Return whether the project has its own networks and ACLs, and whether the user may change those that it uses. */
+export function useNetworkAccess() {
+  const { isAdmin, project } = useScope();
+  const config = useApi<Named[]>(urls.projects.expanded).data?.find((one) => one.name === project)?.config;
+  const hasOwn = project !== "default" && /^(true|1|yes|on)$/i.test(config?.["features.networks"] ?? "");
+  return { hasOwn, mayManage: isAdmin || hasOwn };
 }

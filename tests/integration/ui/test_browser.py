@@ -1,5 +1,6 @@
 """The web UI in Chromium, against a cluster of three. The browser always talks to m1."""
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import quote
@@ -213,9 +214,70 @@ def test_restricted_login_sees_only_its_project_until_it_is_revoked(
         assert ui.accessibility_violations() == []
 
 
+def add_row(ui: Ui, noun: str, fields: dict[str, str]) -> None:
+    ui.button(f"Add {noun}").click()
+    ui.fill(fields, ui.page.get_by_role("group", name=noun).last)
+
+
+@pytest.mark.slow
+def test_tenant_manages_its_network(browser: Browser, cluster: Cluster, tmp_path: Path) -> None:
+    member = cluster[1]
+    ui = Ui(browser, member)
+    config = {
+        "features.networks": "true",
+        "features.profiles": "false",
+        "restricted.networks.subnets": "10.94.0.200/31",
+    }
+    with temporary_project(member, "shop", config), ui.page:
+        login = Client.generate(tmp_path / "client").trust([member], ["shop"]).call(member, "POST", "/1.0/logins", {})
+        ui.log_in(login["path"])
+        ui.go("/networks")
+        ui.confirm("Create network", {"Name": "lan"})
+        create(member, "shop", "web", devices={"eth0": {"type": "nic", "network": "lan"}})
+        target = next(one["address"] for one in member.get("/1.0/networks/lan/leases?project=shop") if one["hwaddr"])
+
+        ui.go("/acls")
+        ui.confirm("Create network ACL", {"Name": "http"})
+        ui.link("http").click()
+        add_row(ui, "ingress rule", {"Protocol": "tcp", "Destination ports": "80"})
+        ui.save()
+        rule = {"action": "allow", "protocol": "tcp", "destination_port": "80", "state": "enabled"}
+        assert member.get("/1.0/network-acls/http?project=shop")["ingress"] == [rule]
+
+        ui.go("/networks/lan/forwards")
+        ui.confirm("Create forward", {"Listen address": "10.94.0.200", "Default target address": target})
+        ui.see(f"default → {target}")
+        ui.link("Load balancers").click()
+        ui.confirm("Create load balancer", {"Listen address": "10.94.0.201"})
+        ui.link("10.94.0.201").click()
+        expect(ui.page.get_by_role("definition")).to_have_text(re.compile("m[123]"))
+        add_row(ui, "backend", {"Name": "first", "Target address": target})
+        add_row(ui, "port", {"Listen ports": "80", "Backend names": "first"})
+        ui.save()
+        expect(ui.page.get_by_role("row", name="first")).to_contain_text("offline")
+        assert ui.accessibility_violations() == []
+
+        ui.go("/addresses")
+        expect(ui.page.get_by_role("row", name=target).filter(has_text="instances/web")).to_be_visible()
+        ui.link("networks/lan/forwards/10.94.0.200?project=shop").click()
+        ui.confirm("Delete forward 10.94.0.200")
+        ui.see("No forwards yet")
+
+        ui.go("/placement-groups")
+        ui.confirm("Create placement group", {"Name": "together", "Policy": "compact"})
+        ui.link("together").click()
+        expect(ui.field("policy")).to_have_value("compact")
+        assert ui.take_errors(DELETED, r"status of 503.*/state") == []
+
+
 @pytest.mark.slow
 def test_evacuate_and_restore(ui: Ui, cluster: Cluster, cluster_fingerprint: str) -> None:
     create(cluster[1], "default", "web", cluster_fingerprint, "m2", config={"cluster.evacuate": "migrate"})
+    ui.button("Evacuate m2").click()
+    expect(ui.page.get_by_role("dialog").get_by_role("row", name="web")).to_contain_text("Moves to m")
+    ui.fill({"Running instances": "stop"})
+    expect(ui.page.get_by_role("dialog").get_by_role("row", name="web")).to_contain_text("Stays")
+    ui.button("Cancel").click()
     ui.confirm("Evacuate m2")
     expect(ui.page.get_by_role("article", name="m2")).to_contain_text("Evacuated")
     assert cluster[1].get("/1.0/instances/web")["location"] != "m2"

@@ -35,14 +35,15 @@ export interface Loaded<T> {
 }
 
 /** The objects that list their users. */
-const WITH_USERS = [urls.profiles.all, urls.projects.all, urls.networks.all, "/1.0/storage-"];
+const WITH_USERS = [urls.profiles.all, urls.projects.all, urls.placementGroups.all, "/1.0/network", "/1.0/storage-"];
 /** The URL prefixes to read again after a lifecycle event, by the start of its action. */
 const AFFECTED: Record<string, string[]> = {
   "instance-": [urls.instances.all, urls.server.failover, ...WITH_USERS],
   "image-": [urls.images.all],
   "profile-": [urls.instances.all, ...WITH_USERS],
   "project-": [urls.projects.all],
-  "network-": [urls.networks.all],
+  "network-": ["/1.0/network", urls.externalAddresses.all, urls.projects.all],
+  "placement-": [urls.placementGroups.all],
   "storage-": [urls.pools.all, urls.volumes.all],
   "certificate-": [urls.certificates.all],
   "cluster-": ["/1.0/cluster", urls.instances.all],

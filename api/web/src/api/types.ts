@@ -52,6 +52,7 @@ export interface FailoverStatus {
   status: string;
   message: string;
   standby: string;
+  bound_addresses?: string[];
   replica_age: number | null;
   last_failover?: { at: string; source: string; reason: string; lost_since: string | null } | null;
 }
@@ -150,6 +151,50 @@ export interface Network extends Named {
   type: string;
   managed: boolean;
   status: string;
+}
+
+export interface Acl extends Named {
+  ingress: Config[];
+  egress: Config[];
+}
+
+export interface Allocation {
+  addresses: string;
+  used_by: string;
+  network: string;
+  nat: boolean;
+  hwaddr: string;
+}
+
+/** A forward or a load balancer. */
+export interface Listener {
+  listen_address: string;
+  description: string;
+  location: string;
+  config: Config;
+  ports: { protocol: string; listen_port: string; target_address?: string; target_backend?: string[] }[] | null;
+}
+
+export interface BalancerState {
+  backend_health: Record<
+    string,
+    { address: string; ports: { protocol: string; port: number; status: string }[] }
+  > | null;
+}
+
+export interface ExternalAddress {
+  address: string;
+  project: string;
+  network: string;
+  type: "forward" | "load-balancer";
+  location: string;
+  status: string;
+  message: string;
+}
+
+export interface EvacuationPlan {
+  instances: { name: string; project: string; action: string; target: string; volumes: string[]; reason: string }[];
+  addresses: { address: string; project: string; target: string; reason: string }[];
 }
 
 export interface Pool extends Named {

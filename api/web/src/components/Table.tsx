@@ -96,6 +96,7 @@ export function Table<T>({ label, rows, columns, id, empty, searchable, actions,
                   >
                     {searchable && column.text ? (
                       <button
+                        type="button"
                         onClick={() => setOrder({ column: index, sign: index === order.column ? -order.sign : 1 })}
                       >
                         {column.title}
@@ -148,10 +149,10 @@ export function Table<T>({ label, rows, columns, id, empty, searchable, actions,
           <span className="muted">
             {page * PAGE + 1} to {Math.min((page + 1) * PAGE, shown.length)} of {shown.length}
           </span>
-          <button disabled={page === 0} onClick={() => setPage(page - 1)}>
+          <button type="button" disabled={page === 0} onClick={() => setPage(page - 1)}>
             Previous
           </button>
-          <button disabled={page === pages - 1} onClick={() => setPage(page + 1)}>
+          <button type="button" disabled={page === pages - 1} onClick={() => setPage(page + 1)}>
             Next
           </button>
         </nav>

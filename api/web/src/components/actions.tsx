@@ -86,6 +86,7 @@ export function Action({ label, name, kind, disabled, done, run }: ActionProps &
   const work = () => run().catch((error) => Promise.reject(notify("bad", messageOf(error))));
   return (
     <button
+      type="button"
       className={kind}
       aria-label={name}
       aria-busy={request.isBusy}

@@ -97,15 +97,39 @@ export function Load<T>({ from, children }: { from: Loaded<T>; children: (data: 
     <div className="empty" role="alert">
       <strong>{hasStatus(from.error, 404) ? "Not found" : "This could not be loaded"}</strong>
       <div>{from.error.message}</div>
-      <button onClick={() => void from.reload()}>Try again</button>
+      <button type="button" onClick={() => void from.reload()}>
+        Try again
+      </button>
     </div>
   );
 }
 
 const TONES: Record<string, string[]> = {
-  good: ["Running", "Ready", "Online", "Created", "Success", "Protected"],
-  warn: ["Frozen", "Evacuated", "Pending", "Blocked", "Degraded", "Failing over", "Cancelled", "moderate"],
-  bad: ["Error", "Errored", "Offline", "Failure", "Unprotected", "Unavailable", "high"],
+  good: ["Running", "Ready", "Online", "Created", "Success", "Protected", "online", "Moves", "Moves live"],
+  warn: [
+    "Frozen",
+    "Evacuated",
+    "Pending",
+    "Blocked",
+    "Degraded",
+    "Failing over",
+    "Cancelled",
+    "moderate",
+    "Moving",
+    "Stops",
+  ],
+  bad: [
+    "Error",
+    "Errored",
+    "Offline",
+    "Failure",
+    "Unprotected",
+    "Unavailable",
+    "high",
+    "offline",
+    "Down",
+    "Cannot move",
+  ],
 };
 
 export function Badge({ children }: { children: string }) {

@@ -10,7 +10,8 @@ import { Action, DialogAction } from "../components/actions";
 import { Badge, Copyable, Empty, Input, ListInput, Load, Meter, Page, Section, Select } from "../components/basics";
 import { useNames, useScope } from "../context";
 import * as format from "../format";
-import { LatestProgress } from "./Operations";
+import { Maintenance } from "./evacuation";
+import { ExternalAddresses } from "./listeners";
 
 /** Seconds between readings of the load and of the replicas, whose changes cause no events. */
 const USAGE_SECONDS = 10;
@@ -45,6 +46,7 @@ export function Cluster() {
       </Section>
       <Warnings />
       {isClustered && <Failover />}
+      {isClustered && <ExternalAddresses />}
     </Page>
   );
 }
@@ -122,49 +124,6 @@ function Usage({ state: { sysinfo, storage_pools } }: { state: MemberState }) {
         <Meter key={pool} label={`Pool ${pool}`} {...share(space.used, space.total)} />
       ))}
     </>
-  );
-}
-
-function Maintenance({ member, isOnline }: { member: Member; isOnline: boolean }) {
-  const name = member.server_name;
-  const url = urls.members.state(name);
-  return (
-    <div className="row">
-      <DialogAction
-        label="Evacuate"
-        name={`Evacuate ${name}`}
-        title={`Evacuate member ${name}?`}
-        done={`Evacuated ${name}`}
-        disabled={!isOnline}
-        run={({ text }) => call("POST", url, { action: "evacuate", mode: text("mode") })}
-      >
-        <p>
-          Its instances move to other members, or stop if they cannot move. It takes no new ones until it is restored.
-        </p>
-        <Select
-          label="Running instances"
-          name="mode"
-          options={[
-            ["", "As their cluster.evacuate says"],
-            ["live-migrate", "Move them with their processes"],
-            ["migrate", "Move and restart them"],
-            ["stop", "Stop them"],
-          ]}
-        />
-        <LatestProgress description="Evacuating cluster member" />
-      </DialogAction>
-      <DialogAction
-        label="Restore"
-        name={`Restore ${name}`}
-        title={`Restore member ${name}?`}
-        done={`Restored ${name}`}
-        disabled={member.status !== "Evacuated"}
-        run={() => call("POST", url, { action: "restore" })}
-      >
-        <p>Its instances move back and start again.</p>
-        <LatestProgress description="Restoring cluster member" />
-      </DialogAction>
-    </div>
   );
 }
 
@@ -288,6 +247,11 @@ function Failover() {
                 render: (row) => (
                   <>
                     <Badge>{row.status}</Badge> <span className="muted">{row.message}</span>
+                    {row.bound_addresses?.map((text) => (
+                      <div key={text} className="muted">
+                        {text}
+                      </div>
+                    ))}
                   </>
                 ),
               },

@@ -132,6 +132,7 @@ function Overview({ instance }: Pick<Props, "instance">) {
             </span>,
           ],
           ["Failover", failover && [failover.status, failover.message].filter(Boolean).join(": ")],
+          ["Would not follow", failover?.bound_addresses?.join(". ")],
           ["Replica", failover?.standby && <ReplicaAge status={failover} withStandby />],
           ["Last failover", failover && lastFailover(failover)],
         ]}

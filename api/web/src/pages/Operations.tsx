@@ -1,9 +1,9 @@
 import { call, errorText } from "../api/client";
-import { useApi, useOperations } from "../api/live";
+import { useApi, useLive, useOperations } from "../api/live";
 import type { Operation } from "../api/types";
 import * as urls from "../api/urls";
 import { Table } from "../components/Table";
-import { DialogAction } from "../components/actions";
+import { Action, DialogAction } from "../components/actions";
 import { Badge, Empty, Load, Page } from "../components/basics";
 import { useScope } from "../context";
 import * as format from "../format";
@@ -28,12 +28,29 @@ function Progress({ operation }: { operation: Operation }) {
   );
 }
 
+interface LatestProps {
+  description: string;
+  /** The member that runs the operation, if that identifies it instead of the project. */
+  location?: string;
+  /** The label of a button that cancels it. */
+  cancel?: string;
+}
+
 /** The progress of the newest running operation with this description. */
-export function LatestProgress({ description }: { description: string }) {
-  const operation = useOperations(useScope().project).findLast(
-    (one) => one.description === description && isRunning(one),
+export function LatestProgress({ description, location, cancel }: LatestProps) {
+  const { project } = useScope();
+  const operation = [...useLive((live) => live.operations).values()]
+    .filter((one) => (location ? one.location === location : one.project === project))
+    .findLast((one) => one.description === description && isRunning(one));
+  if (!operation) return null;
+  return (
+    <>
+      <Progress operation={operation} />
+      {cancel && operation.may_cancel && (
+        <Action label={cancel} kind="danger" run={() => call("DELETE", urls.operations.one(operation.id))} />
+      )}
+    </>
   );
-  return operation && <Progress operation={operation} />;
 }
 
 function subjectOf(operation: Operation): string {

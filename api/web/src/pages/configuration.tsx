@@ -1,12 +1,11 @@
-/** The pages of profiles, networks, projects and the server's settings. */
+/** The pages of profiles, placement groups, projects and the server's settings. */
 
-import { useState } from "react";
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
-import type { Named, Network, ProjectState } from "../api/types";
+import type { Named, ProjectState } from "../api/types";
 import * as urls from "../api/urls";
 import { Editor } from "../components/Editor";
-import { Badge, Meter, Page, Select } from "../components/basics";
+import { Meter, Page, Select } from "../components/basics";
 import { useNames, useParameter, useScope, useTargets } from "../context";
 import * as format from "../format";
 import { Create, DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
@@ -41,41 +40,64 @@ export function ProfileDetail() {
   );
 }
 
-export function Networks() {
-  const { isAdmin } = useScope();
-  const [type, setType] = useState("bridge");
+export function PlacementGroups() {
+  const { api } = useScope();
   return (
-    <ListPage<Network>
-      title="Networks"
-      url={urls.networks.all}
-      filter={(row) => row.managed}
+    <ListPage<Named>
+      title="Placement groups"
+      url={urls.placementGroups.all}
       name={(row) => row.name}
-      to={(row) => path`/networks/${row.name}`}
+      to={(row) => path`/placement-groups/${row.name}`}
       columns={[
-        { title: "Type", text: (row) => row.type, minor: true },
-        { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
-        { title: "IPv4", text: (row) => row.config["ipv4.address"] ?? "" },
-        { title: "IPv6", text: (row) => row.config["ipv6.address"] ?? "", minor: true },
+        { title: "Policy", text: (row) => row.config.policy },
+        { title: "Rigor", text: (row) => row.config.rigor },
         DESCRIPTION,
         USED_BY,
       ]}
-      purpose="A managed network gives instances addresses and names."
+      purpose="A placement group keeps the instances that name it in placement.group apart or together."
       actions={
-        isAdmin && (
-          <Create
-            noun="network"
-            entity={`network-${type}`}
-            run={(body) => call("POST", urls.networks.all, { ...body, type })}
-          >
-            <Select
-              label="Type"
-              options={["bridge", "macvlan", "physical"]}
-              value={type}
-              onChange={(event) => setType(event.target.value)}
-            />
-          </Create>
-        )
+        <Create
+          noun="placement group"
+          run={(body, { text }) =>
+            call("POST", api(urls.placementGroups.all), {
+              ...body,
+              config: { policy: text("policy"), rigor: text("rigor") },
+            })
+          }
+        >
+          <Select
+            label="Policy"
+            name="policy"
+            options={[
+              ["spread", "spread: on different members"],
+              ["compact", "compact: on the same member"],
+            ]}
+          />
+          <Select
+            label="Rigor"
+            name="rigor"
+            options={[
+              ["strict", "strict: refuse a launch that would break the policy"],
+              ["permissive", "permissive: follow the policy where possible"],
+            ]}
+          />
+        </Create>
       }
+    />
+  );
+}
+
+export function PlacementGroupDetail() {
+  const [name] = useNames();
+  return (
+    <DetailPage
+      noun="placement group"
+      name={name}
+      parent={["Placement groups", "/placement-groups"]}
+      base={path`/placement-groups/${name}`}
+      url={useScope().api(urls.placementGroups.one(name))}
+      entity="placement-group"
+      fields={["description", "config"]}
     />
   );
 }
@@ -96,26 +118,6 @@ export function useMemberChoice() {
     </div>
   );
   return [target, control] as const;
-}
-
-export function NetworkDetail() {
-  const [name] = useNames();
-  const url = useScope().api(urls.networks.one(name));
-  const [target, control] = useMemberChoice();
-  return (
-    <DetailPage
-      noun="network"
-      readOnly={!useScope().isAdmin}
-      name={name}
-      parent={["Networks", "/networks"]}
-      base={path`/networks/${name}`}
-      url={url}
-      editUrl={query(url, { target })}
-      above={control}
-      entity={`network-${useApi<Network>(url).data?.type}`}
-      fields={["description", "config"]}
-    />
-  );
 }
 
 export function Projects() {

@@ -15,6 +15,8 @@ import { HistoryList } from "./History";
 
 interface ListProps<T> {
   title: string;
+  /** The title within a sentence. */
+  plural?: string;
   url: string;
   name: (row: T) => string;
   /** The link to a row's detail page. */
@@ -29,6 +31,7 @@ interface ListProps<T> {
 
 export function ListPage<T>({
   title,
+  plural = title.toLowerCase(),
   url,
   name,
   to,
@@ -44,11 +47,11 @@ export function ListPage<T>({
       <Load from={useApi<T[]>(api(url, { recursion: 1 }))}>
         {(rows) => (
           <Table
-            label={title.toLowerCase()}
+            label={plural}
             rows={rows.filter(filter)}
             id={to}
             searchable
-            empty={<Empty title={`No ${title.toLowerCase()} yet`}>{purpose}</Empty>}
+            empty={<Empty title={`No ${plural} yet`}>{purpose}</Empty>}
             columns={[
               { title: "Name", text: name, render: (row) => <Link to={link(to(row))}>{name(row)}</Link> },
               ...columns,
@@ -66,7 +69,8 @@ export const USED_BY: Column<Named> = { title: "Used by", text: (row) => String(
 
 interface CreateProps {
   noun: string;
-  entity: string;
+  /** The entity of the configuration keys, if the user can add any. */
+  entity?: string;
   /** Sends the request. `body` has the name, the description and the configuration. */
   run: (body: object, values: Values) => Promise<unknown>;
   children?: ReactNode;
@@ -90,7 +94,7 @@ export function Create({ noun, entity, run, children }: CreateProps) {
       <Input label="Name" name="name" required />
       <Input label="Description" name="description" />
       {children}
-      <KeysForm entity={entity} config={config} onChange={setConfig} />
+      {entity && <KeysForm entity={entity} config={config} onChange={setConfig} />}
     </DialogAction>
   );
 }
@@ -110,6 +114,8 @@ interface DetailProps extends Omit<ComponentProps<typeof Editor>, "url"> {
   actions?: ReactNode;
   above?: ReactNode;
   below?: ReactNode;
+  /** Further tabs. */
+  sections?: { label: string; path: string; element: ReactNode }[];
 }
 
 export function DetailPage({
@@ -123,6 +129,7 @@ export function DetailPage({
   actions,
   above,
   below,
+  sections = [],
   ...editor
 }: DetailProps) {
   const { link, isAdmin } = useScope();
@@ -133,6 +140,7 @@ export function DetailPage({
   };
   const tabs: [string, string][] = [
     ["Settings", ""],
+    ...sections.map(({ label, path }): [string, string] => [label, `/${path}`]),
     ["Used by", "/used-by"],
     ["History", "/history"],
   ];
@@ -169,6 +177,9 @@ export function DetailPage({
                   </div>
                 }
               />
+              {sections.map(({ path, element }) => (
+                <Route key={path} path={path} element={element} />
+              ))}
               <Route path="used-by" element={<UsedBy urls={object.used_by ?? []} />} />
               <Route path="history" element={<HistoryList object={url} />} />
             </Routes>
@@ -179,20 +190,23 @@ export function DetailPage({
   );
 }
 
+/** The object at a URL of the API, with a link if it has a page. */
+export function ObjectLink({ url }: { url: string }) {
+  // The server has encoded the name already.
+  const page = url.replace("/1.0", "").replace(/^\/network-acls/, "/acls");
+  const hasPage = /^\/(instances|profiles|images|acls|placement-groups|networks(\/[^/]+\/[\w-]+)?)\/[^/?]+(\?.*)?$/;
+  const text = decodeURIComponent(url.replace("/1.0/", ""));
+  return hasPage.test(page) ? <Link to={page}>{text}</Link> : text;
+}
+
 function UsedBy({ urls }: { urls: string[] }) {
-  const render = (url: string) => {
-    // The server has encoded the name already.
-    const match = url.match(/^\/1\.0(\/(?:instances|profiles|images|networks)\/[^/?]+(?:\?.*)?)$/);
-    const text = decodeURIComponent(url.replace("/1.0/", ""));
-    return match ? <Link to={match[1]}>{text}</Link> : text;
-  };
   return (
     <Table
       label="users"
       rows={urls}
       id={(url) => url}
       empty={<Empty title="Nothing uses it" />}
-      columns={[{ title: "Object", render }]}
+      columns={[{ title: "Object", render: (url) => <ObjectLink url={url} /> }]}
     />
   );
 }

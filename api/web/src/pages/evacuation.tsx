@@ -1,0 +1,118 @@
+/** The dialogs that evacuate and restore a cluster member. */
+
+import { useState } from "react";
+import { call, query } from "../api/client";
+import { useApi } from "../api/live";
+import type { EvacuationPlan, Member } from "../api/types";
+import * as urls from "../api/urls";
+import { Table } from "../components/Table";
+import { DialogAction } from "../components/actions";
+import { Badge, Load, Select } from "../components/basics";
+import { LatestProgress } from "./Operations";
+
+export function Maintenance({ member, isOnline }: { member: Member; isOnline: boolean }) {
+  const name = member.server_name;
+  const url = urls.members.state(name);
+  return (
+    <div className="row">
+      <DialogAction
+        label="Evacuate"
+        name={`Evacuate ${name}`}
+        title={`Evacuate member ${name}?`}
+        done={`Evacuated ${name}`}
+        disabled={!isOnline}
+        run={({ text }) => call("POST", url, { action: "evacuate", mode: text("mode") })}
+      >
+        <p>
+          Its instances move to other members, or stop if they cannot move. It takes no new ones until it is restored.
+        </p>
+        <Preview member={name} />
+        <LatestProgress description="Evacuating cluster member" location={name} cancel="Cancel the evacuation" />
+      </DialogAction>
+      <DialogAction
+        label="Restore"
+        name={`Restore ${name}`}
+        title={`Restore member ${name}?`}
+        done={`Restored ${name}`}
+        disabled={member.status !== "Evacuated"}
+        run={({ text }) => call("POST", url, { action: "restore", mode: text("mode") })}
+      >
+        <Select
+          label="Its instances"
+          name="mode"
+          options={[
+            ["", "Move them back and start them again"],
+            ["skip", "Leave them as they are"],
+          ]}
+        />
+        <LatestProgress description="Restoring cluster member" location={name} cancel="Cancel the restore" />
+      </DialogAction>
+    </div>
+  );
+}
+
+const OUTCOMES: Record<string, string> = {
+  migrate: "Moves",
+  "live-migrate": "Moves live",
+  none: "Stays",
+  fail: "Cannot move",
+};
+
+function stepsOf({ instances, addresses }: EvacuationPlan) {
+  return [
+    ...instances.map((one) => ({ ...one, outcome: OUTCOMES[one.action] ?? "Stops" })),
+    ...addresses.map((one) => ({
+      ...one,
+      name: one.address,
+      volumes: [],
+      outcome: one.target ? "Moves" : "Cannot move",
+    })),
+  ].map(({ name, project, outcome, target, volumes, reason }) => ({
+    name: project === "default" ? name : `${name} (${project})`,
+    outcome,
+    details: target ? `to ${target}${volumes.length ? `, with ${volumes.join(", ")}` : ""}` : reason,
+  }));
+}
+
+function Preview({ member }: { member: string }) {
+  const [mode, setMode] = useState("");
+  return (
+    <>
+      <Select
+        label="Running instances"
+        name="mode"
+        value={mode}
+        onChange={(event) => setMode(event.target.value)}
+        options={[
+          ["", "As their cluster.evacuate says"],
+          ["live-migrate", "Move them with their processes"],
+          ["migrate", "Move and restart them"],
+          ["stop", "Stop them"],
+          ["stateful-stop", "Stop them, and save their processes"],
+          ["force-stop", "Stop them without a shutdown"],
+        ]}
+      />
+      <Load from={useApi<EvacuationPlan>(query(urls.members.evacuation(member), { mode }))}>
+        {(plan) => (
+          <Table
+            label="planned steps"
+            rows={stepsOf(plan)}
+            id={(row) => row.name}
+            empty={<p className="muted">It has no instances or addresses.</p>}
+            columns={[
+              { title: "Instance or address", render: (row) => row.name },
+              {
+                title: "Plan",
+                render: (row) => (
+                  <>
+                    <Badge>{row.outcome}</Badge> {row.details}
+                  </>
+                ),
+              },
+            ]}
+          />
+        )}
+      </Load>
+    </>
+  );
+}

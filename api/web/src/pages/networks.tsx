@@ -1,0 +1,183 @@
+/** The pages of networks, ACLs and allocated addresses. */
+
+import { useState } from "react";
+import { call, path, query } from "../api/client";
+import { useApi } from "../api/live";
+import type { Acl, Allocation, Network } from "../api/types";
+import * as urls from "../api/urls";
+import { type RowField, Rows } from "../components/Rows";
+import { Table } from "../components/Table";
+import { Badge, Empty, Load, Page, Select } from "../components/basics";
+import { useNames, useNetworkAccess, useScope } from "../context";
+import { useMemberChoice } from "./configuration";
+import { FORWARD, ListenerList, LOAD_BALANCER } from "./listeners";
+import { Create, DESCRIPTION, DetailPage, ListPage, ObjectLink, USED_BY } from "./resource";
+
+/** Seconds between readings of the addresses, because DHCP leases cause no events. */
+const LEASE_SECONDS = 30;
+
+export function Networks() {
+  return (
+    <ListPage<Network>
+      title="Networks"
+      url={urls.networks.all}
+      filter={(row) => row.managed}
+      name={(row) => row.name}
+      to={(row) => path`/networks/${row.name}`}
+      columns={[
+        { title: "Type", text: (row) => row.type, minor: true },
+        { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
+        { title: "IPv4", text: (row) => row.config["ipv4.address"] ?? "" },
+        { title: "IPv6", text: (row) => row.config["ipv6.address"] ?? "", minor: true },
+        DESCRIPTION,
+        USED_BY,
+      ]}
+      purpose="A managed network gives instances addresses and names."
+      actions={useNetworkAccess().mayManage && <CreateNetwork />}
+    />
+  );
+}
+
+function CreateNetwork() {
+  const { api, isClustered } = useScope();
+  const { hasOwn } = useNetworkAccess();
+  const [type, setType] = useState(hasOwn || isClustered ? "overlay" : "bridge");
+  return (
+    <Create
+      noun="network"
+      entity={`network-${type}`}
+      run={(body) => call("POST", api(urls.networks.all), { ...body, type })}
+    >
+      <Select
+        label="Type"
+        help="On an overlay, an instance keeps its addresses on every member"
+        options={hasOwn ? ["overlay"] : ["bridge", "overlay", "macvlan", "physical"]}
+        value={type}
+        onChange={(event) => setType(event.target.value)}
+      />
+    </Create>
+  );
+}
+
+export function NetworkDetail() {
+  const [name] = useNames();
+  const url = useScope().api(urls.networks.one(name));
+  const { mayManage } = useNetworkAccess();
+  const [target, control] = useMemberChoice();
+  const type = useApi<Network>(url).data?.type ?? "";
+  const kinds = [FORWARD, LOAD_BALANCER].filter((kind) => mayManage && kind.networkTypes.includes(type));
+  return (
+    <DetailPage
+      noun="network"
+      readOnly={!mayManage}
+      name={name}
+      parent={["Networks", "/networks"]}
+      base={path`/networks/${name}`}
+      url={url}
+      editUrl={query(url, { target })}
+      above={type !== "overlay" && control}
+      entity={`network-${type}`}
+      fields={["description", "config"]}
+      sections={kinds.map((kind) => ({
+        label: kind.title,
+        path: kind.path,
+        element: <ListenerList key={kind.path} kind={kind} network={name} isPerMember={type !== "overlay"} />,
+      }))}
+    />
+  );
+}
+
+export function Acls() {
+  const { api } = useScope();
+  if (!useNetworkAccess().mayManage) {
+    return (
+      <Page title="ACLs">
+        <Empty title="This project uses the shared networks">Only administrators can see their ACLs.</Empty>
+      </Page>
+    );
+  }
+  return (
+    <ListPage<Acl>
+      title="ACLs"
+      plural="ACLs"
+      url={urls.acls.all}
+      name={(row) => row.name}
+      to={(row) => path`/acls/${row.name}`}
+      columns={[
+        DESCRIPTION,
+        { title: "Ingress rules", text: (row) => String(row.ingress.length) },
+        { title: "Egress rules", text: (row) => String(row.egress.length) },
+        USED_BY,
+      ]}
+      purpose="An ACL filters the traffic of the networks and NICs that name it in security.acls."
+      actions={<Create noun="network ACL" run={(body) => call("POST", api(urls.acls.all), body)} />}
+    />
+  );
+}
+
+const hasPorts: RowField["when"] = (rule) => rule.protocol === "tcp" || rule.protocol === "udp";
+const isIcmp: RowField["when"] = (rule) => String(rule.protocol).startsWith("icmp");
+const RULE: RowField[] = [
+  { name: "action", label: "Action", options: ["allow", "reject", "drop"] },
+  { name: "protocol", label: "Protocol", options: ["", "tcp", "udp", "icmp4", "icmp6"] },
+  { name: "source", label: "Source", placeholder: "any" },
+  { name: "destination", label: "Destination", placeholder: "any" },
+  { name: "source_port", label: "Source ports", placeholder: "any", when: hasPorts },
+  { name: "destination_port", label: "Destination ports", placeholder: "any", when: hasPorts },
+  { name: "icmp_type", label: "ICMP type", placeholder: "any", when: isIcmp },
+  { name: "icmp_code", label: "ICMP code", placeholder: "any", when: isIcmp },
+  { name: "state", label: "State", options: ["enabled", "logged", "disabled"] },
+  { name: "description", label: "Comment" },
+];
+
+export function AclDetail() {
+  const [name] = useNames();
+  return (
+    <DetailPage
+      noun="network ACL"
+      name={name}
+      parent={["ACLs", "/acls"]}
+      base={path`/acls/${name}`}
+      url={useScope().api(urls.acls.one(name))}
+      fields={["description", "ingress", "egress", "config"]}
+    >
+      {(value, change) => (
+        <>
+          <h2>Traffic to instances</h2>
+          <Rows noun="Ingress rule" fields={RULE} value={value.ingress} onChange={(ingress) => change({ ingress })} />
+          <h2>Traffic from instances</h2>
+          <Rows noun="Egress rule" fields={RULE} value={value.egress} onChange={(egress) => change({ egress })} />
+          <p className="muted">
+            Order does not matter: drop comes before reject, and reject before allow. By default, other traffic is
+            rejected.
+          </p>
+        </>
+      )}
+    </DetailPage>
+  );
+}
+
+export function Addresses() {
+  return (
+    <Page title="Addresses">
+      <Load from={useApi<Allocation[]>(useScope().api(urls.networks.allocations), LEASE_SECONDS)}>
+        {(rows) => (
+          <Table
+            label="addresses"
+            rows={rows.map((row, index) => ({ ...row, index }))}
+            id={(row) => String(row.index)}
+            searchable
+            empty={<Empty title="No addresses yet">Those of networks, instances and forwards appear here.</Empty>}
+            columns={[
+              { title: "Address", text: (row) => row.addresses.replace(/\/(32|128)$/, "") },
+              { title: "Used by", text: (row) => row.used_by, render: (row) => <ObjectLink url={row.used_by} /> },
+              { title: "Network", text: (row) => row.network, minor: true },
+              { title: "NAT", text: (row) => (row.nat ? "Yes" : "No"), minor: true },
+              { title: "MAC address", text: (row) => row.hwaddr, minor: true },
+            ]}
+          />
+        )}
+      </Load>
+    </Page>
+  );
+}
