@@ -288,11 +288,11 @@ class Recovery:
         return replace(contents, identity=identity), restored
 
     async def _remove_dropped_networks(self, before: View) -> None:
+        # On the host, an overlay is known by its number, and any other network by its name.
+        restored = self._node.store.view().all(NETWORKS)
+        kept = {network.number or network.name for _id, network in restored if network.phase != "deleting"}
         for _id, network in before.all(NETWORKS):
-            if (
-                network.phase == "created"
-                and self._node.store.view().find(NETWORKS.kind, network.name, network.project) is None
-            ):
+            if network.phase == "created" and (network.number or network.name) not in kept:
                 with log_recovery_errors(network=network.name):
                     await self._resources.networks.remove_from_host(network)
 

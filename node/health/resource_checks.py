@@ -15,6 +15,7 @@ from lxdnode.drivers.storage.usage import of_file_system
 from lxdnode.node.health.findings import Context, Finding, Skip
 from lxdnode.node.instances.intents import is_receiving
 from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.projects.records import qualify, with_project
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.usage_monitor import WARN_THRESHOLD
 
@@ -103,10 +104,11 @@ async def check_networks(context: Context) -> list[Finding]:
     for _id, network in context.view.all(NETWORKS):
         state = network.member_state(context.member)
         if state.reason:
-            message = f'Network "{network.name}" is unavailable: {state.reason}'
+            name = qualify(network.project, network.name)
+            message = f'Network "{name}" is unavailable: {state.reason}'
             remedy = "Remove the cause, or change or delete the network"
-            url = f"/1.0/networks/{network.name}"
-            findings.append(Finding("Network unavailable", "high", message, remedy, network.name, url))
+            url = with_project(f"/1.0/networks/{network.name}", network.project)
+            findings.append(Finding("Network unavailable", "high", message, remedy, name, url))
         elif state.state == "created" and network.type == "bridge":
             bridges.append(Bridge(context.directory, network.name, network.config_for(context.member)))
     rules = await firewall.read() if bridges else []

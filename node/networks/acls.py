@@ -9,9 +9,9 @@ from lxdnode.drivers.config import hostname, split_list, without_empty
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import acl
 from lxdnode.node.cluster_resources import db as definition_db
-from lxdnode.node.errors import Invalid
+from lxdnode.node.errors import Invalid, Unavailable
 from lxdnode.node.networks import used_by
-from lxdnode.node.networks.records import ACLS, NETWORKS, NOUN, Acl, Network, find_network_id, get_acl
+from lxdnode.node.networks.records import ACLS, NETWORKS, NOUN, PORT_BACKLOG, Acl, Network, find_network_id, get_acl
 from lxdnode.node.projects.records import NETWORKS_FEATURE, check_has_feature
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
@@ -85,6 +85,8 @@ def _unused(tx: Tx, project: str, name: str, action: str) -> tuple[str, Acl]:
     id, record = tx.get_by_name(ACLS, name, project)
     names = sorted(network.name for network in users(tx, record).values())
     names += (url.removeprefix("/1.0/") for url in dict(_nics(tx, record)))
+    if not names and tx.raw_records(PORT_BACKLOG.name, ""):  # An outdated port may still name it.
+        raise Unavailable(f"Cannot {action} an ACL while a change to many NICs is being applied: try again in a moment")
     if names:
         remedy = f'Remove it from "{acl.KEY}" of {", ".join(names[:5])}{" and more" if names[5:] else ""}'
         raise Invalid(with_remedy(f"Cannot {action} an ACL that is in use", remedy))

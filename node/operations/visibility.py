@@ -6,7 +6,10 @@ from typing import Any
 
 from lxdnode.node.auth.identity import Caller
 
-_PROJECT_OBJECT = re.compile(r"/1\.0/(?:instances|containers|images|profiles|projects|storage-pools/[^/]+/volumes)/")
+_PROJECT_OBJECT = re.compile(
+    r"/1\.0/(?:instances|containers|images|placement-groups|profiles|projects|storage-pools/[^/]+/volumes)/"
+    r"|/1\.0/(?:networks|network-acls)/.*\?project="
+)
 """Matches the URL of an object that belongs to a project. The events of all others are filed under `default`."""
 _SECRET_PARAMETER = re.compile(r"secret=[\w%-]+")
 """Matches a secret of another server in a URL, which the error of a failed download or migration may quote."""

@@ -37,6 +37,9 @@ _JSON_DEPTH = 900
 """The parser's limit is Python's recursion limit, less the frames that are in use."""
 _INSTANCE = f"/1.0/instances/{NAME}"
 _BINARY = {"Content-Type": "application/octet-stream"}
+_SUBNETS = {"ipv4.address": "10.50.0.1/24", "ipv6.address": "none"}
+_PLACEMENT = {"policy": "spread", "rigor": "strict"}
+_LISTEN_ADDRESSES = {"forwards": "10.94.0.128", "load-balancers": "10.94.0.129"}
 _PROFILE_USERS = 10
 _LIST = bounds.MAXIMUMS[bounds.LIST_ENTRIES]
 
@@ -98,6 +101,7 @@ _COSTLY_DEVICES = {
     "routes": {"n": {"type": "nic", "nictype": "p2p", "ipv6.routes": ",".join(["::/0"] * _LIST)}},
 }
 """Devices within the bounds whose values stand for much more than their text."""
+_COSTLY_RULE = {"action": "allow", "state": "enabled", "source": ",".join(["::1"] * 15_000)}
 
 
 def _concrete(kind: inspect.Type) -> inspect.Type:
@@ -173,6 +177,7 @@ class Tenant:
         self._created = 0
         self._is_running = False
         config = {"restricted": "true"} | {f"restricted.{key}": "allow" for key in ("snapshots", "backups")}
+        config |= {"features.networks": "true", "restricted.networks.subnets": "10.94.0.128/25"}
         member.post("/1.0/projects", {"name": PROJECT, "config": config})
         self.client = Client.generate(directory).trust([member], [PROJECT])
         query = f"?project={PROJECT}"
@@ -186,6 +191,11 @@ class Tenant:
             user = {"name": f"user{number}", "source": {"type": "none"}, "profiles": ["default", NAME]}
             member.post(f"/1.0/instances{query}", user)
         member.post(f"{VOLUMES}{here}", {"name": NAME})
+        member.post(f"/1.0/networks{query}", {"name": NAME, "config": _SUBNETS})
+        member.post(f"/1.0/network-acls{query}", {"name": NAME})
+        member.post(f"/1.0/placement-groups{query}", {"name": NAME, "config": _PLACEMENT})
+        for kind, address in _LISTEN_ADDRESSES.items():
+            member.post(f"/1.0/networks/{NAME}/{kind}{query}", {"listen_address": address})
         for parent in (_INSTANCE, f"{VOLUMES}/{NAME}"):
             for kind in ("snapshots", "backups"):
                 member.post(f"{parent}/{kind}{query}", {"name": NAME})
@@ -220,15 +230,21 @@ class Tenant:
         for path in strings:
             longest = _with(longest, path, "a" * ((JSON_LIMIT - 1024) // len(strings)))
         yield Input("longest", _encode(longest))
+        if ("ingress",) in leaves:
+            yield Input("subjects", _encode(self._base(route) | {"ingress": [_COSTLY_RULE]}))
         for label, devices in _COSTLY_DEVICES.items() if ("devices",) in leaves else ():
             yield Input(label, _encode(self._base(route) | {"devices": devices}))
         if storable := {name: value for name, value in _STORABLE.items() if (name,) in leaves}:
-            yield Input("storable", _encode(self._base(route) | storable | {"description": ""}), is_valid=True)
+            base = self._base(route)
+            if "config" in base:
+                storable["config"] = base["config"] | storable["config"]
+            yield Input("storable", _encode(base | storable | {"description": ""}), is_valid=True)
 
     def _base(self, route: Route) -> dict[str, Any]:
         """Return the fields without which a handler would stop early. A type that is not listed here gets none."""
         self._created += 1
         name = f"new{self._created}"
+        address = f"10.94.0.{130 + self._created % 100}"
         bases: dict[str, dict[str, Any]] = {
             "AliasesPost": {"name": name, "target": self._image},
             "AliasPut": {"target": self._image},
@@ -236,6 +252,13 @@ class Tenant:
             "InstancesPost": {"name": name, "source": {"type": "none"}},
             "ExecPost": {"command": ["true"]},
             "ImagesPost": {"source": {"type": "container", "name": "user0"}},
+            "NetworksPost": {"name": name, "config": _SUBNETS},
+            "NetworkPut": {"config": _SUBNETS},
+            "NetworkAclsPost": {"name": name},
+            "NetworkForwardsPost": {"listen_address": address},
+            "NetworkLoadBalancersPost": {"listen_address": address},
+            "PlacementGroupsPost": {"name": name, "config": _PLACEMENT},
+            "PlacementGroupPut": {"config": _PLACEMENT},
             "ProfilesPost": {"name": name},
             "VolumesPost": {"name": name, "type": "custom"},
         }
@@ -270,7 +293,9 @@ class Tenant:
 
     def _path(self, route: Route) -> str:
         path = route.path.replace("/storage-pools/<name>", "/storage-pools/<pool>")
-        path = path.replace("/projects/<name>", f"/projects/{PROJECT}").replace("/networks/<name>", "/networks/lxdbr0")
+        path = path.replace("/projects/<name>", f"/projects/{PROJECT}")
+        for kind, address in _LISTEN_ADDRESSES.items():
+            path = path.replace(f"/{kind}/<address>", f"/{kind}/{address}")
         fingerprint = self.client.fingerprint if "/certificates/" in path else self._image
         values = {"<pool>": "default", "<type>": "custom", "<fingerprint>": fingerprint}
         return re.sub("<[^>]+>", lambda match: values.get(match[0], NAME), path)

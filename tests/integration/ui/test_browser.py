@@ -253,6 +253,8 @@ def test_tenant_manages_its_network(browser: Browser, cluster: Cluster, tmp_path
         expect(ui.page.get_by_role("definition")).to_have_text(re.compile("m[123]"))
         add_row(ui, "backend", {"Name": "first", "Target address": target})
         add_row(ui, "port", {"Listen ports": "80", "Backend names": "first"})
+        for key in ("timeout", "failure_count"):
+            add_key(ui, f"healthcheck.{key}", "1")
         ui.save()
         expect(ui.page.get_by_role("row", name="first")).to_contain_text("offline")
         assert ui.accessibility_violations() == []

@@ -11,6 +11,7 @@ import { type RowField, Rows } from "../components/Rows";
 import { Table } from "../components/Table";
 import { Delete, DialogAction, type Values } from "../components/actions";
 import { Badge, Empty, Facts, Input, Load, Page, Section, Select } from "../components/basics";
+import { KeysForm } from "../components/keys";
 import { useNames, useParameter, useScope, useTargets } from "../context";
 
 /** Seconds between readings of the holders and of the backends' health, whose changes cause no events. */
@@ -26,6 +27,8 @@ interface Kind {
   fields: string[];
   /** The entity of the configuration keys, unless `form` has them all. */
   entity?: string;
+  /** The fields of a new one. */
+  initial?: Editable;
   form: (value: Editable, change: (fields: Editable) => void) => ReactNode;
 }
 
@@ -66,6 +69,7 @@ export const LOAD_BALANCER: Kind = {
   networkTypes: ["overlay"],
   fields: ["description", "config", "backends", "ports"],
   entity: "network-load-balancer",
+  initial: { config: { healthcheck: "true" } },
   form: (value, change) => (
     <>
       <Rows
@@ -130,11 +134,11 @@ export function ListenerList(props: ListProps) {
 function CreateListener({ kind, network, isPerMember }: ListProps) {
   const { api } = useScope();
   const members = useTargets();
-  const [value, setValue] = useState<Editable>({});
+  const [value, setValue] = useState<Editable>(kind.initial ?? {});
   const create = async ({ text }: Values) => {
     const body = { ...value, listen_address: text("address"), description: text("description") };
     await call("POST", api(urls.listeners(network, kind.path).all, { target: text("member") }), body);
-    setValue({});
+    setValue(kind.initial ?? {});
   };
   return (
     <DialogAction
@@ -149,6 +153,13 @@ function CreateListener({ kind, network, isPerMember }: ListProps) {
       <Input label="Description" name="description" />
       {isPerMember && members.length > 0 && <Select label="Member" name="member" options={members} />}
       {kind.form(value, (fields) => setValue({ ...value, ...fields }))}
+      {kind.entity && (
+        <KeysForm
+          entity={kind.entity}
+          config={value.config ?? {}}
+          onChange={(config) => setValue({ ...value, config })}
+        />
+      )}
     </DialogAction>
   );
 }
@@ -205,7 +216,11 @@ function BackendHealth({ url }: { url: string }) {
             ports.map((port) => ({ name, address, ...port })),
           )}
           id={(row) => `${row.name} ${row.protocol} ${row.port}`}
-          empty={<Empty title="No backend is being checked" />}
+          empty={
+            <Empty title="No backend is being checked">
+              That takes a port with a backend, and the key <code>healthcheck</code>.
+            </Empty>
+          }
           columns={[
             { title: "Backend", text: (row) => row.name },
             { title: "Address", text: (row) => row.address, minor: true },
