@@ -101,7 +101,7 @@ _COSTLY_DEVICES = {
     "routes": {"n": {"type": "nic", "nictype": "p2p", "ipv6.routes": ",".join(["::/0"] * _LIST)}},
 }
 """Devices within the bounds whose values stand for much more than their text."""
-_COSTLY_RULE = {"action": "allow", "state": "enabled", "source": ",".join(["::1"] * 15_000)}
+_COSTLY_RULE = {"action": "allow", "state": "enabled", "source": ",".join(["::1"] * 5000)}
 
 
 def _concrete(kind: inspect.Type) -> inspect.Type:

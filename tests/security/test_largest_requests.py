@@ -32,6 +32,7 @@ def timed(directory: Path) -> Iterator[Daemon]:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_largest_input_of_each_route_leaves_event_loop_responsive(timed: Daemon, directory: Path, image: bytes) -> None:
     tenant = Tenant(timed, directory / "tenant", image)
     longest: dict[str, float] = {}

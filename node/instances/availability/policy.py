@@ -13,7 +13,7 @@ from lxdnode.node.instances import placement
 from lxdnode.node.instances.records import CONTAINERS, Expanded, Instance, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import Members
-from lxdnode.node.networks.records import find_bridge
+from lxdnode.node.networks.records import find_nic_network
 from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
@@ -100,7 +100,7 @@ def obstacle(view: View, instance: Expanded) -> str:
     if reason := _pool_obstacle(view, instance.container.pool):
         return f"its root disk {reason}"
     for name, device in instance.devices.items():
-        if reason := _device_obstacle(view, device):
+        if reason := _device_obstacle(view, instance.project, device):
             return f'its device "{name}" {reason}'
     return ""
 
@@ -112,7 +112,7 @@ def _pool_obstacle(view: View, pool: str) -> str:
     return f'is on the {driver} pool "{pool}", which is neither shared nor replicated (use btrfs, zfs or ceph)'
 
 
-def _device_obstacle(view: View, device: Mapping[str, str]) -> str:
+def _device_obstacle(view: View, project: str, device: Mapping[str, str]) -> str:
     match device.get("type"):
         case "none":
             return ""
@@ -121,7 +121,7 @@ def _device_obstacle(view: View, device: Mapping[str, str]) -> str:
         case "disk":
             source = device.get("source", "")
             return f"mounts the host's {source}" if source.startswith("/") else ""
-        case "nic" if has_fan_address(view, device):
+        case "nic" if has_fan_address(view, project, device):
             return "has a static address on a fan, which is reachable only on one member (unset ipv4.address)"
         case "nic":
             return "is an interface of the host" if device.get("nictype") in ("physical", "sriov") else ""
@@ -135,9 +135,9 @@ def _device_obstacle(view: View, device: Mapping[str, str]) -> str:
     return f"is a {device.get('type')} device of the host"
 
 
-def has_fan_address(view: View, nic: Mapping[str, str]) -> bool:
+def has_fan_address(view: View, project: str, nic: Mapping[str, str]) -> bool:
     """Return whether a NIC has a static address on a fan network, where each member has its own subnet."""
-    network = find_bridge(view, nic.get("network") or nic.get("parent", "")) if is_set(nic, "ipv4.address") else None
+    network = find_nic_network(view, nic, project) if is_set(nic, "ipv4.address") else None
     return network is not None and is_fan(network.config)
 
 

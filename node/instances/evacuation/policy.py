@@ -47,7 +47,7 @@ def host_dependency(view: View, instance: Expanded) -> str:
 
 def _host_device(view: View, instance: Expanded) -> str:
     devices = ((name, expand_network(device, instance.networks.get(name))) for name, device in instance.devices.items())
-    return next((name for name, device in devices if not _is_portable(view, device)), "")
+    return next((name for name, device in devices if not _is_portable(view, instance.project, device)), "")
 
 
 def backup_obstacle(view: View, id: str) -> str:
@@ -73,10 +73,10 @@ def move_mode(view: View, instance: Expanded, override: str) -> str:
     return MIGRATE if any(network and is_fan(network.config) for network in networks) else AUTO
 
 
-def _is_portable(view: View, device: Mapping[str, str]) -> bool:
+def _is_portable(view: View, project: str, device: Mapping[str, str]) -> bool:
     """Return whether a device means the same on every member."""
     if device["type"] == "nic":
-        return device.get("nictype") in _PORTABLE_NICS and not failover_policy.has_fan_address(view, device)
+        return device.get("nictype") in _PORTABLE_NICS and not failover_policy.has_fan_address(view, project, device)
     return device["type"] == "none" or (device["type"] == "disk" and bool(device.get("pool")))
 
 

@@ -261,7 +261,7 @@ def test_tenant_manages_its_network(browser: Browser, cluster: Cluster, tmp_path
 
         ui.go("/addresses")
         expect(ui.page.get_by_role("row", name=target).filter(has_text="instances/web")).to_be_visible()
-        ui.link("networks/lan/forwards/10.94.0.200?project=shop").click()
+        ui.link("networks/lan/forwards/10.94.0.200").click()
         ui.confirm("Delete forward 10.94.0.200")
         ui.see("No forwards yet")
 

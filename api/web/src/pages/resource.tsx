@@ -195,7 +195,8 @@ export function ObjectLink({ url }: { url: string }) {
   // The server has encoded the name already.
   const page = url.replace("/1.0", "").replace(/^\/network-acls/, "/acls");
   const hasPage = /^\/(instances|profiles|images|acls|placement-groups|networks(\/[^/]+\/[\w-]+)?)\/[^/?]+(\?.*)?$/;
-  const text = decodeURIComponent(url.replace("/1.0/", ""));
+  const own = `?project=${useScope().project}`;
+  const text = decodeURIComponent(url.slice("/1.0/".length, url.endsWith(own) ? -own.length : undefined));
   return hasPage.test(page) ? <Link to={page}>{text}</Link> : text;
 }
 
