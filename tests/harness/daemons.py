@@ -168,12 +168,13 @@ class Daemon:
         for pid in processes_of(self.directory) if self.host else ():
             with ExitStack() as stack:
                 try:
-                    mounts, net = (stack.enter_context(open(f"/proc/{pid}/ns/{kind}", "rb")) for kind in ("mnt", "net"))
+                    mounts = stack.enter_context(open(f"/proc/{pid}/ns/mnt", "rb"))
                     Path(f"/proc/{pid}/root/{self.directory}").stat()  # Fails for a process inside a container.
-                    if "uplink:" in Path(f"/proc/{pid}/net/dev").read_text():
-                        continue  # A dnsmasq in the namespace of an overlay.
                 except OSError:
                     continue
+                assert self.host is not None
+                # Not the network namespace of the helper, which may be an overlay's.
+                net = stack.enter_context(open(f"/run/netns/{self.host.namespace}", "rb"))
                 own = f"/proc/{os.getpid()}/fd"
                 yield ["nsenter", f"--mount={own}/{mounts.fileno()}", f"--net={own}/{net.fileno()}", "--"]
                 within(10, "the daemon has entered the mount namespace", partial(self._has_entered, mounts.fileno()))

@@ -304,7 +304,7 @@ def test_nic_keys_take_effect_or_are_refused(cluster: Cluster, site: Site) -> No
     expect_exchange(site.stranger, site.outside)
 
 
-@pytest.mark.lab
+@pytest.mark.release
 @requires_criu
 def test_checkpoints_keep_the_connection(cluster: Cluster, site: Site, cluster_fingerprint: str) -> None:
     launch(cluster[1], cluster_fingerprint, "live", "red")
