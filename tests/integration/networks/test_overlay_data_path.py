@@ -85,6 +85,7 @@ def _findings(member: Daemon) -> str:
     return "\n".join(f"{one['message']}. {one['remedy']}" for one in findings if one["check"] == "overlays")
 
 
+@pytest.mark.lab
 def test_guests_reach_each_other_and_the_outside(cluster: Cluster, site: Site) -> None:
     for server in (site.beside, site.there):
         assert expect_exchange(site.here, server, size=4000) == [site.here.ipv4, site.here.ipv6]
@@ -146,6 +147,7 @@ def test_overlays_are_isolated(cluster: Cluster, site: Site, cluster_fingerprint
     cluster[2].lxc("network", "unset", "blue", "ipv4.nat")
 
 
+@pytest.mark.lab
 def test_spoofed_frames_are_dropped(site: Site) -> None:
     guest = site.here
     for victim, other in ((site.beside, site.there), (site.there, site.beside)):
@@ -175,6 +177,7 @@ def test_spoofed_frames_are_dropped(site: Site) -> None:
             assert [frame for frame in captured() if b"forged" in frame] == []
 
 
+@pytest.mark.lab
 def test_tunnel_requires_the_address_of_a_member_and_a_tag(cluster: Cluster, site: Site) -> None:
     """A member's own socket stands for a proxy device, and for a macvlan guest that forges the member's address."""
     member = station_of(cluster[1].host)
@@ -199,6 +202,7 @@ def test_tunnel_requires_the_address_of_a_member_and_a_tag(cluster: Cluster, sit
         assert [frame for frame in captured() if b"forged" in frame] == []
 
 
+@pytest.mark.lab
 def test_guest_gives_up_addresses_that_it_has_made_up(site: Site) -> None:
     with site.here.changed("ip address add fd07::bad/64 dev eth0", "ip address del fd07::bad/64 dev eth0"):
         within(
@@ -219,6 +223,7 @@ def test_guest_gives_up_addresses_that_it_has_made_up(site: Site) -> None:
         within(PATIENCE, "DHCPv6 offers the allocated address", is_offered)
 
 
+@pytest.mark.lab
 def test_acls_apply_between_instances(cluster: Cluster, site: Site) -> None:
     rule = {"action": "allow", "state": "enabled", "protocol": "udp", "destination_port": "7001"}
     cluster[1].post("/1.0/network-acls", {"name": "service", "ingress": [rule]})
