@@ -47,7 +47,8 @@ UNTRUSTED = re.compile(
     r"|GET /ui.*|POST /1\.0/logins/redeem"
 )
 WITHOUT_PROJECT = re.compile(
-    r"GET /(1\.0|healthz|readyz|internal/transaction|1\.0/(metadata|cluster|certificates).*(?<!/state)(?<!/failover))"
+    r"GET /(1\.0|healthz|readyz|internal/transaction|1\.0/(metadata|cluster|certificates).*(?<!/state)(?<!/failover)"
+    r"(?<!/addresses)(?<!/evacuation))"
     r"|(PUT|PATCH) /1\.0/certificates/.*|\w+ /1\.0/operations/.*"
     r"|GET /(ui.*|1\.0/(identity|logins|projects))|POST /1\.0/logins|DELETE /1\.0/logins/.*"
 )
