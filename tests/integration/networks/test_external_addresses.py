@@ -168,6 +168,7 @@ def test_connection_survives_a_move_between_other_members(site: Site, version: i
 
 
 @BOTH
+@pytest.mark.lab
 def test_new_holder_updates_its_neighbours(site: Site, version: int) -> None:
     address = PUBLIC[version]
     neighbors = (*host_of(site.cluster[1]).enter, "ip", "neighbour")
@@ -229,6 +230,7 @@ def test_routed_address_has_a_host_route_on_its_holder_only(site: Site) -> None:
 @pytest.mark.extension("network_load_balancer_health_check")
 @pytest.mark.extension("network_load_balancer_state")
 @BOTH
+@pytest.mark.lab
 def test_load_balancer_spreads_connections_and_skips_dead_backends(site: Site, version: int) -> None:
     address = {4: "10.94.0.102", 6: f"{SEGMENT6}102"}[version]
     guests = {"one": site.one, "two": site.two}
