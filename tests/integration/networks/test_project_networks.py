@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 import yaml
@@ -124,3 +125,15 @@ def test_ports_follow_copies_imports_restores_and_moves(cluster: Cluster, tmp_pa
         lxc(member, "red", command)
     assert leases(cluster, "red") == {"d": first | {"hostname": "d", "location": "m2"}}
     assert list(leases(cluster, "blue")) == ["b"]
+
+
+def test_reverted_subnet_change_restores_addresses(cluster: Cluster) -> None:
+    url = f"{NETWORKS}/lxdbr0?project=blue"
+    create(cluster[1], "blue", "a", target="m1")
+    before = leases(cluster, "blue")
+    cluster[1].patch(url, {"config": {"ipv4.address": "10.51.0.1/24"}})
+    assert leases(cluster, "blue")["a"]["address"] == "10.51.0.2"
+    entries = cluster[1].get(f"/1.0/history?object={quote(url)}")["entries"]
+    (entry,) = (one for one in entries if one["revertible"])
+    cluster[1].post(f"/1.0/history/{entry['id']}/revert", {})
+    assert leases(cluster, "blue") == before
