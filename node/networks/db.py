@@ -81,7 +81,7 @@ def begin(tx: Tx, network: Network, local_member: int) -> str:
     _check_type(tx, network)
     check_has_feature(tx, network.project, NETWORKS_FEATURE)
     _check_no_member_in_subnet(tx, network, network.config)
-    acls.of_network(tx, network.config, network.project)
+    _check_requirements(tx, network, network.config)
     if network.type == OVERLAY:
         network = _numbered(tx, network)
     known = find_network(tx, network.name, network.project)
@@ -93,6 +93,13 @@ def begin(tx: Tx, network: Network, local_member: int) -> str:
         raise Invalid(str(error)) from None
     _check_parents(tx, tx.get(NETWORKS, id))
     return id
+
+
+def _check_requirements(tx: Tx, network: Network, config: Mapping[str, str]) -> None:
+    """Raise Invalid if a network's configuration names a missing ACL, or has a key that older members would ignore."""
+    acls.of_network(tx, config, network.project)
+    if network.type == "bridge" and config.get("dns.nameservers"):
+        require_schema_version(tx, Feature.NAMESERVERS)
 
 
 def _numbered(tx: Tx, overlay: Network) -> Network:
@@ -160,7 +167,7 @@ def replace(
     new |= member_config
     changed = {key for key in old.keys() | new.keys() if old.get(key) != new.get(key)}
     _check_no_member_in_subnet(tx, network, {key: new[key] for key in changed if key in new})
-    acls.of_network(tx, new, network.project)
+    _check_requirements(tx, network, new)
     forwards.check_still_valid(tx, id, new)
     needs_apply = any(not key.startswith("user.") for key in changed)
     shared = {key: value for key, value in new.items() if key not in member_config}

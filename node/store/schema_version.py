@@ -18,6 +18,7 @@ class Feature(Enum):
     HANDOVERS = 5, "Failovers of single containers"
     HELD_ALLOCATIONS = 5, "Held allocations"
     LONG_NAMES = 5, "Names that have a dot or more than 63 characters, including the project's,"
+    NAMESERVERS = 5, "DNS servers in dns.nameservers"
     NIC_ACLS = 5, "ACLs on NICs"
     OVERLAYS = 5, "Overlay networks"
     PLACEMENT_GROUPS = 5, "Placement groups"
