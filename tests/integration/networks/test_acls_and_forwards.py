@@ -143,6 +143,7 @@ def test_acls_filter_traffic_into_and_out_of_the_bridge(site: Site) -> None:
 
 
 @pytest.mark.extension("network_bridge_acl_devices")
+@pytest.mark.lab
 def test_nic_acls_filter_traffic_between_containers_too(site: Site) -> None:
     api, one, two = site.api, site.one, site.two
     url = "/1.0/instances/g2"
