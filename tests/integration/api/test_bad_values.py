@@ -11,13 +11,18 @@ from tests.harness.daemons import Daemon
 
 VALUES = ("x", "-1", "9" * 20, "a,\n/=%")
 POOL = "/1.0/storage-pools/default"
+BALANCERS = "/1.0/networks/bad-overlay/load-balancers"
+LISTEN_ADDRESS = "198.51.100.7"
 INSTANCE_AND_PROFILE = ("/1.0/instances/bad", "/1.0/profiles/bad")
 URLS = {
     "server": ("/1.0",),
     "cluster": ("/1.0/cluster/members/@member",),
+    "placement-group": ("/1.0/placement-groups/bad",),
     "project": ("/1.0/projects/bad",),
     "network-bridge": ("/1.0/networks/bad-bridge",),
     "network-macvlan": ("/1.0/networks/bad-macvlan",),
+    "network-overlay": ("/1.0/networks/bad-overlay",),
+    "network-load-balancer": (f"{BALANCERS}/{LISTEN_ADDRESS}",),
     "network-physical": ("/1.0/networks/bad-physical",),
     "storage-pool": (POOL,),
     "storage-volume": (f"{POOL}/volumes/custom/bad",),
@@ -44,6 +49,9 @@ def objects(server: Daemon) -> None:
     server.post("/1.0/networks", {"name": "bad-bridge", "config": addresses})
     for kind, parent in (("macvlan", "lo"), ("physical", "eth0")):
         server.post("/1.0/networks", {"name": f"bad-{kind}", "type": kind, "config": {"parent": parent}})
+    server.post("/1.0/networks", {"name": "bad-overlay", "type": "overlay", "config": addresses})
+    server.post(BALANCERS, {"listen_address": LISTEN_ADDRESS})
+    server.post("/1.0/placement-groups", {"name": "bad", "config": {"policy": "spread", "rigor": "strict"}})
 
 
 def patches(entity: Entity) -> Iterator[dict[str, Any]]:
