@@ -7,7 +7,8 @@ from lxdnode.drivers.network.allocation import NONE, eui64
 
 _LINK_LOCAL = IPv6Network("fe80::/64")
 # Raw offsets into a neighbour solicitation or advertisement: nftables has no names for these fields before 1.0.9.
-TARGET, _OPTION_MAC = "@th,64,128", "@th,208,48"
+TARGET = "@th,64,128"
+_OPTION_MAC = "@th,208,48"
 
 
 def link_local(hwaddr: str) -> IPv6Address:

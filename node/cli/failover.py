@@ -7,6 +7,7 @@ from urllib.parse import quote
 import click
 
 from lxdnode.node.cli.addresses import ADDRESSES
+from lxdnode.node.cli.arguments import project_option
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import escape_unprintable, format_option, progress, show
@@ -38,7 +39,7 @@ def list_containers(directory: str | None, style: str) -> None:
 
 @failover.command()
 @directory_option
-@click.option("--project", default="default", help="The container's project.")
+@project_option
 @click.argument("name")
 def replicate(directory: str | None, project: str, name: str) -> None:
     """Update the replica of the container NAME now, and wait until it is complete."""
@@ -48,7 +49,7 @@ def replicate(directory: str | None, project: str, name: str) -> None:
 
 @failover.command()
 @directory_option
-@click.option("--project", default="default", help="The container's project.")
+@project_option
 @click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
 @click.argument("name")
 def force(directory: str | None, project: str, yes: bool, name: str) -> None:

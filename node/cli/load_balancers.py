@@ -8,12 +8,10 @@ from urllib.parse import quote
 import click
 import yaml
 
+from lxdnode.node.cli.arguments import parse_settings, project_option
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import format_option, show
-from lxdnode.node.cli.placement_groups import parse_settings
-
-_project_option = click.option("--project", default="default", help="The network's project.")
 
 
 class _Balancer:
@@ -42,7 +40,7 @@ def _with_balancer(command: Callable[..., None]) -> Any:
     """Give a command the arguments that name a load balancer, and pass it that load balancer."""
 
     @directory_option
-    @_project_option
+    @project_option
     @click.argument("network")
     @click.argument("address")
     @wraps(command)
@@ -59,7 +57,7 @@ def load_balancer() -> None:
 
 @load_balancer.command("list")
 @directory_option
-@_project_option
+@project_option
 @format_option
 @click.argument("network")
 def list_balancers(directory: str | None, project: str, style: str, network: str) -> None:

@@ -4,11 +4,10 @@ from urllib.parse import quote
 
 import click
 
+from lxdnode.node.cli.arguments import parse_settings, project_option
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import format_option, show
-
-_project_option = click.option("--project", default="default", help="The group's project.")
 
 
 @click.group("placement-group")
@@ -18,7 +17,7 @@ def placement_group() -> None:
 
 @placement_group.command("list")
 @directory_option
-@_project_option
+@project_option
 @format_option
 def list_groups(directory: str | None, project: str, style: str) -> None:
     """List a project's placement groups."""
@@ -29,7 +28,7 @@ def list_groups(directory: str | None, project: str, style: str) -> None:
 
 @placement_group.command()
 @directory_option
-@_project_option
+@project_option
 @click.argument("name")
 @click.argument("settings", nargs=-1, metavar="KEY=VALUE...")
 def create(directory: str | None, project: str, name: str, settings: tuple[str, ...]) -> None:
@@ -41,7 +40,7 @@ def create(directory: str | None, project: str, name: str, settings: tuple[str, 
 
 @placement_group.command("set")
 @directory_option
-@_project_option
+@project_option
 @click.argument("name")
 @click.argument("settings", nargs=-1, required=True, metavar="KEY=VALUE...")
 def set_keys(directory: str | None, project: str, name: str, settings: tuple[str, ...]) -> None:
@@ -51,19 +50,11 @@ def set_keys(directory: str | None, project: str, name: str, settings: tuple[str
 
 @placement_group.command()
 @directory_option
-@_project_option
+@project_option
 @click.argument("name")
 def delete(directory: str | None, project: str, name: str) -> None:
     """Delete the group NAME, which must not be in use."""
     Client(state_directory(directory)).request("DELETE", _url(project, name))
-
-
-def parse_settings(settings: tuple[str, ...]) -> dict[str, str]:
-    """Parse arguments of the form KEY=VALUE."""
-    for setting in settings:
-        if "=" not in setting:
-            raise click.UsageError(f'Write "{setting}" as KEY=VALUE')
-    return dict(setting.split("=", 1) for setting in settings)
 
 
 def _url(project: str, name: str = "") -> str:

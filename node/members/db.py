@@ -22,11 +22,17 @@ from lxdnode.node.members.records import (
     settings_of,
 )
 from lxdnode.node.settings import candid
+from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.schema_version import required_release
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.keypair import KeyPair, have_same_key
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
+
+
+def has_three_voters(view: View) -> bool:
+    """Return whether the members and `cluster.max_voters` allow the three voters that survive the loss of one."""
+    return min(len(members(view)), int(value_of(view, 0, "cluster.max_voters"))) >= 3
 
 
 def is_clustered(view: View) -> bool:

@@ -8,6 +8,7 @@ import msgspec
 from lxdnode.drivers.config import InvalidKey, without_empty
 from lxdnode.drivers.network import keys
 from lxdnode.drivers.network.addresses import is_within
+from lxdnode.drivers.network.overlay import layout
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, error_context
 from lxdnode.node.members.db import hosts, is_clustered, members
@@ -17,7 +18,6 @@ from lxdnode.node.projects.records import ALLOCATION_LOCKS, NETWORKS_FEATURE, ch
 from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
 
-MAX_OVERLAYS = 4095
 _FIRST_VNI = 1 << 16
 """Smaller identifiers are left to tunnels that administrators configure."""
 
@@ -108,9 +108,9 @@ def _numbered(tx: Tx, overlay: Network) -> Network:
     # Reading all networks through the transaction would make it conflict with every member's reports.
     tx.put(ALLOCATION_LOCKS, "overlays", Marker())
     others = [other for _id, other in tx.peek.all(NETWORKS)]
-    free = set(range(1, MAX_OVERLAYS + 1)).difference(other.number for other in others)
+    free = set(range(1, layout.MAX_NUMBER + 1)).difference(other.number for other in others)
     if not free:
-        raise Invalid(f"A cluster can have at most {MAX_OVERLAYS} overlays: delete one first")
+        raise Invalid(f"A cluster can have at most {layout.MAX_NUMBER} overlays: delete one first")
     vni = 0
     while vni < _FIRST_VNI or any(other.vni == vni for other in others):
         vni = 2 * secrets.randbits(23)

@@ -18,13 +18,26 @@ from lxdnode.drivers.network.overlay import layout
 from lxdnode.drivers.network.overlay.spec import Port, Spec
 from lxdnode.drivers.network.spoof_rules import link_local
 
-_ROUTE, _NEIGHBOR, _RULE = 24, 28, 32
-"""The message types RTM_NEW*. Each is followed by RTM_DEL* and RTM_GET*."""
-_ACK, _REPLACE, _EXCLUSIVE, _APPEND = 0x5, 0x505, 0x605, 0xC05
-_NDA_DST, _NDA_LLADDR = 1, 2
-_NTF_SELF, _NTF_MASTER = 2, 4
-_NUD_NOARP, _NUD_PERMANENT = 0x40, 0x80
-_RTA_DST, _RTA_GATEWAY, _RTA_PRIORITY, _FRA_FWMARK, _RTA_TABLE = 1, 5, 6, 10, 15
+# The message types RTM_NEW*. Each is followed by RTM_DEL* and RTM_GET*.
+_ROUTE = 24
+_NEIGHBOR = 28
+_RULE = 32
+
+_ACK = 0x5
+_REPLACE = 0x505
+_EXCLUSIVE = 0x605
+_APPEND = 0xC05
+_NDA_DST = 1
+_NDA_LLADDR = 2
+_NTF_SELF = 2
+_NTF_MASTER = 4
+_NUD_NOARP = 0x40
+_NUD_PERMANENT = 0x80
+_RTA_DST = 1
+_RTA_GATEWAY = 5
+_RTA_PRIORITY = 6
+_FRA_FWMARK = 10
+_RTA_TABLE = 15
 _STATIC = 4
 _MAIN_TABLE = 254
 _RETURN_TABLES = 1000

@@ -10,7 +10,7 @@ from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import placement
-from lxdnode.node.instances.records import CONTAINERS, Expanded, Instance, expand
+from lxdnode.node.instances.records import CONTAINERS, Expanded, Instance, expand, expanded_value
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import Members
 from lxdnode.node.networks.records import find_nic_network
@@ -22,14 +22,10 @@ from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx, View
 
-_MIN_VOTERS = 3
-
 
 def is_requested(view: View, container: Instance) -> bool:
     """Return whether a container's expanded configuration asks for failover. This is cheaper than expanding it."""
-    profiles = (view.get(PROFILES, id) for id in reversed(container.profiles))
-    configs = (container.config, *(profile.config for profile in profiles if profile))
-    return is_true(next((config[FAILOVER] for config in configs if FAILOVER in config), ""))
+    return is_true(expanded_value(view, container, FAILOVER))
 
 
 def is_eligible(view: View, id: str) -> bool:
@@ -146,7 +142,7 @@ def cluster_obstacle(view: View, instance: Expanded) -> str:
     if not member_db.is_clustered(view):
         return "this server is not clustered"
     members = member_db.members(view)
-    if min(len(members), int(value_of(view, 0, "cluster.max_voters"))) < _MIN_VOTERS:
+    if not member_db.has_three_voters(view):
         return "the cluster needs three voters to keep its quorum when a member fails (a witness can be the third)"
     others = [member for member in members if member.number != instance.container.member]
     reasons = {member.name: placement.unsuitable(view, member, workload(instance)) for member in others}

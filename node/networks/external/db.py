@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from lxdnode.drivers.network.overlay.layout import INTERNAL
 from lxdnode.node.errors import AlreadyExists, Invalid
 from lxdnode.node.instances.availability.records import LEASES
-from lxdnode.node.members.db import members, name_of
+from lxdnode.node.members.db import has_three_voters, members, name_of
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.networks.external.records import HOLDINGS, REACH, Holding, Reach, Service, find_service, holding_of
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
@@ -19,14 +19,13 @@ from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import Tx, View
 
-_MIN_VOTERS = 3
 _REMOVAL_DELAY = 3.0
 """Seconds that a removed member without a lease gets to notice its removal, in case it is running."""
 
 
 def why_not_automatic(view: View) -> str:
     """Return why addresses do not fail over, or "" if they do. Only then are they held under leases."""
-    if min(len(members(view)), int(value_of(view, 0, "cluster.max_voters"))) < _MIN_VOTERS:
+    if not has_three_voters(view):
         return "failover needs a cluster with three voters"
     return "" if int(value_of(view, 0, HEALING_THRESHOLD)) else f"{HEALING_THRESHOLD} is not set"
 

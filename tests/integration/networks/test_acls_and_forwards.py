@@ -145,7 +145,9 @@ def test_acls_filter_traffic_into_and_out_of_the_bridge(site: Site) -> None:
 @pytest.mark.extension("network_bridge_acl_devices")
 @pytest.mark.lab
 def test_nic_acls_filter_traffic_between_containers_too(site: Site) -> None:
-    api, one, two = site.api, site.one, site.two
+    api = site.api
+    one = site.one
+    two = site.two
     url = "/1.0/instances/g2"
     nic = NIC | {"ipv4.address": one.address, "ipv6.address": one.address6, "security.acls": "db"}
     site.host.run("sysctl -qew net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0")
