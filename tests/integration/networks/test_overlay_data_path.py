@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.network.overlay.layout import GATEWAY_HWADDR
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.namespaces import run
 from tests.harness.overlay_guests import (
@@ -147,6 +148,78 @@ def test_overlays_are_isolated(cluster: Cluster, site: Site, cluster_fingerprint
     cluster[2].lxc("network", "unset", "blue", "ipv4.nat")
 
 
+@contextmanager
+def _guest(member: Daemon, image: str, devices: dict[str, dict[str, str]], address: str) -> Iterator[Station]:
+    """Run a guest with some devices. It has `address` only if they configure it."""
+    body = {"name": "visitor", "source": {"type": "image", "fingerprint": image}, "devices": devices}
+    member.post(f"/1.0/instances?target={member.name}", body)
+    try:
+        member.lxc("start", "visitor")
+        yield Station(f"/proc/{member.get('/1.0/instances/visitor/state')['pid']}/ns/net", address)
+    finally:
+        member.lxc("delete", "--force", "visitor")
+
+
+def test_routed_nic_is_off_limits(cluster: Cluster, site: Site, cluster_fingerprint: str) -> None:
+    nic = {"type": "nic", "nictype": "routed", "name": "lan", "ipv4.address": "192.0.2.9", "host_name": "custom"}
+    with _guest(cluster[1], cluster_fingerprint, {"eth0": nic}, "192.0.2.9") as routed:
+        expect_exchange(station_of(cluster[1].host), routed)
+        assert not deliver(site.here, routed, routed.ipv4)
+
+
+@pytest.mark.lab
+def test_unmanaged_bridge_is_off_limits_unless_it_leads_to_a_lan(cluster: Cluster, site: Site) -> None:
+    host = station_of(cluster[1].host)
+    create = (
+        "ip link add docker0 up type bridge; ip address add 172.17.0.1/24 dev docker0;"
+        f"ip link add veth0 up master docker0 type veth peer far netns {site.outside.namespace}"
+    )
+    behind = Station(site.outside.namespace, "172.17.0.2")
+    with host.changed(create, "ip link del docker0"), behind.changed("ip link set far up", "ip link del far"):
+        behind.run("ip address add 172.17.0.2/24 dev far")
+        expect_exchange(host, behind)
+        assert not deliver(site.here, behind, behind.ipv4)
+        host.run("ip link set veth0 down; ip link set veth0 name eno2; ip link set eno2 up")
+        expect_exchange(site.here, behind)
+
+
+def test_internal_connection_does_not_leave_after_a_change_of_the_subnet(
+    cluster: Cluster, site: Site, cluster_fingerprint: str
+) -> None:
+    """It would skip NAT and the list of the members' addresses, with a source address of the tenant's choice."""
+    config = {"ipv4.address": "10.94.0.201/24", "ipv6.address": "none"}
+    cluster[1].post("/1.0/networks", {"name": "shifty", "type": "overlay", "config": config})
+    nic = {"type": "nic", "network": "shifty", "name": "lan", "ipv4.address": "10.94.0.202"}
+    victim = station_of(cluster[2].host)
+    with ExitStack() as stack:
+        stack.callback(cluster[1].delete, "/1.0/networks/shifty")
+        hwaddrs = {"lan": "02:00:00:00:00:01", "twin": "02:00:00:00:00:02"}
+        devices = {
+            "eth0": nic | {"hwaddr": hwaddrs["lan"]},
+            "twin": nic | {"hwaddr": hwaddrs["twin"], "name": "twin", "ipv4.address": victim.ipv4},
+        }
+        guest = stack.enter_context(_guest(cluster[1], cluster_fingerprint, devices, nic["ipv4.address"]))
+        sock = stack.enter_context(guest.open(socket.AF_PACKET, socket.SOCK_RAW))
+
+        def send(link: str, source: str, target: str, text: bytes) -> None:
+            sock.sendto(mac(GATEWAY_HWADDR) + mac(hwaddrs[link]) + udp_packet(source, target, text), (link, 0))
+
+        guest.run("ip link set lan up; ip link set twin up")
+        send("lan", guest.ipv4, victim.ipv4, b"request")
+        send("twin", victim.ipv4, guest.ipv4, b"reply")
+        cluster[1].lxc("config", "device", "remove", "visitor", "twin")
+        cluster[1].lxc("network", "set", "shifty", "ipv4.address=10.94.0.201/30")
+        captured = stack.enter_context(station_of(cluster[1].host).capture())
+
+        def has_left() -> bool:
+            send("lan", guest.ipv4, victim.ipv4, b"forged")
+            send("lan", guest.ipv4, site.outside.ipv4, b"honest")
+            return any(b"honest" in frame for frame in captured())
+
+        within(PATIENCE, "a new connection leaves", has_left)
+        assert [frame for frame in captured() if b"forged" in frame] == []
+
+
 @pytest.mark.lab
 def test_spoofed_frames_are_dropped(site: Site) -> None:
     guest = site.here
@@ -199,6 +272,48 @@ def test_tunnel_requires_the_address_of_a_member_and_a_tag(cluster: Cluster, sit
             with sender.open(socket.AF_INET) as sock:
                 sock.sendto(header + udp_packet(site.here.ipv4, site.there.ipv4, text), ("10.94.0.2", 4789))
         within(PATIENCE, "the tagged frame arrives", lambda: any(b"honest" in frame for frame in captured()))
+        assert [frame for frame in captured() if b"forged" in frame] == []
+
+
+@pytest.mark.parametrize("kind", ["bridged", "macvlan", "routed", "proxy"])
+def test_guests_of_other_networks_cannot_inject(
+    cluster: Cluster, site: Site, cluster_fingerprint: str, kind: str
+) -> None:
+    """Each knows the VXLAN identifier. It also knows a tag, unless it can send from a member's address."""
+    member = station_of(cluster[1].host)
+    with member.capture() as captured:
+        expect_exchange(site.here, site.there)
+        tagged = next(frame[42:62] for frame in captured() if frame[50:56] == mac(site.there.hwaddr))
+    nic = {"type": "nic", "name": "lan", "nictype": kind}
+    proxy = {"type": "proxy", "bind": "instance", "listen": "udp:127.0.0.1:4789", "connect": "udp:10.94.0.2:4789"}
+    device, setup = {
+        "bridged": (nic | {"parent": "lxdbr0"}, "ip address add 10.95.0.9/24 dev lan; ip route add default via 10.95.0.1"),
+        "macvlan": (nic | {"parent": "eth0"}, "ip address add 10.94.0.77/24 dev lan"),
+        "routed": (nic | {"ipv4.address": "192.0.2.9"}, "true"),
+        "proxy": (proxy, "ip link set lo up"),
+    }[kind]
+    forged = udp_packet(site.here.ipv4, site.there.ipv4, b"forged")
+    untagged = tagged[:14] + mac(site.here.hwaddr) + forged
+    with (
+        _guest(cluster[1], cluster_fingerprint, {"eth0": device}, "") as guest,
+        site.there.capture() as captured,
+        station_of(cluster[2].host).capture() as arrived,
+        guest.open(socket.AF_INET) as plain,
+        guest.open(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw,
+    ):
+        guest.run(setup)
+
+        def has_tried() -> bool:
+            if kind == "proxy":
+                plain.sendto(untagged + b"last", ("127.0.0.1", 4789))
+            else:
+                plain.sendto(tagged + forged, ("10.94.0.2", 4789))
+                raw.sendto(udp_packet("10.94.0.3", "10.94.0.2", untagged, 4789)[2:], ("10.94.0.2", 0))
+                plain.sendto(b"forgedlast", ("10.94.0.2", PORT))
+            return any(b"forgedlast" in frame for frame in arrived())
+
+        within(PATIENCE, "the guest reaches the member", has_tried)
+        expect_exchange(site.here, site.there)
         assert [frame for frame in captured() if b"forged" in frame] == []
 
 
