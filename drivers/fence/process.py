@@ -53,17 +53,18 @@ def read_deadline(directory: Path) -> float:
 
 
 def fence_all(directory: Path) -> None:
-    """Withdraw the external addresses, mark all armed containers as fenced, and kill their processes.
+    """Mark all armed containers as fenced, kill their processes, and withdraw the external addresses.
 
     A start checks its file in `armed/` after it has created its first process. It therefore either fails or is killed.
     """
-    for file in _files(directory / ADDRESSES):
-        with suppress(OSError), socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, socket.NETLINK_ROUTE) as kernel:
-            kernel.send(file.read_bytes())
     for armed in _files(directory / ARMED):
         with suppress(FileNotFoundError):
             armed.rename(directory / FENCED / armed.name)
     _kill_fenced(directory)
+    # Last, because each request waits for the kernel's network lock, which the containers can keep busy.
+    for file in _files(directory / ADDRESSES):
+        with suppress(OSError), socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, socket.NETLINK_ROUTE) as kernel:
+            kernel.send(file.read_bytes())
 
 
 def _kill_fenced(directory: Path) -> set[int]:

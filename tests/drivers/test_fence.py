@@ -73,6 +73,19 @@ async def test_each_process_replaces_the_other_and_kills_at_the_deadline(
     assert fence.fenced() == {"id"} and not permit.exists()
 
 
+def test_containers_are_killed_before_a_withdrawal_can_block(
+    fence: Fence, guest: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in (fence_process.ARMED, fence_process.FENCED, fence_process.ADDRESSES):
+        (fence.directory / name).mkdir(mode=0o700, parents=True)
+    fence.arm("id", GROUP)
+    fence.arm_address("192.0.2.1", b"")
+    with monkeypatch.context() as patch:
+        patch.setattr("socket.socket.send", lambda *_: guest.wait(scaled_timeout(10)))
+        fence_process.fence_all(fence.directory)
+    assert guest.returncode == -signal.SIGKILL
+
+
 async def test_terminated_fence_kills_first(fence: Fence, guest: subprocess.Popen[bytes]) -> None:
     await fence.start("")
     await fence.set_deadline(now() + 1000)
