@@ -31,6 +31,7 @@ from lxdnode.node.members.records import (
     MemberSettings,
     is_witness,
 )
+from lxdnode.node.networks.external import db as external_db
 from lxdnode.node.networks.records import NETWORKS, NOUN
 from lxdnode.node.settings import candid
 from lxdnode.node.settings.db import advertised_address
@@ -205,6 +206,7 @@ class RestoredDatabase:
                 tx.put(REPLICAS, str(self.member), replica, id)
         if key := self._present.get(SETTINGS, BACKUP_SIGNING_KEY, SECRET_GROUP):
             tx.put(SETTINGS, BACKUP_SIGNING_KEY, key, SECRET_GROUP)
+        external_db.await_present_holders(tx, self._present, self.member)
         _keep_common_trust(tx, self._present)
 
 

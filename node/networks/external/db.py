@@ -123,12 +123,24 @@ def release(tx: Tx, address: str, member: int) -> None:
 
 def remove_member(tx: Tx, member: int) -> None:
     """Free the addresses of a removed member. It may only be cut off, so its lease must run out first."""
-    lease = tx.peek.get(LEASES, str(member))  # This transaction deletes it.
     for address, holding in list(tx.all(HOLDINGS)):
         if tx.get(REACH, str(member), address):
             tx.delete(REACH, str(member), address)
         if holding.member == member:
-            delay = _REMOVAL_DELAY
-            if holding.is_leased and lease:
-                delay = 0.0 if lease.state == "expired" else lease.longest_remainder
+            delay = _time_to_withdraw(tx.peek, holding)  # This transaction deletes the lease.
             tx.put(HOLDINGS, address, Holding(network=holding.network, delay=delay))
+
+
+def await_present_holders(tx: Tx, present: View, member: int) -> None:
+    """In a backup that `member` restores, wait for the members that have taken its addresses since it was made."""
+    for address, saved in list(tx.all(HOLDINGS)):
+        holding = holding_of(present, address)
+        if holding.network and holding.member != member:
+            tx.put(HOLDINGS, address, Holding(network=saved.network, delay=_time_to_withdraw(present, holding)))
+
+
+def _time_to_withdraw(view: View, holding: Holding) -> float:
+    """Return the seconds for which the holder of an address may still answer after its removal."""
+    if holding.is_leased and (lease := view.get(LEASES, str(holding.member))):
+        return 0.0 if lease.state == "expired" else lease.longest_remainder
+    return max(holding.delay, _REMOVAL_DELAY)

@@ -128,6 +128,18 @@ def test_recreated_address_stays_with_a_holder_that_has_not_withdrawn_it(cluster
     assert not cluster.view.get(HOLDINGS, ADDRESS) and not list(cluster.view.all(REACH, ADDRESS))
 
 
+def test_restored_address_waits_for_the_lease_of_its_present_holder(cluster: Cluster) -> None:
+    assert cluster.claim(1)
+    restored = Tx(cluster.state)
+    db.await_present_holders(restored, cluster.view, 1)
+    assert restored.is_empty
+    cluster.transact(lambda tx: db.release(tx, ADDRESS, 1))
+    assert cluster.claim(2)
+    db.await_present_holders(restored, cluster.view, 1)
+    holding = holding_of(restored, ADDRESS)
+    assert holding.member == 0 and holding.delay > 15
+
+
 def test_address_of_a_removed_member_waits_for_its_lease(cluster: Cluster) -> None:
     def remove(tx: Tx) -> None:
         tx.delete(LEASES, "1")
