@@ -28,16 +28,17 @@ def mesh_of(view: View, member: int) -> Mesh:
     endpoints = {
         number: Endpoint(record.address, record.mtu, record.secret, record.public_key)
         for number, record in _records(view).items()
+        if record.public_key
     }
     own = endpoints.get(member)
     reachable = {number: endpoint for number, endpoint in endpoints.items() if own and endpoint.version == own.version}
     return Mesh(member, reachable, is_encrypted)
 
 
-def off_limits(view: View, own: Iterable[str]) -> OffLimits:
-    """Return what the instances on overlays must not connect to, given this host's `own` addresses."""
+def off_limits(view: View, own: Iterable[str], exits: frozenset[int]) -> OffLimits:
+    """Return what the instances on overlays must not connect to, given this host's `own` addresses and `exits`."""
     addresses = {address for record in _records(view).values() for address in record.addresses}
-    for member in members(view):  # Witnesses publish nothing.
+    for member in members(view):  # It may not have published anything yet.
         try:
             addresses.add(str(ip_address(_host(member.address).partition("%")[0])))
         except ValueError:
@@ -45,7 +46,7 @@ def off_limits(view: View, own: Iterable[str]) -> OffLimits:
     bridges = (
         network.name for _id, network in view.all(NETWORKS) if network.type == "bridge" and network.phase != "defined"
     )
-    return OffLimits(frozenset(addresses.union(own)), frozenset(bridges))
+    return OffLimits(frozenset(addresses.union(own)), frozenset(bridges), exits)
 
 
 def _records(view: View) -> dict[int, OverlayEndpoint]:
@@ -61,8 +62,8 @@ def _host(address: str) -> str:
     return address.rpartition(":")[0].strip("[]")
 
 
-async def publish(node: Node, wireguard: WireGuard) -> None:
-    """Update this member's record if the host has changed. Only that needs a quorum."""
+async def publish(node: Node, wireguard: WireGuard | None) -> None:
+    """Update this member's record if the host has changed. Only that needs a quorum. A witness has no `wireguard`."""
     key = str(node.member)
     member = node.store.view().get(MEMBERS, key)
     if member is None or not _is_member(node.store.view(), key):
@@ -92,9 +93,9 @@ def host_addresses() -> dict[str, int]:
     }
 
 
-def _inspect_host(host: str, wireguard: WireGuard) -> OverlayEndpoint:
+def _inspect_host(host: str, wireguard: WireGuard | None) -> OverlayEndpoint:
     """Return this member's record without its secret. The MTU is 0 if no link tells it. Blocks."""
     mtus = host_addresses()
     resolved = {str(ip_address(info[4][0])) for info in socket.getaddrinfo(host, None, type=socket.SOCK_DGRAM)}
     own = min(resolved, key=lambda address: (address not in mtus, ":" in address, address))
-    return OverlayEndpoint(own, mtus.get(own, 0), sorted({own, *mtus}), wireguard.public_key())
+    return OverlayEndpoint(own, mtus.get(own, 0), sorted({own, *mtus}), wireguard.public_key() if wireguard else "")

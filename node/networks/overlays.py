@@ -13,13 +13,13 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import netlink
 from lxdnode.drivers.network import acl, dnsmasq, firewall, interfaces, netlink_monitor
 from lxdnode.drivers.network.keys import is_set
-from lxdnode.drivers.network.overlay import layout, overlay, rules, spec
+from lxdnode.drivers.network.overlay import host_rules, layout, overlay, rules, spec
 from lxdnode.drivers.network.overlay.namespace import HOST, Namespace
 from lxdnode.drivers.network.overlay.overlay import Overlay
 from lxdnode.drivers.network.overlay.spec import Mesh, OffLimits, Policy, Spec
 from lxdnode.drivers.network.overlay.wireguard import WireGuard
 from lxdnode.node.errors import NotFound, error_message
-from lxdnode.node.members.records import CLUSTERS, MEMBERS
+from lxdnode.node.members.records import CLUSTERS, MEMBERS, is_witness
 from lxdnode.node.networks import acls, overlay_endpoints
 from lxdnode.node.networks.records import ENDPOINTS, NETWORKS, PORTS, Network, Port, port_key, ports_of
 from lxdnode.node.projects.records import qualify
@@ -36,6 +36,8 @@ _RETRY = 5.0
 """Seconds after which an overlay that has failed is built again."""
 _CHECK_PAUSE = 1.0
 """Seconds for which the kernel's notifications are coalesced."""
+_WITNESS_INTERVAL = 30.0
+"""Seconds between readings of a witness's addresses. It has no overlays, and so does not watch its interfaces."""
 _HOST_RULES = "host rules"
 
 
@@ -76,6 +78,7 @@ class Overlays:
         self._index = 0
         self._retry_at = 0.0
         self._own_addresses: Collection[str] = ()
+        self._exits = frozenset[int]()
         self._suspects: set[str] = set()
         """The IDs of the overlays in whose namespaces something has changed, and `_HOST_RULES`."""
         self._sync_wakeup = Wakeup()
@@ -85,8 +88,8 @@ class Overlays:
 
     def tasks(self, after: trio.Event) -> tuple[Task, ...]:
         """Return the background tasks, which begin when `after` is set."""
-        cluster = [MEMBERS.name, CLUSTERS.name, ENDPOINTS.name]
-        tables = [*cluster, SETTINGS.name, NETWORKS.name, PORTS.name]
+        cluster = [MEMBERS.name, CLUSTERS.name, ENDPOINTS.name, NETWORKS.name]
+        tables = [*cluster, SETTINGS.name, PORTS.name]
         return (
             Task("overlays", self._sync_all, after, tables=tables, wakeup=self._sync_wakeup),
             Task("overlay-endpoint", self._publish, after, tables=cluster, wakeup=self._publish_wakeup),
@@ -99,7 +102,7 @@ class Overlays:
         view = self._node.store.view()
         ids = [id for id, other in view.all(NETWORKS) if other.number == record.number]
         async with self._lock:
-            await self._read_own_addresses()
+            await self._read_interfaces()
             for id in set(ids) - self._tracked.keys():
                 self._forget(record.number)  # This server has joined a cluster, where the number means another network.
                 empty = Spec(record.number, record.vni, {}, Mesh(self._node.member, {}))
@@ -156,17 +159,22 @@ class Overlays:
             self.errors.pop(id, None)
             self._rewatch.set()
 
-    async def _read_own_addresses(self) -> None:
+    async def _read_interfaces(self) -> None:
         addresses = await trio.to_thread.run_sync(overlay_endpoints.host_addresses)
-        if addresses != self._own_addresses:
+        exits = await trio.to_thread.run_sync(host_rules.find_exits)
+        if (addresses, exits) != (self._own_addresses, self._exits):
+            self._exits = exits
             self._own_addresses = addresses
             self._sync_wakeup.set()
             self._publish_wakeup.set()
 
-    async def _publish(self) -> None:
-        if self._tracked:
+    async def _publish(self) -> float | None:
+        view = self._node.store.view()
+        is_guarded_witness = is_witness(view, self._node.member) and any(one.number for _id, one in view.all(NETWORKS))
+        if self._tracked or is_guarded_witness:
             async with self._publish_lock:
-                await overlay_endpoints.publish(self._node, self._wireguard)
+                await overlay_endpoints.publish(self._node, self._wireguard if self._tracked else None)
+        return _WITNESS_INTERVAL if is_guarded_witness else None
 
     # Following the database
 
@@ -190,7 +198,7 @@ class Overlays:
             return
         view = self._take_changes()
         mesh, mesh_error = await self._connect(overlay_endpoints.mesh_of(view, self._node.member))
-        off_limits = overlay_endpoints.off_limits(view, self._own_addresses)
+        off_limits = overlay_endpoints.off_limits(view, self._own_addresses, self._exits)
         for id in ids:
             record = view.get(NETWORKS, id)
             message = ""
@@ -323,7 +331,7 @@ class Overlays:
         suspects = self._suspects
         self._suspects = set()
         async with self._lock:
-            await self._read_own_addresses()
+            await self._read_interfaces()
             if not await self._wireguard.check():
                 self._sync_wakeup.set()
             links = await trio.to_thread.run_sync(netlink.host_interfaces)
@@ -359,7 +367,7 @@ def _policy(view: View, network: Network, own: Mapping[str, str]) -> Policy | No
         return None
     settings = {**network.config, **own}
     return Policy(
-        ingress=tuple(rule for one in applied for rule in one.ingress),
-        egress=tuple(rule for one in applied for rule in one.egress),
+        ingress=tuple(tuple(one.ingress) for one in applied),
+        egress=tuple(tuple(one.egress) for one in applied),
         defaults=tuple(sorted(item for item in settings.items() if item[0].startswith(f"{acl.KEY}."))),
     )

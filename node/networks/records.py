@@ -138,7 +138,7 @@ class OverlayEndpoint(Record, frozen=True):
     Attributes:
         address: The IP address of its cluster address, whose interface has the MTU `mtu`.
         addresses: All IP addresses of its host.
-        public_key: Its WireGuard key, in base64.
+        public_key: Its WireGuard key in base64, or "" for a witness, which has no tunnels.
         secret: The key from which the tags of its frames are derived. It is hidden from clients.
     """
 

@@ -198,7 +198,7 @@ class _Admission:
 
     def _check_acl(self, _group: str, id: str) -> None:
         if (new := self._tx.get(ACLS, id)) and (project := self._governed(new.project)):
-            network_restrictions.check_acl(project, new)
+            network_restrictions.check_acl(self._tx, project, self._before.get(ACLS, id), new)
 
     def _check_project(self, _group: str, id: str) -> None:
         """Check the contents of a project whose limits or restrictions have changed."""

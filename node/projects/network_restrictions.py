@@ -3,12 +3,14 @@
 The default project's networks are exempt, because only administrators can change them.
 """
 
+from collections import Counter
+
 import msgspec
 
 from lxdnode.drivers.config import split_list
 from lxdnode.drivers.network import acl
 from lxdnode.node.errors import Forbidden
-from lxdnode.node.networks.records import NETWORKS, Acl, Network
+from lxdnode.node.networks.records import ACLS, NETWORKS, Acl, Network
 from lxdnode.node.projects.keys import RESTRICTED_NETWORKS
 from lxdnode.node.projects.records import NETWORKS_FEATURE, Project
 from lxdnode.node.projects.restrictions import MAX_ACLS, allows_network, is_restricted
@@ -19,6 +21,8 @@ _MAX_DELETING = 20
 """Deleted overlays keep their numbers while a member is offline, so one project could use up all of them."""
 _MAX_RULES = 256
 _MAX_RULE_BYTES = 64 << 10
+_MAX_TOTALS = {"rules": 2048, "comma-separated lists": 512, "bytes": 512 << 10}
+"""For all ACLs of a project. Each list is an nftables set, and the time to load those is quadratic in their number."""
 
 
 def _applies(project: Project) -> bool:
@@ -64,11 +68,32 @@ def check_network(view: View, project: Project, network: Network) -> None:
         raise Forbidden(f"Too many ACLs on {subject}: use at most {MAX_ACLS}")
 
 
-def check_acl(project: Project, record: Acl) -> None:
-    """Raise Forbidden if a restricted project's ACL is too large."""
+def check_acl(view: View, project: Project, old: Acl | None, record: Acl) -> None:
+    """Raise Forbidden if a restricted project's ACL, which `view` has, is too large alone or with the others."""
+    if not _applies(project):
+        return
     rules = [*record.ingress, *record.egress]
-    if _applies(project) and (len(rules) > _MAX_RULES or len(msgspec.msgpack.encode(rules)) > _MAX_RULE_BYTES):
+    if len(rules) > _MAX_RULES or len(msgspec.msgpack.encode(rules)) > _MAX_RULE_BYTES:
         raise Forbidden(
             f'Network ACL "{record.name}" is too large for the restricted project "{project.name}": use at most '
             f"{_MAX_RULES} rules, of {_MAX_RULE_BYTES >> 10} KiB in all"
         )
+    if grown := _size(record) - _size(old or Acl()):
+        total = _size(*(one for _id, one in view.in_project(ACLS, project.name)))
+        for unit in grown:
+            if total[unit] > _MAX_TOTALS[unit]:
+                raise Forbidden(
+                    f'The network ACLs of the restricted project "{project.name}" can have at most '
+                    f"{_MAX_TOTALS[unit]} {unit} in all: remove some rules first"
+                )
+
+
+def _size(*acls: Acl) -> Counter[str]:
+    """Measure ACLs in the units of `_MAX_TOTALS`."""
+    size = Counter[str]()
+    for rule in (rule for one in acls for rule in (*one.ingress, *one.egress)):
+        fields = (rule.source, rule.destination, rule.source_port, rule.destination_port)
+        size["rules"] += 1
+        size["comma-separated lists"] += sum("," in field for field in fields)
+        size["bytes"] += len(msgspec.msgpack.encode(rule))
+    return size

@@ -1,11 +1,18 @@
 """An overlay's nftables table on the host, which masquerades its uplink and guards the hosts and the tunnel."""
 
+import socket
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from ipaddress import ip_interface
 
+from lxdnode.drivers.linux import netlink
 from lxdnode.drivers.network import firewall
 from lxdnode.drivers.network.firewall import FAMILY, Opening
 from lxdnode.drivers.network.overlay import layout
 from lxdnode.drivers.network.overlay.spec import OffLimits, Spec
+
+_GUEST_PREFIXES = ("veth", "vnet")
+"""How lxd-node, LXC, Docker, Podman and libvirt name the host ends of NICs. Any other bridge port may lead to a LAN."""
 
 
 def chains(spec: Spec, off_limits: OffLimits) -> dict[str, list[str]]:
@@ -40,6 +47,9 @@ def chains(spec: Spec, off_limits: OffLimits) -> dict[str, list[str]]:
             *(f'oifname "{name}" {FAMILY[version]} daddr {subnet} drop' for version, subnet in layout.INTERNAL.items()),
             "ct status dnat accept",  # Forwards are public. The namespace refuses those on the hosts' own addresses.
             *(f"{arriving} oifname {bridge} drop" for bridge in bridges),
+            f'oifname "{layout.HOST_PREFIX}*" accept',  # An external address.
+            *(f"{arriving} oif {index} accept" for index in sorted(off_limits.exits)),
+            *(f'{arriving} meta oifkind "{kind}" drop' for kind in ("bridge", "veth")),
         ],
         "outbound hook postrouting priority srcnat - 1": [
             rule
@@ -47,6 +57,25 @@ def chains(spec: Spec, off_limits: OffLimits) -> dict[str, list[str]]:
             for rule in firewall.source_nat(f"{arriving} {FAMILY[version]} saddr {spec.uplink.next_hop(version)}")
         ],
     }
+
+
+def find_exits() -> frozenset[int]:
+    """Return the indexes of the host's bridges and veth interfaces that lead to more than its guests. Blocks.
+
+    The rules list these instead of the others, so that a new guest is protected from its first moment.
+    """
+    exits = set()
+    for link in netlink.host_interfaces().values():
+        is_guest = link.name.startswith(_GUEST_PREFIXES)
+        own = [ip_interface(f"{one.address}/{one.netmask}") for one in link.addresses]
+        # A host that is itself a container has a veth interface. That of a routed NIC has no subnet.
+        is_hosts = any(not one.is_link_local and (one.network.num_addresses > 1 or not is_guest) for one in own)
+        if link.master and not is_guest:
+            exits.add(link.master)
+        elif link.peer and is_hosts and not link.name.startswith(layout.HOST_PREFIX):
+            with suppress(OSError):  # It was deleted meanwhile.
+                exits.add(socket.if_nametoindex(link.name))
+    return frozenset(exits)
 
 
 def address_matches(side: str, addresses: Iterable[str]) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import os
 import socket
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -107,7 +108,10 @@ async def _ensure_tunnels(namespace: Namespace, underlay: Namespace, spec: Spec,
         if wanted:
             hwaddr, local = wanted
             options = f"address {hwaddr} type vxlan id {vni} local {local} dstport {layout.VXLAN_PORT} nolearning"
-            await underlay.run("ip", "link", "add", name, "netns", str(namespace.path), *options.split())
+            # Not as arguments, which every user of the host can read. A batch cannot quote every path.
+            with namespace.path.open("rb") as target:
+                path = f"/proc/{os.getpid()}/fd/{target.fileno()}"
+                await underlay.batch("ip", [f"link add {name} netns {path} {options}"])
 
 
 def _host_addresses(spec: Spec) -> set[str]:

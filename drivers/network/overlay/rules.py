@@ -167,6 +167,9 @@ def _router_chains(spec: Spec, off_limits: OffLimits) -> Chains:
         ],
         ("inet", "crossing"): [
             "udp dport { 68, 546 } drop",
+            # After a change of the subnet, a known connection to an instance would lead outside, past NAT and checks.
+            f'oifname "{UPLINK}" ct status & (confirmed | snat | dnat) == confirmed drop',
+            f'oifname "{UPLINK}" iifname "{UPLINK}" ct status dnat drop',
             _REPLIES,
             f'iifname {{ "{BRIDGE}", "{TRANSIT}" }} oifname "{BRIDGE}" accept',
             f'iifname "{UPLINK}" oifname != "{UPLINK}" ct status dnat accept',
@@ -212,9 +215,29 @@ def _acl_chains(spec: Spec, active: Active, marks: Mapping[Policy, int]) -> Chai
 
 @lru_cache(maxsize=256)
 def _compile(log_prefix: str, policy: Policy) -> tuple[str, Chains]:
-    """Return a name for a policy, and its chains `ingress_NAME` and `egress_NAME`."""
-    name = hashlib.sha256(repr(policy).encode()).hexdigest()[:20]
-    return name, {
-        ("inet", f"{direction}_{name}"): list(acl.direction_rules(log_prefix, dict(policy.defaults), direction, rules))
-        for direction, rules in (("ingress", policy.ingress), ("egress", policy.egress))
-    }
+    """Return a name for a policy, and its chains: `ingress_NAME`, `egress_NAME` and those that they jump to."""
+    result: Chains = {}
+    own = {}
+    for direction, acls in (("ingress", policy.ingress), ("egress", policy.egress)):
+        parts = [_compile_action(log_prefix, direction, action, rules) for action in acl.ACTIONS for rules in acls]
+        shared = {name: rules for name, rules in parts if rules}
+        result |= {("inet", name): rules for name, rules in shared.items()}
+        default = acl.direction_rules(log_prefix, dict(policy.defaults), direction, ())
+        own[direction] = [*(f"jump {name}" for name in shared), *default]
+    name = _digest(own)
+    return name, result | {("inet", f"{direction}_{name}"): rules for direction, rules in own.items()}
+
+
+@lru_cache(maxsize=1024)
+def _compile_action(log_prefix: str, direction: str, action: str, rules: tuple[acl.Rule, ...]) -> tuple[str, list[str]]:
+    """Return the name and content of a chain with those rules of an ACL that have one action.
+
+    Policies share it, because a project could otherwise multiply its rules by giving each NIC another set of ACLs.
+    """
+    chosen = [rule for rule in rules if rule.action == action]
+    *lines, _default = acl.direction_rules(log_prefix, {}, direction, chosen)
+    return f"rules_{_digest(lines)}", lines
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:20]

@@ -138,16 +138,23 @@ class Port(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True)
 class Policy:
-    """The rules of a port's ACLs, and its `security.acls.default.*` keys as (key, value)."""
+    """The rules of each of a port's ACLs, and its `security.acls.default.*` keys as (key, value)."""
 
-    ingress: tuple[acl.Rule, ...]
-    egress: tuple[acl.Rule, ...]
+    ingress: tuple[tuple[acl.Rule, ...], ...]
+    egress: tuple[tuple[acl.Rule, ...], ...]
     defaults: tuple[tuple[str, str], ...]
 
 
 @dataclass(frozen=True)
 class OffLimits:
-    """What instances must not connect to: the IP addresses of all members, and the host's managed bridges."""
+    """What instances must not connect to.
+
+    Attributes:
+        addresses: The IP addresses of all members.
+        bridges: The names of the managed bridges.
+        exits: All other bridges and veth interfaces of the host are off limits too, except those with these indexes.
+    """
 
     addresses: frozenset[str] = frozenset()
     bridges: frozenset[str] = frozenset()
+    exits: frozenset[int] = frozenset()

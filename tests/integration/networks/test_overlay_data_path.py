@@ -287,7 +287,10 @@ def test_guests_of_other_networks_cannot_inject(
     nic = {"type": "nic", "name": "lan", "nictype": kind}
     proxy = {"type": "proxy", "bind": "instance", "listen": "udp:127.0.0.1:4789", "connect": "udp:10.94.0.2:4789"}
     device, setup = {
-        "bridged": (nic | {"parent": "lxdbr0"}, "ip address add 10.95.0.9/24 dev lan; ip route add default via 10.95.0.1"),
+        "bridged": (
+            nic | {"parent": "lxdbr0"},
+            "ip address add 10.95.0.9/24 dev lan; ip route add default via 10.95.0.1",
+        ),
         "macvlan": (nic | {"parent": "eth0"}, "ip address add 10.94.0.77/24 dev lan"),
         "routed": (nic | {"ipv4.address": "192.0.2.9"}, "true"),
         "proxy": (proxy, "ip link set lo up"),

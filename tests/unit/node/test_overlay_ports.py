@@ -1,14 +1,16 @@
 """The ports of overlays follow every change of a NIC, and projects have their own networks."""
 
 from collections.abc import Callable
-from itertools import count
+from itertools import combinations, count
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from lxdnode.drivers.network.acl import Rule
+from lxdnode.drivers.network.overlay import spec
 from lxdnode.drivers.network.overlay.layout import GATEWAY_HWADDR
+from lxdnode.drivers.network.overlay.rules import chains
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
@@ -258,6 +260,32 @@ def test_restricted_project_has_default_bounds(db: Database) -> None:
     rules = [Rule("allow", protocol="tcp", destination_port=str(port), state="enabled") for port in range(1, 258)]
     with pytest.raises(Forbidden, match="too large"):
         db.transact(lambda tx: acls.create(tx, Acl(name="big", project="p", ingress=rules)))
+
+
+def test_acls_of_a_restricted_project_are_bounded_together(db: Database) -> None:
+    rules = [Rule("allow", "::1,::3", f"::1,1::{number}", state="enabled") for number in range(256)]
+    db.transact(lambda tx: acls.create(tx, Acl(name="first", project="p", ingress=rules)))
+    second = Acl(name="second", project="p", egress=rules[:1])
+    with pytest.raises(Forbidden, match="512 comma-separated lists"):
+        db.transact(lambda tx: acls.create(tx, second))
+    db.transact(lambda tx: acls.replace(tx, Acl(name="first", project="p", ingress=rules[1:])))
+    db.transact(lambda tx: acls.create(tx, second))
+
+
+def test_combinations_of_acls_do_not_multiply_their_rules() -> None:
+    lists = [(Rule(action, "192.0.2.0/24"),) for action in ("allow", "reject", "drop")]
+    active = {
+        spec.Port(f"02:00:00:00:00:0{number}", 1, "a", f"10.0.1.{number}", ""): spec.Policy(pair, (), ())
+        for number, pair in enumerate(combinations(lists, 2))
+    }
+    built = chains(spec.Spec(1, 2, SUBNETS, spec.Mesh(1, {})), spec.OffLimits(), active)
+    assert str(built).count("192.0.2.0/24") == len(lists)
+    orders = {
+        tuple(built["inet", jump.split()[1]][0].split()[-1] for jump in rules[:-1])
+        for (_family, name), rules in built.items()
+        if name.startswith("ingress_")
+    }
+    assert orders == {("reject", "accept"), ("drop", "accept"), ("drop", "reject")}
 
 
 def test_restricted_project_cannot_weaken_the_acls_of_a_shared_network(db: Database) -> None:
