@@ -158,8 +158,9 @@ def _configure_router() -> None:
     off += [f"ipv6/conf/{{}}/{name}" for name in ("accept_ra", "accept_dad")]
     for interface in ("all", "default"):
         ports.write_sysctls(off, interface, "0")
-    on = ["ipv4/ip_forward", "ipv6/conf/all/forwarding", "ipv4/fwmark_reflect", "ipv6/fwmark_reflect"]
-    ports.write_sysctls(on, "", "1")
+    ports.write_sysctls(["ipv4/ip_forward", "ipv6/conf/all/forwarding"], "", "1")
+    # Another member would drop an error that comes from the uplink's address, which it has too.
+    ports.write_sysctls(["ipv4/icmp_errors_use_inbound_ifaddr"], "", "1")
 
 
 def _configure_host(spec: Spec) -> None:

@@ -28,6 +28,7 @@ _HOOKS = {
     "crossing": "filter hook forward priority -150",
     "leaving": "filter hook postrouting priority 0",
     "services": "filter hook input priority 0",
+    "answers": "route hook output priority -150",
     "acl_from": "filter hook forward priority 0",
     "acl_to": "filter hook forward priority 1",
     "outbound": "nat hook postrouting priority 100",
@@ -180,6 +181,8 @@ def _router_chains(spec: Spec, off_limits: OffLimits) -> Chains:
             *(f'iifname "{BRIDGE}" oifname "{UPLINK}" meta nfproto ipv{version} accept' for version in with_nat),
             "reject",
         ],
+        # The router's own resets and ICMP errors. `fwmark_reflect` would send those for the instance back too.
+        ("inet", "answers"): ["ct direction reply meta mark set ct mark"],
         ("inet", "outbound"): [f'oifname "{UPLINK}" masquerade'],
         # The mark would otherwise select among the host's routes for the tunnel.
         ("inet", "leaving"): ["meta mark set 0"],
