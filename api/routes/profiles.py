@@ -13,6 +13,7 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.profiles import Profile, ProfilePost, ProfilePut, ProfilesPost
 from lxdnode.node.errors import NotFound, error_context
 from lxdnode.node.instances import cloud_init
+from lxdnode.node.networks.records import is_on_overlay
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.profiles.records import Profile as Record
@@ -112,7 +113,9 @@ async def _change(request: ApiRequest, content: Content) -> Response:
     def change(tx: Tx) -> tuple[str, list[str]]:
         record = _find(tx, project, name)
         request.check_etag(_etag(record))
-        id = profile_db.replace(tx, project, name, *content(record, body))
+        description, config, devices = content(record, body)
+        added = {key: _attached(tx, project, device) for key, device in devices.items() if key not in record.devices}
+        id = profile_db.replace(tx, project, name, description, config, devices | added)
         affected = cloud_init.affected_by_profile(tx, id, record)
         cloud_init.renew(tx, affected[: cloud_init.BATCH])
         return id, affected
@@ -127,6 +130,15 @@ async def _change(request: ApiRequest, content: Content) -> Response:
             )
     await request.services.containers.profile_changes.apply_everywhere(id)
     return empty()
+
+
+def _attached(view: View, project: str, device: dict[str, str]) -> dict[str, str]:
+    """Correct a NIC from `lxc network attach-profile`, which in version 5.0 takes an overlay for a host interface."""
+    parent = device.get("parent", "")
+    common = {key: value for key, value in device.items() if key in ("type", "name")}
+    corrected = common | {"network": parent}
+    is_from_lxc = device == common | {"nictype": "macvlan", "parent": parent}
+    return corrected if is_from_lxc and is_on_overlay(view, corrected, project) else device
 
 
 def _find(view: View, project: str, name: str) -> Record:
