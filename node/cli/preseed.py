@@ -17,6 +17,7 @@ _ENTRY_FIELDS = {
     "networks": _COMMON_FIELDS | {"type", "managed", "status", "locations"},
     "storage_pools": _COMMON_FIELDS | {"driver", "status", "locations"},
     "projects": _COMMON_FIELDS,
+    "placement_groups": _COMMON_FIELDS,
     "profiles": _COMMON_FIELDS | {"devices"},
 }
 """The fields of each list section's entries. Read-only ones are ignored, so that the output of `lxc ... show` works."""
@@ -26,20 +27,26 @@ _CLUSTER_FIELDS = {
 }
 _MEMBER_CONFIG_FIELDS = {"entity", "name", "key", "value", "description"}
 _DUMPED_FIELDS = ("name", "description", "type", "driver", "config", "devices", "ingress", "egress")
-_FEATURES = {"network_acls": "features.networks", "networks": "features.networks", "profiles": "features.profiles"}
-"""The sections whose entries can belong to a project, if that has the feature."""
+_FEATURES = {
+    "network_acls": "features.networks",
+    "networks": "features.networks",
+    "profiles": "features.profiles",
+    "placement_groups": None,
+}
+"""The sections whose entries can belong to a project, with the feature that it needs for that."""
 
 
 def dump(client: Client) -> Preseed:
-    """Return the server's configuration, managed networks, ACLs, storage pools, projects and profiles as a preseed."""
+    """Return the configuration, managed networks, ACLs, pools, projects, placement groups and profiles as a preseed."""
     preseed: Preseed = {"config": _without_hidden(client.request("GET", "/1.0")["config"])}
     preseed |= {section: _dump_section(client, section, "default") for section in _ENTRY_FIELDS}
     for project in preseed["projects"]:
         for section, feature in _FEATURES.items():
-            if (name := project["name"]) != "default" and is_true(project["config"].get(feature)):
+            if (name := project["name"]) != "default" and (not feature or is_true(project["config"].get(feature))):
                 preseed[section] += [item | {"project": name} for item in _dump_section(client, section, name)]
-    if not preseed["network_acls"]:  # LXD has no such section.
-        del preseed["network_acls"]
+    for section in ("network_acls", "placement_groups"):  # LXD has no such sections.
+        if not preseed[section]:
+            del preseed[section]
     return preseed
 
 
@@ -72,6 +79,8 @@ def apply(client: Client, preseed: Preseed) -> None:
         for item in preseed.get("projects") or []:
             _apply_object(client, "/1.0/projects", item, undo)
         _apply_networks(client, preseed, undo, are_shared=False)
+        for item in preseed.get("placement_groups") or []:
+            _apply_object(client, "/1.0/placement-groups", item, undo)
         for item in preseed.get("profiles") or []:
             _apply_object(client, "/1.0/profiles", item, undo)
         _apply_cluster(client, preseed.get("cluster") or {})
@@ -106,7 +115,7 @@ def _entry_problems(section: str, item: object) -> Iterator[str]:
     entry = f'entry "{item["name"]}" of section "{section}"'
     yield from _unknown_fields(entry, item, _ENTRY_FIELDS[section])
     if section not in _FEATURES and (item.get("project") or "default") != "default":
-        yield f'{entry} is in project "{item["project"]}", but only profiles, networks and ACLs belong to a project'
+        yield f'{entry} is in project "{item["project"]}", but the entries of this section belong to no project'
     config, devices = item.get("config") or {}, item.get("devices") or {}
     if not isinstance(devices, dict) or not all(isinstance(device, dict) for device in devices.values()):
         yield f'{entry} must have a map of maps as "devices"'
