@@ -118,7 +118,7 @@ class PreviousDatabase:
             instance = snapshot_db.as_container(self.view, id, snapshot_db.find(self.view, id, snapshot)[1])
         if self.is_stale and (instance.container.ephemeral or privileged_settings_of_container(self.view, instance)):
             return None
-        return OrphanMetadata(backup_format.to_backup_instance(instance), f"as in {self.name}", id)
+        return OrphanMetadata(backup_format.to_backup_instance(self.view, instance), f"as in {self.name}", id)
 
 
 def previous_databases(directory: Path) -> Iterator[PreviousDatabase]:

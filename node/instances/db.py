@@ -97,6 +97,8 @@ class InstanceSpec:
         source_config: Configuration and devices of the source container. Unsupported keys in it, such as those of a
             newer server, are preserved.
         is_adopted: The container's volume is already here, so its configuration may exceed the bounds.
+        is_restored: It comes from a backup or an orphaned volume, so it may break its placement group.
+        overlay_addresses: The IP addresses that its NICs on overlays get if they are free, by device.
     """
 
     name: str
@@ -114,6 +116,8 @@ class InstanceSpec:
     project: str = DEFAULT_PROJECT
     is_adopted: bool = False
     type: str = CONTAINER
+    is_restored: bool = False
+    overlay_addresses: Mapping[str, list[str]] = field(default_factory=dict)
 
 
 def url(project: str, name: str) -> str:
@@ -197,6 +201,10 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
     tx.put(CONTAINERS, id, container)
     tx.put(STATUS, id, Status(volatile=volatile_keys))
     _update_references(tx, id, set(), _references(tx, container))
+    if wanted.is_restored:
+        tx.restored.add(id)
+    if wanted.overlay_addresses:
+        ports.prefer(tx, id, wanted.overlay_addresses)
     if wanted.source_config == validation.EMPTY_LOCAL_CONFIG:  # A backup or a replica must be restorable anywhere.
         failover_policy.check(tx, id)
     return container

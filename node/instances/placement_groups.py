@@ -139,7 +139,7 @@ def update_memberships(tx: Tx) -> None:
         old, new = (_named_by_instance(view, id) for view in (tx.peek, tx.preview()))
         if old != new:
             _change_group(tx, CONTAINERS.reference(id), old, new)
-            if new:
+            if new and id not in tx.restored:
                 joined.setdefault(new, []).append(id)
     for (project, name), ids in () if tx.is_mandatory else joined.items():
         _check_joined(tx, tx.get_by_name(PLACEMENT_GROUPS, name, project)[1], ids)

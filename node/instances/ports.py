@@ -4,7 +4,7 @@
 profile or a subnet affects more ports than fit into a transaction, all are validated and the leader writes the rest.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
 import msgspec
@@ -81,6 +81,17 @@ def require_all(tx: Tx, id: str) -> None:
     """Give each of an instance's NICs on overlays a port, before they are attached. Raises like `update_affected`."""
     if _has_overlays(tx.peek):
         _update(tx, id, lambda *_: True)
+
+
+def prefer(tx: Tx, id: str, addresses: Mapping[str, list[str]]) -> None:
+    """Have a new instance's NICs get back the IP addresses in its backup, which forwards and ACLs may name."""
+    released = [
+        entry
+        for device, network in _overlays(tx, expand(tx, id)).items()
+        for entry in port_addresses.as_released(Port(network=network, device=device), addresses.get(device, []))
+    ]
+    if released:
+        tx.put(PORT_INDEX, id, PortIndex(released=released))
 
 
 def check_new_macs(view: View, id: str, given: dict[str, str]) -> None:

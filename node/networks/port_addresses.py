@@ -5,6 +5,7 @@ instance the address of one that was just deleted, while neighbours and forwards
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from ipaddress import IPv6Network, ip_address, ip_interface
 from itertools import chain
 
@@ -53,6 +54,13 @@ def check_free(view: View, port: Port, kind: str, address: str) -> None:
 def dynamic_addresses(ports: Iterable[Port]) -> set[str]:
     """Return the IP addresses that were chosen for ports, in the form of `PortIndex.released`."""
     return {_prefix(port) + address for port in ports for address in port.addresses if address not in port.static}
+
+
+def as_released(port: Port, addresses: list[str]) -> Iterator[str]:
+    """Yield a port's untrusted former IP addresses in the form of `PortIndex.released`, without invalid ones."""
+    for text in addresses[: len(IP_FILTERS)]:
+        with suppress(ValueError):
+            yield _prefix(port) + str(ip_address(text.partition("%")[0]))
 
 
 def assign(tx: Tx, port: Port, nic: Mapping[str, str], previous: Port | None, released: list[str]) -> Port:

@@ -261,6 +261,8 @@ class Tx(View):
         """Whether this records what has happened on a host, so that budgets and address checks must not refuse it."""
         self.generated: set[str] = set()
         """The MAC addresses that this transaction has chosen at random. They need no search for conflicts."""
+        self.restored: set[str] = set()
+        """The IDs of the instances that this transaction creates from backups, perhaps on the only member left."""
         self._expects: dict[tuple[str, ...], Expect | ExpectGroup] = {}
         self._writes: dict[tuple[str, str, str], bytes | None] = {}
         # The same writes, indexed by group: a recovery makes very many.

@@ -18,6 +18,7 @@ from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import Devices, Expanded, Snapshot
+from lxdnode.node.networks.records import ports_of
 from lxdnode.node.profiles import bounds
 from lxdnode.node.storage.records import Pool
 from lxdnode.node.store.tables import View
@@ -43,7 +44,11 @@ class BackupVolume(msgspec.Struct):
 
 
 class BackupInstance(msgspec.Struct):
-    """A container or snapshot entry in `backup.yaml`. Only the last component of a snapshot's name is used."""
+    """A container or snapshot entry in `backup.yaml`. Only the last component of a snapshot's name is used.
+
+    Attributes:
+        overlay_addresses: The IP addresses of a container's NICs on overlays, by device. LXD ignores this field.
+    """
 
     name: str = ""
     architecture: str = ""
@@ -56,9 +61,10 @@ class BackupInstance(msgspec.Struct):
     last_used_at: datetime = datetime(1970, 1, 1, tzinfo=UTC)
     stateful: bool = False
     expires_at: datetime = datetime(1970, 1, 1, tzinfo=UTC)
+    overlay_addresses: dict[str, list[str]] = {}
 
 
-def to_backup_instance(instance: Expanded) -> BackupInstance:
+def to_backup_instance(view: View, instance: Expanded) -> BackupInstance:
     """Convert a container or snapshot to its `backup.yaml` entry."""
     return BackupInstance(
         name=instance.name,
@@ -71,7 +77,12 @@ def to_backup_instance(instance: Expanded) -> BackupInstance:
         created_at=to_datetime(instance.container.created_at),
         last_used_at=to_datetime(instance.status.last_used_at),
         stateful=instance.status.stateful,
+        overlay_addresses=_overlay_addresses(view, instance),
     )
+
+
+def _overlay_addresses(view: View, instance: Expanded) -> dict[str, list[str]]:
+    return {device: port.addresses for device, port in ports_of(view, instance.id).items()}
 
 
 class BackupConfig(msgspec.Struct):
@@ -198,7 +209,7 @@ async def write_config(view: View, instance: Expanded, snapshots: list[Snapshot]
 
 def _describe(view: View, instance: Expanded, snapshots: list[Snapshot], pool: Pool, location: str) -> dict[str, Any]:
     return {
-        "container": _container(instance, location),
+        "container": _container(view, instance, location),
         "snapshots": list(_snapshots(view, instance.id, snapshots)),
         "pool": _pool(pool),
         "volume": _volume(instance.name, instance.container.volume, instance.container.volume_description, location),
@@ -230,8 +241,10 @@ def _common_fields(instance: Expanded) -> dict[str, Any]:
     }
 
 
-def _container(instance: Expanded, location: str) -> dict[str, Any]:
+def _container(view: View, instance: Expanded, location: str) -> dict[str, Any]:
     state = {"status": "Stopped", "status_code": 102, "location": location, "type": "container"}
+    if addresses := _overlay_addresses(view, instance):
+        state["overlay_addresses"] = addresses
     return {"name": instance.name, **_common_fields(instance), **state}
 
 

@@ -298,6 +298,8 @@ def spec_from_backup(project: str, name: str, saved: BackupInstance, pool: str) 
         trigger=saved.config.get("volatile.apply_template", ""),
         created_at=saved.created_at.timestamp(),
         source_config=(saved.config, saved.devices),
+        is_restored=True,
+        overlay_addresses=saved.overlay_addresses,
     )
 
 
@@ -307,12 +309,12 @@ def _with_volume(snapshot: Snapshot, description: BackupConfig) -> Snapshot:
 
 
 def _with_new_name(container: instance_db.InstanceSpec, name: str) -> instance_db.InstanceSpec:
-    """Return a container specification with a new name and without its UUID and volatile MAC addresses.
+    """Return a container specification with a new name and without its UUID and generated addresses.
 
     They are dropped because the original container may still exist.
     """
     config = {key: value for key, value in container.config.items() if key != UUID and not _HWADDR_KEY.fullmatch(key)}
-    return replace(container, name=name, config=config)
+    return replace(container, name=name, config=config, overlay_addresses={})
 
 
 def _override_root_pool(view: View, container: instance_db.InstanceSpec, pool: str) -> Devices:

@@ -21,6 +21,7 @@ from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.backups import format as backup_format
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STATUS, Instance, expand, local_containers
 from lxdnode.node.members.db import name_of
+from lxdnode.node.networks.records import PORTS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.state import Node
 from lxdnode.node.storage import recovery_files, snapshots_db, volumes_db
@@ -43,7 +44,7 @@ _DELAY = 0.5
 """Seconds between a change and the write, so that a sequence such as create and start causes only one."""
 _SLOT_TIMEOUT = 0.05
 """Seconds after which the next job starts although the previous one still runs, for example waiting for a lock."""
-_TABLES = (CONTAINERS, STATUS, SNAPSHOTS, PROFILES, POOLS, VOLUMES, VOLUME_SNAPSHOTS)
+_TABLES = (CONTAINERS, STATUS, SNAPSHOTS, PORTS, PROFILES, POOLS, VOLUMES, VOLUME_SNAPSHOTS)
 _Job = tuple[Callable[[str], Awaitable[None]], str]
 """A function that writes recovery files, and the ID of its container or pool."""
 _Records = dict[HostVolume, tuple[Volume, VolumeSnapshot | None]]
@@ -95,6 +96,8 @@ class RecoveryWriter:
         view, containers = self._node.store.view(), []
         if table in (CONTAINERS.name, STATUS.name, SNAPSHOTS.name):
             containers = [group or id]
+        elif table == PORTS.name:
+            containers = [id.partition("/")[0]]
         elif table == PROFILES.name and view.users(PROFILES.reference(id)):
             containers = [key for key, record in local_containers(self._node.log).items() if id in record.profiles]
         elif table == POOLS.name:  # The pool may have been unavailable until now.
