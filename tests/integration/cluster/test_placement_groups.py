@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.harness import failover
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
@@ -87,6 +88,28 @@ def test_group_must_exist_in_the_project_and_stays_while_it_is_used(api: Daemon)
     api.lxc("profile", "unset", "default", "placement.group", "--project=shop")
     api.delete(f"{GROUP}?project=shop")
     api.lxc("project", "delete", "shop")
+
+
+def test_backups_of_a_strict_group_can_be_restored_on_one_member(api: Daemon, tmp_path: Path) -> None:
+    api.lxc("init", "--empty", "a", "--target=m1", JOIN)
+    api.lxc("init", "--empty", "b", "--target=m2", JOIN)
+    api.lxc("export", "a", f"{tmp_path}/a.tar.gz")
+    api.lxc("delete", "a")
+    api.lxc("import", f"{tmp_path}/a.tar.gz")
+    assert locations(api) == {"m2": 2}
+
+
+def test_dumped_preseed_creates_groups_before_their_profiles(api: Daemon) -> None:
+    profile = "/1.0/profiles/grouped"
+    api.post("/1.0/profiles", {"name": "grouped", "config": {"placement.group": "web"}})
+    before = api.get(GROUP)
+    dumped = yaml.safe_load(api.command("init", "--dump").stdout)
+    api.delete(profile)
+    api.delete(GROUP)
+    preseed = {section: dumped[section] for section in ("profiles", "placement_groups")}
+    api.command("init", "--preseed", stdin=json.dumps(preseed).encode())
+    assert api.get(GROUP) == before
+    api.delete(profile)
 
 
 def test_evacuation_keeps_a_compact_group_together(api: Daemon) -> None:

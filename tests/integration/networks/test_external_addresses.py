@@ -96,6 +96,9 @@ class Site:
         within(20, "the fence knows what is leased", lambda: bool(fence.addresses()) == bool(threshold))
         return self.cluster[3]
 
+    def doctor(self) -> str:
+        return self.api.command("doctor", check=False).stdout.decode()
+
     def wait_answering(self, address: str, *members: str) -> None:
         within(40, f"{members} answer for {address}", lambda: self.outside.answering(address) == set(members))
 
@@ -190,6 +193,28 @@ def test_connection_does_not_hang_after_a_move_from_or_to_its_instance(site: Sit
         for end in (near, far):
             events.register(end, select.POLLIN)
         within(20, "the data arrives, or the client is reset", lambda: events.poll(0))
+
+
+def test_guest_with_an_outdated_mtu_can_reply_through_another_member(site: Site) -> None:
+    site.api.lxc("network", "set", "front", "bridge.mtu=1300")
+    try:
+        for address in PUBLIC.values():
+            move(site.api, address, "m3")
+            assert site.seen_source(address)
+    finally:
+        site.api.lxc("network", "unset", "front", "bridge.mtu")
+
+
+def test_rejection_by_an_acl_reaches_the_client_through_another_member(site: Site) -> None:
+    site.api.post("/1.0/network-acls", {"name": "closed"})
+    site.api.lxc("network", "set", "front", "security.acls=closed")
+    try:
+        for address in PUBLIC.values():
+            move(site.api, address, "m3")
+            with pytest.raises(ConnectionRefusedError), site.connection(address):
+                pass
+    finally:
+        site.api.lxc("network", "unset", "front", "security.acls")
 
 
 def test_removed_port_resets_its_connections_and_deletion_withdraws_the_address(site: Site) -> None:
@@ -323,8 +348,10 @@ def test_failover_list_names_the_addresses_that_would_stay(site: Site) -> None:
     assert "eth2" not in listed
     failover.set_threshold(site.api, failover.PATIENT)
     within(30, "the forward would follow", lambda: "10.94.0.103" not in str(failover.status(site.api, "db")))
-    site.api.delete(f"{FORWARDS}/10.94.0.103")
+    assert "leads to" not in site.doctor()
     site.api.lxc("delete", "db")
+    within(30, "doctor misses the instance", lambda: "10.94.0.103 leads to 10.96.0.50" in site.doctor())
+    site.api.delete(f"{FORWARDS}/10.94.0.103")
 
 
 @pytest.mark.parametrize("threshold", [0, failover.PATIENT])
@@ -380,7 +407,7 @@ def test_without_failover_a_dead_holder_needs_force_and_does_not_take_the_addres
     holder = site.hold_on_m3(0)
     failover.power_off(holder)
     assert "m3 does not respond" in wait_status(site.api, PUBLIC[4], "Down")["message"]
-    assert f"External address {PUBLIC[4]}" in site.api.command("doctor", check=False).stdout.decode()
+    within(30, "doctor reports it", lambda: f"External address {PUBLIC[4]}" in site.doctor())
     within(20, "the metric", lambda: scrape(site.cluster.leader()).value(UP_METRIC, address=PUBLIC[4]) == 0)
 
     def moved(*options: str) -> str:
@@ -418,6 +445,7 @@ def test_removed_member_hands_its_addresses_over_and_holds_its_own_when_standalo
         assert site.seen_source(address)
     alone = site.cluster[3]
     within(30, "m3 is standalone", lambda: not alone.get("/1.0/cluster")["enabled"])
+    within(30, "its overlays are gone", lambda: not any(alone.directory.glob("overlays/[0-9]*")))
     alone.lxc("network", "create", "front", "--type=overlay", "ipv4.address=10.96.0.1/24")
     alone.lxc("network", "forward", "create", "front", "10.94.0.104")
     site.wait_answering("10.94.0.104", "m3")

@@ -493,11 +493,13 @@ def test_traffic_needs_no_daemon_and_a_restart_changes_nothing(cluster: Cluster,
     ("match", "advice"), [("", "Allow UDP port 4789"), ("meta length gt 1400", "carry 1500 bytes")]
 )
 def test_doctor_tests_the_tunnels(cluster: Cluster, site: Site, match: str, advice: str) -> None:
+    def blames_only_m3() -> bool:
+        found = _findings(cluster[1])
+        return advice in found and "member m3" in found and "member m2" not in found
+
     chain = f"chain input {{ type filter hook input priority 0; udp dport 4789 {match} drop; }};"
     with station_of(cluster[3].host).changed(f"nft 'table inet fault {{ {chain} }}'", "nft delete table inet fault"):
-        found = within(2 * PATIENCE, advice, lambda: advice in (text := _findings(cluster[1])) and text)
-    assert "member m3" in found
-    assert "member m2" not in found
+        within(2 * PATIENCE, advice, blames_only_m3)
 
 
 @contextmanager

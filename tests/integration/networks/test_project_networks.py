@@ -137,3 +137,19 @@ def test_reverted_subnet_change_restores_addresses(cluster: Cluster) -> None:
     (entry,) = (one for one in entries if one["revertible"])
     cluster[1].post(f"/1.0/history/{entry['id']}/revert", {})
     assert leases(cluster, "blue") == before
+
+
+def test_restored_backup_has_its_former_address(cluster: Cluster, tmp_path: Path) -> None:
+    create(cluster[1], "red", "a", target="m1")
+    before = leases(cluster, "red")
+    for command in (f"export a {tmp_path}/a.tar.gz", "delete a", f"import {tmp_path}/a.tar.gz"):
+        lxc(cluster[1], "red", command)
+    assert leases(cluster, "red") == before
+
+
+def test_lxc_attaches_an_overlay_to_a_profile(cluster: Cluster) -> None:
+    for command in ("profile create extra", "network attach-profile lxdbr0 extra lan eth1"):
+        lxc(cluster[1], "red", command)
+    assert cluster[1].get("/1.0/profiles/extra?project=red")["devices"] == {"lan": NIC | {"name": "eth1"}}
+    for command in ("network detach-profile lxdbr0 extra", "profile delete extra"):
+        lxc(cluster[1], "red", command)

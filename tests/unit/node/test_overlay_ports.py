@@ -308,3 +308,10 @@ def test_older_member_blocks_what_it_would_misread(change: Callable[[Tx], object
     tx.put(MEMBERS, "1", Member(number=1, name="old", level=OLDEST_SCHEMA_VERSION))
     with pytest.raises(Invalid, match="upgrade old"):
         change(tx)
+
+
+@pytest.mark.parametrize("saved", ["10.0.0.2", "10.0.0.1", "10.9.0.7", "fd00::7%a b", "nonsense"])
+def test_backup_gets_another_address_if_its_own_is_unusable(db: Database, saved: str) -> None:
+    db.create("a", devices=nic())
+    db.create("b", devices=nic(), overlay_addresses={"eth0": [saved], "gone": ["10.0.0.9"]})
+    assert db.port("b").ipv4 == "10.0.0.3"
