@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from lxdnode.drivers.network import firewall
+from lxdnode.drivers.network.overlay.layout import HOST_PREFIX
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _GET_INFO, _GET_ENTRIES = 64, 65
@@ -43,14 +44,16 @@ def suggested_commands(network: str, config: firewall.Needs) -> str:
 def _commands(network: str, config: firewall.Needs, version: int) -> Iterator[str]:
     tool = _FAMILIES[version][-1]
     rules, policies = _read(version)
-    if network.encode() + b"\0" in rules:
+    # One rule covers the overlays that tenants create later.
+    pattern = f"{HOST_PREFIX}+" if network.startswith(HOST_PREFIX) else network
+    if any(name.encode() + b"\0" in rules for name in (network, pattern)):
         return
     for hook in _HOOKS:
         needed = [match for label, match in firewall.required_matches(network, config, hook) if label == version]
         if needed and policies.get(hook) == _DROP:
             sides = dict.fromkeys(match.split()[0] for match in needed)
             yield from (
-                f"{tool} -I {hook.upper()} {_SIDES[side]} {network} -j ACCEPT" for side in sides if side in _SIDES
+                f"{tool} -I {hook.upper()} {_SIDES[side]} {pattern} -j ACCEPT" for side in sides if side in _SIDES
             )
             ports = dict.fromkeys(match.split()[-1] for match in needed if match.split()[0] not in _SIDES)  # Tunnels.
             yield from (f"{tool} -I {hook.upper()} -p udp --dport {port} -j ACCEPT" for port in ports)

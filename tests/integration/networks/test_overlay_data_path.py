@@ -462,6 +462,16 @@ def test_damage_is_repaired(cluster: Cluster, site: Site) -> None:
     _expect_name(site.there, "here.lxd", site.here.ipv4)
 
 
+def test_advice_for_iptables_legacy_covers_all_overlays(cluster: Cluster, site: Site) -> None:
+    host = station_of(cluster[2].host)
+    with host.changed("iptables-legacy -P FORWARD DROP", "iptables-legacy -P FORWARD ACCEPT; iptables-legacy -F"):
+        advice = within(PATIENCE, "doctor advises", lambda: _findings(cluster[2]).partition("Run: ")[2])
+        host.run(advice.splitlines()[0])
+        for guest in (site.there, site.stranger):
+            expect_exchange(guest, site.outside)
+        within(PATIENCE, "doctor finds nothing", lambda: not _findings(cluster[2]))
+
+
 def test_traffic_needs_no_daemon_and_a_restart_changes_nothing(cluster: Cluster, site: Site) -> None:
     def state() -> list[str]:
         listed = _router(cluster[1]).run(
