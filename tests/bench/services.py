@@ -130,7 +130,8 @@ def _ports(cluster: Cluster, rounds: int) -> Iterator[Row]:
 def _add_nic(api: Daemon) -> float:
     """Return the seconds from adding a NIC to a running guest until it has a lease and reaches another member."""
     lease = r"$(udhcpc -i eth1 -nq -T 1 -s /bin/true 2>&1 | sed -n 's/.*lease of \([0-9.]*\).*/\1/p')"
-    script = f"ip link set eth1 up && ip address add {lease}/16 dev eth1 && ping -c1 -W5 10.81.0.2"
+    reply = "ping -i 0.01 -w 10 10.81.0.2 | grep -q 'bytes from'"
+    script = f"ip link set eth1 up && ip address add {lease}/16 dev eth1 && {reply}"
     started = time.monotonic()
     api.patch("/1.0/instances/probe", {"devices": {"eth1": {"type": "nic", "network": "large", "name": "eth1"}}})
     api.lxc("exec", "probe", "--", "sh", "-c", script)
