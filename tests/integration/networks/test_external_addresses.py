@@ -195,6 +195,7 @@ def test_connection_does_not_hang_after_a_move_from_or_to_its_instance(site: Sit
         within(20, "the data arrives, or the client is reset", lambda: events.poll(0))
 
 
+@pytest.mark.lab
 def test_guest_with_an_outdated_mtu_can_reply_through_another_member(site: Site) -> None:
     site.api.lxc("network", "set", "front", "bridge.mtu=1300")
     try:
@@ -205,6 +206,7 @@ def test_guest_with_an_outdated_mtu_can_reply_through_another_member(site: Site)
         site.api.lxc("network", "unset", "front", "bridge.mtu")
 
 
+@pytest.mark.lab
 def test_rejection_by_an_acl_reaches_the_client_through_another_member(site: Site) -> None:
     site.api.post("/1.0/network-acls", {"name": "closed"})
     site.api.lxc("network", "set", "front", "security.acls=closed")
