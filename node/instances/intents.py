@@ -14,7 +14,7 @@ import msgspec
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances.availability.records import VolumeRef
 from lxdnode.node.instances.records import CONTAINERS, Instance, expand
-from lxdnode.node.local_state import LocalState, N, StateKind
+from lxdnode.node.local_state import LocalState, N, StateKind, log_recovery_errors
 from lxdnode.node.state import Node
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import View
@@ -237,6 +237,14 @@ def has_replicated_move(local_state: LocalState, id: str) -> bool:
     """Return whether a move is using this member's replica or parent copies of a container."""
     intent = local_state.get(MOVES, id)
     return intent is not None and intent.is_replicated
+
+
+def departures(local_state: LocalState) -> set[str]:
+    """Return the IDs of the containers whose move away from this member has begun, and has not been cleaned up."""
+    ids = set[str]()
+    with log_recovery_errors():  # The records may be unreadable.
+        ids.update(id for id, intent in local_state.all(MOVES) if intent.side == "send")
+    return ids
 
 
 def is_receiving(node: Node) -> bool:

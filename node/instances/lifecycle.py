@@ -24,7 +24,7 @@ from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.interface import Drivers
 from lxdnode.node.instances.held_allocations import HeldAllocations
 from lxdnode.node.instances.inflight import Transfers
-from lxdnode.node.instances.intents import check_no_pending_intent
+from lxdnode.node.instances.intents import check_no_pending_intent, current
 from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.instances.renames import Renames
@@ -598,7 +598,7 @@ class Lifecycle:
         """Lock a container for a short operation, waiting for the current holder to finish.
 
         Raises:
-            NodeError: A long operation still holds the lock after `_LOCK_TIMEOUT` seconds.
+            NodeError: A long operation still holds the lock after `_LOCK_TIMEOUT` seconds, or a move came first.
         """
         async with AsyncExitStack() as stack:
             while True:
@@ -607,6 +607,8 @@ class Lifecycle:
                     break
                 if (holder := self._node.locks.holder(id)) and holder.is_long:
                     raise instance_busy(holder.text)
+            if current(self._node, id).phase == "moving":
+                raise instance_busy("move")
             yield
 
     def check_not_failing_over(self, id: str) -> None:

@@ -20,6 +20,7 @@ from lxdnode.node.instances.failover import db as failover_db
 from lxdnode.node.instances.failover.manager import Failover
 from lxdnode.node.instances.intents import (
     containers_with_intents,
+    departures,
     drop_orphaned_intents,
     drop_taken_over_intents,
 )
@@ -103,8 +104,9 @@ class InstanceManager:
                 await recorded.wait()
             if began_alone:
                 await takeover.report_stopped()
+            leaving = departures(self._node.local_state)  # Recovery deletes their records.
             await self._recover(nursery)
-            interrupted = self.evacuations.interrupted_moves()  # Before new moves can begin.
+            interrupted = self.evacuations.interrupted_moves(leaving)  # Before new moves can begin.
             task_status.started()
             self.boot.may_start.set()
             await self.boot.start_containers(

@@ -93,6 +93,16 @@ class BackupRecords(Generic[B]):
             tx.delete(self.table, id, owner)
 
 
+def volume_backups_on(view: View, member: int) -> list[tuple[str, str, VolumeBackup]]:
+    """Return (volume ID, backup ID, record) for the backups that a member stores. Their volumes may have left."""
+    return [
+        (volume, id, backup)
+        for volume in sorted(view.state.groups(VOLUME_BACKUPS.name))
+        for id, backup in view.all(VOLUME_BACKUPS, volume)
+        if backup.member == member
+    ]
+
+
 def _get_instance(view: View, id: str) -> Instance:
     if (instance := view.get(CONTAINERS, id)) is None:
         raise NotFound

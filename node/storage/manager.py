@@ -24,7 +24,7 @@ from lxdnode.node.projects import limits
 from lxdnode.node.projects.records import qualify, split_qualified
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
-from lxdnode.node.storage import transfer, volumes_db
+from lxdnode.node.storage import backup_db, transfer, volumes_db
 from lxdnode.node.storage.daemon_storage import DaemonStorage
 from lxdnode.node.storage.image_volumes import ImageVolumes
 from lxdnode.node.storage.import_checks import CheckpointValidator
@@ -103,14 +103,22 @@ class Storage(Pools):
         )
 
     def check_removable(self, view: View, number: int) -> None:
-        """Raise NodeError if a member still has custom volumes, which would be lost by removing it."""
+        """Raise NodeError if a member still has custom volumes or their backups, which would be lost by removing it."""
         if names := self.custom_volumes(view, number):
             raise NodeError(f"node still has the following custom volumes: {', '.join(names)}")
+        backups = backup_db.volume_backups_on(view, number)
+        names = [
+            f"{volumes_db.locate(view, id)[1].name}/{one.name}" for id, _, one in backups if one.phase == "created"
+        ]
+        if names:
+            raise NodeError(f"The member still stores volume backups. Download and delete them: {', '.join(names)}")
 
     def remove_member(self, tx: Tx, number: int) -> None:
         """Delete a removed member's per-member pool state and its volume records."""
         super().remove_member(tx, number)
         self.delete_volume_records(tx, number)
+        for volume, id, _backup in backup_db.volume_backups_on(tx, number):
+            backup_db.volumes.delete_record(tx, volume, id)
 
     def delete_volume_records(self, tx: Tx, number: int) -> None:
         """Delete the records of a member's volumes, leaving the data in place."""

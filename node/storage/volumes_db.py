@@ -119,7 +119,7 @@ def locate_on_member(view: View, id: str, member: int) -> tuple[str, Volume]:
     """
     pool, volume = locate(view, id)
     if volume.member != member or volume.phase == "deleting":
-        raise NotFound(f"Volume '{volume.name}' is no longer on this member")
+        raise NotFound(f"Volume '{volume.name}' is no longer on this member. If it has moved, repeat the command")
     return pool, volume
 
 
@@ -388,8 +388,11 @@ def delete_records(tx: Tx, pool_id: str, id: str) -> None:
         tx.delete(VOLUMES, id, pool_id)
         for snapshot, _ in list(tx.all(VOLUME_SNAPSHOTS, id)):
             tx.delete(VOLUME_SNAPSHOTS, snapshot, id)
-        for backup, _ in list(tx.all(VOLUME_BACKUPS, id)):
-            tx.delete(VOLUME_BACKUPS, backup, id)
+        for key, backup in list(tx.all(VOLUME_BACKUPS, id)):
+            if volume.phase == "deleting" and backup.member != volume.member:  # That member must delete its file first.
+                tx.put(VOLUME_BACKUPS, key, msgspec.structs.replace(backup, phase="deleting"), id)
+            else:
+                tx.delete(VOLUME_BACKUPS, key, id)
 
 
 def get(view: View, pool_id: str, id: str) -> Volume:

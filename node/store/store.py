@@ -57,6 +57,7 @@ _BACKOFF_STEP = 0.1
 """Seconds added to the maximum random backoff after each conflict."""
 _RETRY_INTERVAL = 0.5
 """Seconds between retries of a transaction whose outcome is unknown. Without quorum, it fails immediately."""
+_CATCH_UP_TIMEOUT = 10.0
 _UNCONFIRMED = "Nothing was changed: this member cannot confirm with the cluster that its database is up to date"
 _IN_DOUBT = "outcome unknown: no quorum responded in time. The change may still be applied, so check before retrying"
 _CONFLICT_WHILE_IN_DOUBT = (
@@ -125,6 +126,13 @@ class Store:
         """
         if await self.barrier() is not None:
             raise Unavailable(self.exclusion_reason or _UNCONFIRMED)
+
+    async def catch_up(self) -> None:
+        """Like `confirm`, but outlast an election or a busy disk. This is for work that is expensive to repeat."""
+        with trio.move_on_after(_CATCH_UP_TIMEOUT):
+            await self.log.barrier(float("inf"))
+            return
+        raise Unavailable(self.exclusion_reason or _UNCONFIRMED)
 
     async def transact(
         self,

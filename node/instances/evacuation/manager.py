@@ -4,8 +4,8 @@ An evacuation stores no plan. What remains to be done follows from the records o
 are, where they came from, and whether they are waiting to be started. Running it again therefore finishes it.
 """
 
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -13,7 +13,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.instances import placement
 from lxdnode.node.instances.availability.policy import is_protected
 from lxdnode.node.instances.evacuation import db, plan, policy
@@ -60,6 +60,8 @@ class Evacuations:
     def __init__(self, node: Node, steps: EvacuationSteps) -> None:
         self._node = node
         self.steps = steps
+        self._unstarted: set[str] = set()
+        """The containers that `finish_move` has yet to start."""
 
     async def evacuate(self, job: Job) -> None:
         """Mark this member as evacuated, and move or stop its containers in `boot.stop.priority` order.
@@ -97,41 +99,51 @@ class Evacuations:
         """
         former = self._get(id).name
         await self._relocate(job, id, target, policy.MIGRATE, name)
-        try:
-            await self._start_or_return(job, id, self._node.member, former)
-        except Unavailable as error:
-            self.steps.in_background(self.finish_move, id)
-            raise Unavailable(f"{error}. The container has moved, and starts when its member is back") from None
+        await self._start_or_return(job, id, self._node.member, former)
 
-    def interrupted_moves(self) -> list[str]:
-        """Return the IDs of the containers that the previous daemon process stopped in `move_with_restart`."""
-        statuses = self._node.store.view().all(STATUS)
-        return [id for id, status in statuses if status.stopped_for and self._awaits_restart(id)]
+    def interrupted_moves(self, leaving: Collection[str]) -> list[str]:
+        """Return the IDs of the containers that were stopped for a move which the previous daemon process left undone.
+
+        Args:
+            leaving: IDs of the containers that it was sending.
+        """
+        stopped = (self._get(id) for id, status in self._node.store.view().all(STATUS) if status.stopped_for)
+        self._unstarted = {one.id for one in stopped if self._awaits_restart(one, was_leaving=one.id in leaving)}
+        return sorted(self._unstarted)
+
+    def _awaits_restart(self, instance: Expanded, *, was_leaving: bool) -> bool:
+        view = self._node.store.view()
+        member = self._node.member
+        is_local = instance.container.member == member
+        is_own = instance.status.stopped_for == member
+        if settings_of(view, member).evacuated:  # Its other containers are stopped on purpose.
+            return was_leaving or (is_own and not is_local and bool(db.origin_of(instance)))
+        is_left_to_failover = is_local and is_protected(view, instance.id)
+        return (was_leaving or is_own) and not is_left_to_failover
 
     async def finish_move(self, id: str) -> None:
         """Start a container of `interrupted_moves` on whichever member has it now. Failures are logged."""
         job = Job(f"member:{self._node.member}", lambda _text: None)
-        with log_recovery_errors(container=id):
-            while self._awaits_restart(id):
-                try:
-                    await self._wait_until_settled(id)
-                    if self._get(id).container.member == self._node.member:
-                        await self.steps.finish_stop(id, job.requestor)
-                    if not self._node.shutdown.is_set():  # Otherwise the next daemon process starts it.
-                        await self._start(job, id)
-                    return
-                except Unavailable:
-                    await trio.sleep(_RETRY_INTERVAL)
+        with log_recovery_errors(container=id), suppress(NotFound):
+            while True:
+                with suppress(Unavailable):
+                    async with self._turn(id):
+                        if id in self._unstarted and self._get(id).status.stopped_for:
+                            await self._restart(job, id)
+                    break
+                await trio.sleep(_RETRY_INTERVAL)
+        self._unstarted.discard(id)
 
-    def _awaits_restart(self, id: str) -> bool:
-        """Return whether this member stopped a container, and no evacuation, restore or failover will start it."""
-        view = self._node.store.view()
-        member = self._node.member
-        if view.get(CONTAINERS, id) is None or settings_of(view, member).evacuated:
-            return False
-        instance = expand(view, id)
-        is_left_to_failover = instance.container.member == member and is_protected(view, id)
-        return instance.status.stopped_for == member and db.origin_of(instance) != member and not is_left_to_failover
+    async def _restart(self, job: Job, id: str) -> None:
+        await self._wait_until_settled(id)
+        if self._get(id).container.member == self._node.member:
+            await self.steps.finish_stop(id, job.requestor)
+        if not self._node.shutdown.is_set():  # Otherwise the next daemon process starts it.
+            await self._start(job, id)
+
+    def _turn(self, id: str) -> AbstractAsyncContextManager[None]:
+        """Keep `finish_move` and an evacuation or restore from working on one container at the same time."""
+        return self._node.locks.hold_briefly(f"{_LOCK}:{id}")
 
     async def _run(
         self,
@@ -192,8 +204,9 @@ class Evacuations:
             with cancellation.step():
                 with cancellation.interruptible():
                     await self._wait_until_settled(id)
-                if is_due(instance := self._get(id)):
-                    await handle(job, instance)
+                async with self._turn(id):
+                    if is_due(instance := self._get(id)):
+                        await handle(job, instance)
         except cancellation.OperationCancelled:
             raise
         except (NodeError, DriverError, OSError) as error:
@@ -230,12 +243,21 @@ class Evacuations:
         # A container that is here because another member was evacuated still returns to that member.
         if db.origin_of(instance) not in (other.number for other in members(view)):
             await self._set_origin(job, instance, member)
-        await self._relocate(job, id, decision.target, decision.mode)
-        await self._start_or_return(job, id, member)
+        try:
+            await self._relocate(job, id, decision.target, decision.mode)
+        except cancellation.OperationCancelled:
+            raise
+        except NodeError:
+            if not settings_of(self._node.store.view(), decision.target).evacuated:
+                raise
+            await self._evacuate_container(job, self._get(id))  # The target's own evacuation has begun meanwhile.
+        else:
+            await self._start_or_return(job, id, member)
 
     async def _stop(self, job: Job, instance: Expanded, decision: plan.Decision) -> None:
         """Stop a container. Raise NodeError unless that is what was asked for, because `lxc` shows only errors."""
         job.report(f"Stopping {_label(instance)}")
+        self._unstarted.discard(instance.id)
         await self.steps.stop(instance.id, job.requestor, decision.mode)
         status = self._get(instance.id).status
         if not status.stopped_for:
@@ -258,7 +280,11 @@ class Evacuations:
             placement.resolve_target(view, self._node, volumes.workload(view, instance), self._name(member))
             volumes.carried(view, instance, member, needs_all=policy.requested_mode(instance, job.mode) == policy.AUTO)
             relocate = partial(self._relocate, job, id, member, policy.move_mode(view, instance, job.mode))
-            await run_until(relocate, partial(self._abort_if_cancelled, job, id, source))
+            try:
+                await run_until(relocate, partial(self._abort_if_cancelled, job, id, source))
+            except Unavailable:
+                if self._get(id).container.member != member:  # Otherwise only the source's response is lost.
+                    raise
             await self._start_or_return(job, id, source)
         else:
             await self._start(job, id)
@@ -279,8 +305,10 @@ class Evacuations:
         target = self._get(id).container.member
         try:
             await self._start(job, id)
-        except Unavailable:
-            raise
+        except Unavailable as error:
+            self._unstarted.add(id)
+            self.steps.in_background(self.finish_move, id)
+            raise Unavailable(f"{error}. The container has moved, and starts when its member is back") from None
         except (NodeError, DriverError) as error:
             failure = f"It does not start on {self._name(target)}: {error}"
             try:
@@ -322,7 +350,7 @@ class Evacuations:
             raise Unavailable(f"Lost contact with member {self._name(owner)}: {error}") from None
         if response is None:
             raise Unavailable(f"Lost contact with member {self._name(owner)}")
-        await self._node.store.barrier()
+        await self._node.store.catch_up()
         response.metadata()
 
     def _check_reachable(self, member: int) -> None:

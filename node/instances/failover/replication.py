@@ -128,7 +128,7 @@ class Replication:
         """Like `replicate`, but to the target of the operation `move`, which has locked the volumes with these IDs."""
         node = self._node
         async with self.preempted(id):
-            await node.store.confirm()
+            await node.store.catch_up()
             if _standby_of(node.store.view(), id) != target:
                 await self._set_standby(id, target, move)
             previous = db.current_replica(node.store.view(), id, node.member, target, move)

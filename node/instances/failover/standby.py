@@ -39,7 +39,7 @@ class Standby:
         """
         node = self._node
         async with node.locks.hold_named(RECEIVED + id, "replicate"):
-            await node.store.confirm()
+            await (node.store.catch_up() if request.move else node.store.confirm())
             previous = db.current_replica(node.store.view(), id, request.member, node.member, request.move)
             if not request.move:
                 _check_interfaces(node, expand(node.store.view(), id))

@@ -240,7 +240,9 @@ class VolumeShifter:
             raise DriverError(
                 f'Storage volume "{volume.name}" is being restored: try again when the restore has finished'
             )
-        if self._node.locks.holder(id) is Action.MOVE_TO_POOL:
+        holder = self._node.locks.holder(id)
+        is_shared = self._pools.driver(volumes_db.locate(self._node.store.view(), id)[0]).is_shared
+        if holder is Action.MOVE_TO_POOL or (holder is Action.MOVE and not is_shared):  # Writes could miss the copy.
             raise DriverError(f'Storage volume "{volume.name}" is being moved: try again when the move has finished')
         if is_true(volume.config.get(UNMAPPED)):
             return

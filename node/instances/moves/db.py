@@ -14,6 +14,7 @@ from lxdnode.node.instances.availability.records import LEASES
 from lxdnode.node.instances.moves import volumes
 from lxdnode.node.instances.records import CONTAINERS, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
 from lxdnode.node.members import db as member_db
+from lxdnode.node.members.records import settings_of
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.storage import backup_db, volumes_db
 from lxdnode.node.storage.records import POOLS
@@ -113,6 +114,12 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
     tx.put(CONTAINERS, id, moved)
     status = tx.get(STATUS, id) or Status()
     tx.put(STATUS, id, msgspec.structs.replace(status, volatile=kept, state=status.state if live else STOPPED))
+
+
+def check_target(tx: Tx, id: str, target: int) -> None:
+    """Raise NodeError if the target of a move has been evacuated, unless the container returns after a failed start."""
+    if settings_of(tx, target).evacuated and expand(tx, id).status.stopped_for != target:
+        raise NodeError(f"Target member {member_db.name_of(tx, target)} has been evacuated. Choose another target")
 
 
 def carry_volumes(tx: Tx, id: str, target: int, received: volumes.Carried) -> None:

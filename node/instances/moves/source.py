@@ -285,17 +285,19 @@ class MoveSource:
         except NodeError:
             if await self._recovery.roll_back_until_committed(id):
                 raise
+        # Whoever gets the container's lock next must see that it has left.
+        await self._node.log.wait_until(partial(self._has_ended, id, handover))
+
+    def _has_ended(self, id: str, handover: HandoverRequest) -> bool:
+        container = self._node.store.view().get(CONTAINERS, id)
+        return container is None or container.operation != handover.operation
 
     async def _precopy(self, id: str, target: int, handover: HandoverRequest) -> float:
         """Copy a running container's data to the target before the final pass, and return the seconds that it took.
 
         A forced stop aborts the copy, because container root can stall it. So does a rollback by another member.
         """
-
-        def is_aborted() -> bool:
-            container = self._node.store.view().get(CONTAINERS, id)
-            return container is None or container.operation != handover.operation
-
+        is_aborted = partial(self._has_ended, id, handover)
         started = trio.current_time()
         send = partial(self._send_pass, id, target, msgspec.structs.replace(handover, ahead=True))
         with self._containers.transfers.outgoing(id) as scope, interruptible():

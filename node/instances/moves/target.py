@@ -116,7 +116,7 @@ class MoveTarget:
     async def receive(self, id: str, request: HandoverRequest) -> None:
         """Fetch a container's data from the source member of a move, and take ownership of the container."""
         await self._node.wait_until_ready()
-        await self._node.store.barrier()
+        await self._node.store.catch_up()
         if self._storage.shared.is_shared(get_instance(self._node, id).pool):
             async with self._shared_move_intent(id, "receive", request):
                 await self._take_shared(id, msgspec.structs.replace(request, name=get_instance(self._node, id).name))
@@ -205,6 +205,8 @@ class MoveTarget:
             await self._prepare(instance, request, intent)
         else:
             self._check_not_restarted(id, request)
+            if request.ahead:  # A move that can no longer commit must not stop the container.
+                self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
         await self._promote(id, request, is_first=is_first)
         await self._fetch_root_volume(instance, request, is_first=is_first)
         await self._fetch_custom_volumes(id, request, is_first=is_first)
@@ -318,6 +320,7 @@ class MoveTarget:
 
     def _complete(self, tx: Tx, id: str, request: HandoverRequest) -> None:
         host = self._containers.host
+        move_db.check_target(tx, id, host.member)
         if request.volumes:
             move_db.carry_volumes(tx, id, host.member, request.volumes)
         move_db.complete(tx, id, request.name, request.operation, host, live=request.live)

@@ -12,7 +12,7 @@ from lxdnode.node.instances.availability.records import VolumeRef
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.storage import snapshots_db, volumes_db
-from lxdnode.node.storage.records import VOLUME_BACKUPS, to_driver_volume
+from lxdnode.node.storage.records import to_driver_volume
 from lxdnode.node.store.schema_version import Feature, common_schema_version
 from lxdnode.node.store.tables import View
 
@@ -59,8 +59,6 @@ def carried(view: View, instance: Expanded, target: int, *, needs_all: bool = Fa
             names = {user.name if user.project == instance.project else "another project" for user in others}
             raise Invalid(f"The {label} cannot move: it is also attached to {', '.join(sorted(names))}. Detach it")
         volumes_db.check_mountable(volume)
-        if backups := ", ".join(backup.name for _id, backup in view.all(VOLUME_BACKUPS, id)):
-            raise Invalid(f"The {label} cannot move: it has backups. Download and delete them first: {backups}")
         if common_schema_version(view) < Feature.PLANNED_MOVES.level:
             raise Invalid(f"The {label} cannot move until all cluster members are upgraded")
         snapshots = (VolumeRef(one, pool, Kind.CUSTOM_SNAPSHOT, one) for one in snapshots_db.list_snapshots(view, id))

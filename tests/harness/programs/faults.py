@@ -38,6 +38,7 @@ from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import Pool
 from lxdnode.node.storage.shared_pools import SharedPools
 from lxdnode.node.store.store import Store
+from lxdnode.node.store.tables import View
 from lxdnode.raft.consensus.raw_node import RawNode
 from lxdnode.raft.storage.disk import Directory
 from lxdnode.raft.storage.log import Batch
@@ -79,6 +80,26 @@ def hold_moves() -> None:
     MoveTarget._fetch_custom_volumes = held_once(MoveTarget._fetch_custom_volumes, "copy")
     MoveTarget._commit_move = held_once(MoveTarget._commit_move, "commit")
     PlannedMoves.arrived = held_once(PlannedMoves.arrived, "arrived")
+    _lag_behind()
+
+
+def _lag_behind() -> None:
+    """With the flag `lag`, show the database as it was. With `late`, miss the short deadline of each read barrier."""
+    view = Store.view
+    barrier = Store.barrier
+    frozen: list[View] = []
+
+    def lagging_view(self: Store) -> View:
+        if not (frozen and flag("lag").exists()):
+            frozen[:] = [view(self)]
+        return frozen[0]
+
+    async def late_barrier(self: Store) -> int | None:
+        index = await barrier(self)
+        return self.log.state.index if flag("late").exists() else index
+
+    Store.view = lagging_view
+    Store.barrier = late_barrier
 
 
 def _stall_or_fill_log() -> None:

@@ -129,10 +129,11 @@ def test_evacuation_is_finished_after_a_daemon_was_killed(cluster: Cluster, memb
     killed = cluster[1] if victim == "source" else target
     killed.kill()
     killed.start().wait_ready()
+    (cluster[1].directory / volume / "booted").unlink()
     (cluster[1].directory / volume / "go").touch()
     assert cluster[1].call("GET", f"{operation}/wait", timeout=scaled_timeout(60))["status"] == "Failure"
-    expected = {"c": (True, "Stopped" if victim == "source" else "Running")}
-    within(scaled_timeout(30), "the guest has shut down", lambda: members.states() == expected)
+    within(60, "the guest has booted again", (cluster[1].directory / volume / "booted").exists)
+    within(30, "the status", lambda: members.states() == {"c": (True, "Running")})
     members.change("evacuate")
     assert members.states() == {"c": (False, "Running")}
     members.run("c", "test -e /root/stopping -a -e /root/go")

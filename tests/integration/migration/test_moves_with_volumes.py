@@ -171,6 +171,91 @@ def test_nothing_is_lost_if_a_daemon_is_killed(
     failover.wait_for_voters(cluster)
 
 
+def test_container_runs_again_if_its_source_is_killed_after_the_commit(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "resumed", "bb", ["default"], {"boot.autostart": "false"})
+    api.lxc("move", guest.name, "--target", "m2")  # The replica makes m2 the target of the evacuation.
+    guest.check()
+    api.lxc("move", guest.name, "--target", "m1")
+    guest.check()
+    for action, source, target in (("evacuate", cluster[1], cluster[2]), ("restore", cluster[2], cluster[1])):
+        wait_for_cleanup(cluster)
+        failover.wait_for_voters(cluster)
+        with at(target, "arrived") as flag:
+            start_operation(cluster[1], f"{M1}/state", {"action": action})
+            within(60, "the move has committed", flag.read_text)
+            source.kill()
+            source.start().wait_ready()
+        assert guest.check() == target.name
+    within(60, "the operation has ended", lambda: not cluster[1].get("/1.0/operations").get("running"))
+    failover.wait_for_voters(cluster)
+
+
+def test_commands_that_wait_for_a_move_do_not_act_on_the_old_member(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "queued", "bb", ["default"])
+    api.lxc("snapshot", guest.name, "before")
+    with at(cluster[2], "commit") as flag:
+        move = start_operation(api, f"{guest.url}?target=m2", MOVE)
+        within(60, "the last pass is done", flag.read_text)
+        rename = start_operation(api, f"{guest.url}/snapshots/before", {"name": "after"})
+    assert "move" in result_of(api, rename)["err"]
+    assert result_of(api, move)["err"] == ""
+    api.lxc("restore", guest.name, "before")
+
+
+def test_move_tolerates_members_that_lag_behind(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "lagging", "bb", ["default"])
+    with ExitStack() as lag:
+        with at(cluster[1], "late"), at(cluster[2], "late"), at(cluster[2], "commit") as flag:
+            move = start_operation(api, f"{guest.url}?target=m2", MOVE)
+            within(60, "the last pass is done", flag.read_text)
+            lag.enter_context(at(cluster[1], "lag"))
+        within(60, "m2 has responded", lambda: not any(cluster[2].mounted.glob("notes/moves/[!.]*")))
+        assert cluster[1].get(f"{move}/wait?timeout=1")["status"] == "Running"
+    api.post("/1.0/profiles", {"name": "wakes-m1"})
+    assert result_of(api, move)["err"] == ""
+    assert (guest.check(), guest.boots) == ("m2", 2)
+
+
+def test_volume_that_gains_a_user_ends_the_move_without_a_restart(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "wanted", "bb", ["plain"])
+    api.lxc("init", "bb", "other", "--target", "m1")
+    with at(cluster[2], "copy") as flag:
+        move = start_operation(api, f"{guest.url}?target=m2", MOVE)
+        within(60, "the copy has begun", flag.read_text)
+        api.lxc("storage", "volume", "attach", "plain", guest.name, "other", "/data")
+        with pytest.raises(ApiError, match="is being moved"):
+            api.put("/1.0/instances/other/state", {"action": "start"})
+    assert "also attached to other" in result_of(api, move)["err"]
+    assert (guest.check(), guest.boots) == ("m1", 1)
+
+
+def test_container_does_not_arrive_on_a_member_that_was_evacuated_meanwhile(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "diverted", "bb", ["default"])
+    with at(cluster[2], "copy") as two, at(cluster[3], "copy") as three:
+        operation = start_operation(api, f"{M1}/state", {"action": "evacuate"})
+        within(60, "the copy has begun", lambda: two.read_text() or three.read_text())
+        first = "m2" if two.read_text() else "m3"
+        api.lxc("cluster", "evacuate", first, "--force")
+    error = result_of(api, operation)["err"]
+    api.lxc("cluster", "restore", first, "--force")
+    assert guest.check() not in ("m1", first)
+    assert (error, guest.boots) == ("", 2)
+
+
+def test_backups_of_a_volume_stay_on_their_member(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "saved", "bb", ["plain"])
+    api.post(f"{PLAIN}/saved/backups", {"name": "b0"})
+    [file] = cluster[1].mounted.glob("backups/volume-*")
+    api.lxc("move", guest.name, "--target", "m2")
+    assert api.request("GET", f"{PLAIN}/saved/backups/b0/export")[2] == file.read_bytes()
+    api.lxc("init", "bb", "other", "--target", "m2")  # The only copy of an image would keep m1 too.
+    with pytest.raises(ApiError, match="stores volume backups.*saved/b0"):
+        api.delete(M1)
+    api.lxc("delete", "--force", guest.name)
+    api.delete(f"{PLAIN}/saved")
+    wait_until_gone(cluster, "backups/volume-*")
+
+
 def test_cancelled_evacuation_and_restore_leave_the_container_running(cluster: Cluster, api: Daemon) -> None:
     guest = BootLog(api, "cancelled", "bb", POOLS)
     [row] = json.loads(api.command("cluster", "evacuation-plan", "m1", "--format", "json").stdout)
@@ -204,9 +289,6 @@ def test_volume_that_cannot_move_is_named(cluster: Cluster, api: Daemon) -> None
     refused("exists already on the target")
     wait_for_cleanup(cluster)
     orphan.rmdir()
-    api.post(f"{PLAIN}/stuck/backups", {"name": "b0"})
-    refused("it has backups.*b0")
-    api.delete(f"{PLAIN}/stuck/backups/b0")
     [row] = api.get(f"{M1}/evacuation?mode=live-migrate")["instances"]
     assert row["action"] == "fail" and "cannot be live-migrated" in row["reason"]
     api.post("/1.0/instances?target=m1", {"name": "other", "source": {"type": "none"}, "devices": devices})
