@@ -164,11 +164,16 @@ class RunningMoveFixture(MoveFixture):
             super()._move()
             within(20, "the cleanup", lambda: self._is_clean() or any(map(is_dead, self.cluster.members)))
 
+    def _has_booted(self) -> bool:
+        self._guest.forget_killed_start()
+        return True
+
     def _is_clean(self) -> bool:
         return not any(any(member.directory.glob("notes/moves/[!.]*")) for member in self.cluster.members)
 
     def _use(self) -> bool:
         within(30, "the cleanup", self._is_clean)
+        within(60, "the guest has booted", self._has_booted)
         return bool(self._guest.check())
 
     def _look(self, member: Daemon) -> StateSnapshot:

@@ -8,6 +8,7 @@ _INIT = """#!/bin/sh
 log() { for directory in DIRECTORIES; do echo $1 >>$directory/log; done; }
 trap 'trap "" PWR; log stop; exit 0' PWR
 log boot
+: >/dev/booted
 while :; do sleep 3600 & wait $!; done
 """
 
@@ -40,13 +41,19 @@ class BootLog:
         """Run a shell script in the guest, and return its output."""
         return self.api.lxc("exec", "-T", self.name, "--", "sh", "-ec", script).stdout.decode()
 
+    def forget_killed_start(self) -> None:
+        """Drop the boot of a start that a daemon crash cut short. A lost shutdown still shows."""
+        line = 2 * self.boots + 2  # The last checked boot is followed by its shutdown, the killed boot and this one.
+        logs = " ".join(f"{directory}/log" for directory in self._directories)
+        self.run(f"test -e /dev/booted; for log in {logs}; do sed -i '{line}{{/boot/d}}' $log; done")
+
     def check(self) -> str:
         """Wait until the guest has booted with complete logs and next to its volumes, and return its member."""
 
         def location() -> str:
             logs = self.run("; ".join(f"echo $(cat {directory}/log)" for directory in self._directories)).splitlines()
             boots = max(logs[0].count("boot"), self.boots, 1)
-            assert set(logs) == {" stop ".join(["boot"] * boots)}
+            assert set(logs) == {" stop ".join(["boot"] * boots)}, logs
             self.boots = boots
             record = self.api.get(self.url)
             assert record["status"] == "Running"
