@@ -27,7 +27,7 @@ from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.backups.format import BackupInstance
 from lxdnode.node.instances.failover.db import DIVERGED
 from lxdnode.node.instances.intents import is_receiving
-from lxdnode.node.instances.records import CONTAINERS, KIND, Devices, find_qualified, overlay
+from lxdnode.node.instances.records import CONTAINERS, KIND, Devices, apply_profiles, find_qualified
 from lxdnode.node.instances.validation import find_profiles_for_create, profile_ids
 from lxdnode.node.instances.volatile import UUID
 from lxdnode.node.members.db import name_of
@@ -310,6 +310,6 @@ def _adapt_to_cluster(tx: Tx, project: str, saved: BackupInstance, pool: str, na
     """Return recovered metadata with only the profiles that exist, and with the root disk on the orphan's pool."""
     names = [name for name in saved.profiles if profile_ids(tx, project, [name])]
     existing = [profile for _, profile in find_profiles_for_create(tx, project, names)]
-    expanded = overlay(existing, {}, saved.devices)[1]
+    expanded = apply_profiles(existing, {}, saved.devices)[1]
     devices = snapshot_db.with_root_pool(saved.devices, expanded, pool)
     return _as_separate_container(msgspec.structs.replace(saved, profiles=names, devices=devices), name, expanded)

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from lxdnode.node.instances.records import STATUS, Expanded, Instance, Status, expand, overlay
+from lxdnode.node.instances.records import STATUS, Expanded, Instance, Status, apply_profiles, expand
 from lxdnode.node.profiles.db import containers_using
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.store.tables import Tx, View
@@ -69,7 +69,9 @@ def affected_by_profile(view: View, profile_id: str, previous: Profile) -> list[
         profiles = (
             previous if profile == profile_id else view.get(PROFILES, profile) for profile in container.profiles
         )
-        before = overlay([profile for profile in profiles if profile is not None], container.config, container.devices)
+        before = apply_profiles(
+            [profile for profile in profiles if profile is not None], container.config, container.devices
+        )
         return differs(expand(view, id), *before)
 
     affected, known = [], dict[object, bool]()

@@ -21,7 +21,7 @@ from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.records import Remote
 from lxdnode.node.instances import db, instance_types, placement, snapshot_db, validation, volatile
 from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.records import KIND, Expanded, expand, overlay
+from lxdnode.node.instances.records import KIND, Expanded, apply_profiles, expand
 from lxdnode.node.instances.source import (
     CopySource,
     ImageSource,
@@ -164,7 +164,7 @@ def _workload(view: View, node: Node, project: str, request: CreateRequest) -> p
     names = origin.profiles if request.profiles is None else request.profiles
     ids = validation.profile_ids(view, project, [DEFAULT_PROFILE] if names is None else names)
     size = instance_types.limits(request.instance_type) if request.instance_type else {}
-    config, devices = overlay(
+    config, devices = apply_profiles(
         [profile for id in ids if (profile := view.get(PROFILES, id))],
         origin.config | size | request.config,
         origin.devices | request.devices,

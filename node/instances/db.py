@@ -46,9 +46,9 @@ from lxdnode.node.instances.records import (
     Instance,
     Snapshot,
     Status,
+    apply_profiles,
     check_created,
     expand,
-    overlay,
 )
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import nic_acls
@@ -370,7 +370,7 @@ def roll_back_update(tx: Tx, old: Expanded, new: Expanded, host: Host) -> None:
 def _without_deleted_profiles(view: View, container: Instance) -> Instance:
     """Return a container record without its deleted profiles, making sure that it keeps a root disk."""
     left = {id: profile for id in container.profiles if (profile := view.get(PROFILES, id)) is not None}
-    expanded = overlay(list(left.values()), {}, container.devices)[1]
+    expanded = apply_profiles(list(left.values()), {}, container.devices)[1]
     devices = snapshot_db.with_root_pool(container.devices, expanded, container.pool)
     return msgspec.structs.replace(container, profiles=list(left), devices=devices)
 
@@ -458,7 +458,7 @@ def _change_project(tx: Tx, old: Expanded, moved: Instance) -> None:
     profiles = dict(validation.find_profiles_for_create(tx, project, old.profiles))
     records = list(profiles.values())
     bounds.check(f'Container "{moved.name}" with its profiles', bounds.measure(moved.config, moved.devices, records))
-    devices = snapshot_db.with_root_pool(moved.devices, overlay(records, {}, moved.devices)[1], moved.pool)
+    devices = snapshot_db.with_root_pool(moved.devices, apply_profiles(records, {}, moved.devices)[1], moved.pool)
     validation.validate_and_expand(tx, project, moved.config, devices, records, (moved.config, devices), None)
     for id, snapshot in list(tx.all(SNAPSHOTS, old.id)):
         ids = validation.profile_ids(tx, project, snapshot_db.as_container(tx, old.id, snapshot).profiles)

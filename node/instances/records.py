@@ -281,7 +281,7 @@ def expand(view: View, id: str) -> Expanded:
         profile for profile_id in container.profiles if (profile := view.get(PROFILES, profile_id)) is not None
     ]
     local = container.config | status.volatile
-    config, devices = overlay(profile_records, local, container.devices)
+    config, devices = apply_profiles(profile_records, local, container.devices)
     names = [profile.name for profile in profile_records]
     return Expanded(id, container, status, local, names, config, devices, inherited_settings(view, container, devices))
 
@@ -306,7 +306,7 @@ def devices_of(view: View, instance: Instance) -> Devices:
     return devices | instance.devices
 
 
-def overlay(
+def apply_profiles(
     profiles: list[Profile], config: Mapping[str, str], devices: Mapping[str, Mapping[str, str]]
 ) -> tuple[Config, Devices]:
     """Merge profiles and local settings into the expanded configuration and devices.

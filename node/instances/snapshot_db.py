@@ -21,8 +21,8 @@ from lxdnode.node.instances.records import (
     Instance,
     Snapshot,
     Status,
+    apply_profiles,
     check_created,
-    overlay,
 )
 from lxdnode.node.instances.volatile import split
 from lxdnode.node.profiles import bounds
@@ -93,7 +93,7 @@ def as_container(view: View, container: str, snapshot: Snapshot) -> Expanded:
         volume_description=owner.volume_description if snapshot.volume is None else snapshot.volume_description,
     )
     profiles = [profile for profile_id in snapshot.profiles if (profile := view.get(PROFILES, profile_id)) is not None]
-    expanded = overlay(profiles, snapshot.config, snapshot.devices)
+    expanded = apply_profiles(profiles, snapshot.config, snapshot.devices)
     status = Status(volatile=kept, last_used_at=snapshot.last_used_at, stateful=snapshot.stateful)
     return Expanded(container, as_instance, status, snapshot.config, [profile.name for profile in profiles], *expanded)
 
@@ -153,7 +153,7 @@ def add(tx: Tx, container: str, snapshot: Snapshot, id: str = "") -> None:
     if owner is None or owner.phase != "pending":
         owner = _parent_container(tx, container)
     profiles = [profile for profile_id in snapshot.profiles if (profile := tx.get(PROFILES, profile_id)) is not None]
-    devices = with_root_pool(snapshot.devices, overlay(profiles, {}, snapshot.devices)[1], owner.pool)
+    devices = with_root_pool(snapshot.devices, apply_profiles(profiles, {}, snapshot.devices)[1], owner.pool)
     _put_new(tx, container, id or str(uuid.uuid4()), owner, msgspec.structs.replace(snapshot, devices=devices))
 
 

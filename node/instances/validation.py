@@ -25,7 +25,7 @@ from lxdnode.drivers.network.dnsmasq import dns_label
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.node.errors import Invalid, NotFound, error_context, not_found
-from lxdnode.node.instances.records import Config, Devices, Expanded, Instance, overlay
+from lxdnode.node.instances.records import Config, Devices, Expanded, Instance, apply_profiles
 from lxdnode.node.networks import nic_acls
 from lxdnode.node.networks.records import find_bridge, find_network, is_on_overlay, network_project
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
@@ -68,7 +68,7 @@ def validate_and_expand(
         validate_config(_keys_to_validate(CONTAINER_KEYS.known(config), config, previous[0]))
     with _as_invalid(device_prefix):
         validate_devices(without_kept_keys(devices, previous[1]))
-    expanded, expanded_devices = overlay(profiles, config, devices)
+    expanded, expanded_devices = apply_profiles(profiles, config, devices)
     with _as_invalid(config_prefix):
         validate_config(CONTAINER_KEYS.known(expanded))
     with _as_invalid("Failed initialising instance: Failed getting root disk: " if is_new else device_prefix):
@@ -313,7 +313,7 @@ def check_inherited_root_disk(
     """Check that a container whose local root disk is removed inherits exactly one from its profiles."""
     if not any(map(is_root, old.values())) or any(map(is_root, new.values())):
         return
-    inherited = sum(map(is_root, overlay(profiles, {}, new)[1].values()))
+    inherited = sum(map(is_root, apply_profiles(profiles, {}, new)[1].values()))
     if inherited != 1:
         problem = "none was found" if inherited == 0 else "conflicting devices were found"
         raise Invalid(f"Update will cause the container to rely on a profile's root disk device but {problem}.")

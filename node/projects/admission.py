@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.node.errors import Forbidden, Invalid
 from lxdnode.node.images.records import IMAGES
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Config, Devices, Expanded, expand, overlay
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Config, Devices, Expanded, apply_profiles, expand
 from lxdnode.node.networks.records import ACLS, NETWORKS
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects import (
@@ -160,7 +160,7 @@ class _Admission:
         if self._before.get(SNAPSHOTS, id, container) and previous_owner and previous_owner.project == project.name:
             return
         profiles = [profile for profile_id in snapshot.profiles if (profile := self._tx.get(PROFILES, profile_id))]
-        config, devices = overlay(profiles, _without_volatile(snapshot.config), snapshot.devices)
+        config, devices = apply_profiles(profiles, _without_volatile(snapshot.config), snapshot.devices)
         self._restrict_container(project, f'snapshot "{owner.name}/{snapshot.name}"', config, devices)
         if snapshot.phase != "pending":  # It may be the stage of a refresh. Others are checked when they are reserved.
             restrictions.check_action(self._tx, project.name, restrictions.SNAPSHOTS)

@@ -28,7 +28,7 @@ from lxdnode.node.instances.backups import format as backup_format
 from lxdnode.node.instances.backups import import_policy, signing
 from lxdnode.node.instances.backups.format import BackupConfig, BackupInstance, Index
 from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.records import Devices, Snapshot, overlay
+from lxdnode.node.instances.records import Devices, Snapshot, apply_profiles
 from lxdnode.node.instances.source import BackupSource
 from lxdnode.node.instances.validation import default_profile, find_profiles_for_create, profile_ids
 from lxdnode.node.instances.volatile import UUID
@@ -323,7 +323,7 @@ def _override_root_pool(view: View, container: instance_db.InstanceSpec, pool: s
         profile for _, profile in find_profiles_for_create(view, container.project, list(container.profiles or ()))
     ]
     devices = {name: dict(device) for name, device in container.devices.items()}
-    expanded = overlay(profiles, {}, devices)[1]
+    expanded = apply_profiles(profiles, {}, devices)[1]
     roots = {name: device | {"pool": pool} for name, device in expanded.items() if is_root(device)}
     return devices | (roots or {"root": {"type": "disk", "path": "/", "pool": pool}})
 
