@@ -4,7 +4,7 @@ import select
 import socket
 import struct
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
 from ipaddress import ip_address
 
@@ -21,19 +21,20 @@ _TARGET_HWADDR_OPTION = b"\x02\x01"
 _OVERRIDE = 0x20
 
 
-def advertise(interface: str, hwaddr: str, address: str) -> None:
-    """Make the neighbours on a host interface update their entries for an address. Raises OSError."""
-    target = ip_address(address)
-    own = bytes.fromhex(hwaddr.replace(":", ""))
-    if target.version == 4:
+def advertise(interface: str, hwaddrs: Mapping[str, str]) -> None:
+    """Make the neighbours on an interface update their entries, given MAC addresses by IP address. Raises OSError."""
+    owners = {ip_address(address).packed: bytes.fromhex(hwaddr.replace(":", "")) for address, hwaddr in hwaddrs.items()}
+    if targets := [target for target in owners if len(target) == 4]:
         with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
-            request = _ARP_REQUEST + own + target.packed + bytes(6) + target.packed
-            sock.sendto(request, (interface, _ETH_P_ARP, 0, 0, b"\xff" * 6))
-        return
-    with socket.socket(socket.AF_INET6, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMPV6) as sock:
-        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
-        message = struct.pack("!B3xB3x", _ADVERTISEMENT, _OVERRIDE) + target.packed + _TARGET_HWADDR_OPTION + own
-        sock.sendto(message, ("ff02::1", 0, 0, socket.if_nametoindex(interface)))
+            for target in targets:
+                request = _ARP_REQUEST + owners[target] + target + bytes(6) + target
+                sock.sendto(request, (interface, _ETH_P_ARP, 0, 0, b"\xff" * 6))
+    for target in (target for target in owners if len(target) == 16):
+        with socket.socket(socket.AF_INET6, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMPV6) as sock:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
+            header = struct.pack("!B3xB3x", _ADVERTISEMENT, _OVERRIDE)
+            message = header + target + _TARGET_HWADDR_OPTION + owners[target]
+            sock.sendto(message, ("ff02::1", 0, 0, socket.if_nametoindex(interface)))
 
 
 def find_used(interface: str, addresses: Collection[str]) -> str | None:

@@ -137,7 +137,7 @@ class Announcement(msgspec.Struct, frozen=True):
         """Tell the neighbours that the address is now here."""
         if self.interface:
             with suppress(OSError):  # The link is down, or its own IPv6 address is still tentative.
-                neighbor_probe.advertise(self.interface, self.hwaddr, self.address)
+                neighbor_probe.advertise(self.interface, {self.address: self.hwaddr})
 
     @property
     def withdrawal(self) -> bytes:

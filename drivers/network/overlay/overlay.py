@@ -4,13 +4,15 @@ import json
 import shutil
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from ipaddress import IPv6Network
 from pathlib import Path
 
 import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.netlink import Interface, host_interfaces
-from lxdnode.drivers.network import dnsmasq, firewall, firewall_compat
+from lxdnode.drivers.network import dnsmasq, firewall, firewall_compat, neighbor_probe
+from lxdnode.drivers.network.allocation import eui64
 from lxdnode.drivers.network.overlay import entries, host_rules, layout, links, rules
 from lxdnode.drivers.network.overlay.namespace import Namespace
 from lxdnode.drivers.network.overlay.services import Services
@@ -80,6 +82,8 @@ class Overlay:
         if old or new:
             await self.namespace.call(entries.update, self.spec, old, new)
             await trio.to_thread.run_sync(self.services.update_names, self.spec, old, new)
+        if new and self._active:
+            await self.namespace.call(_advertise, old, new)
         await self.services.offer(self.spec, active)
         if added := active.keys() - self._active.keys():
             await self.namespace.call(entries.pin, [port.hwaddr for port in added])
@@ -135,6 +139,23 @@ class Overlay:
         if firewall.count_rules(listing, rules.TABLE) != sum(map(len, self._chains.values())):
             return "the rules in its namespace were removed"
         return await self.namespace.call(links.describe_drift, self.spec)
+
+
+def _advertise(old: Collection[Port], new: Collection[Port]) -> None:
+    """Tell the local guests of addresses that may have belonged to another NIC.
+
+    The bridge answers ARP and NDP for them, so they never see the request that would correct their caches.
+    """
+    known = {(address, port.hwaddr) for port in old for address in port.addresses.values()}
+    hwaddrs = {}
+    for port in new:
+        # Nobody else can have had it, and the guest may be checking just now that nobody claims it.
+        derived = port.ipv6 and str(eui64(IPv6Network((port.ipv6, 64), strict=False), port.hwaddr))
+        for address in port.addresses.values():
+            if address != derived and (address, port.hwaddr) not in known:
+                hwaddrs[address] = port.hwaddr
+    with suppress(OSError):  # Their entries then expire within a minute.
+        neighbor_probe.advertise(layout.BRIDGE, hwaddrs)
 
 
 async def remove(state: Path, number: int) -> None:

@@ -399,8 +399,12 @@ def test_addresses_follow_an_instance(cluster: Cluster, site: Site, cluster_fing
         expect_exchange(site.there, after)
         assert not any(b"stale" in frame for frame in captured())
     cluster[1].lxc("delete", "--force", "moved")
+    # The entry of a peer that has nothing to send. The kernel neither probes nor collects it.
+    site.there.run(f"ip neigh replace {after.ipv4} lladdr {after.hwaddr} dev eth0 nud stale extern_learn")
     launch(cluster[3], cluster_fingerprint, "heir", "red", static)  # The address is still leased.
-    assert booted(cluster[1], "heir").ipv4 == before.ipv4
+    heir = booted(cluster[1], "heir")
+    assert heir.ipv4 == before.ipv4
+    within(PATIENCE, "a peer learns the new owner", lambda: heir.hwaddr in site.there.run(f"ip neigh show {heir.ipv4}"))
     cluster[1].lxc("delete", "--force", "heir")
     _expect_name(site.here, "heir.lxd", "NXDOMAIN")
 
