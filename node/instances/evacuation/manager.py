@@ -22,6 +22,7 @@ from lxdnode.node.instances.moves import volumes
 from lxdnode.node.instances.records import CONTAINERS, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import members, name_of
+from lxdnode.node.members.members import REACHABLE_WITHIN
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.networks.external import moves as address_moves
 from lxdnode.node.operations import cancellation
@@ -34,6 +35,10 @@ logger = structlog.get_logger(__name__)
 _LOCK = "evacuation"
 _RETRY_INTERVAL = 2.0
 """Seconds between attempts to start a container whose member is unreachable."""
+_STALL = 8.0
+"""Seconds for which a member may be silent before a step that needs it fails."""
+_RECHECK_INTERVAL = 0.1
+"""Heartbeats cause no event."""
 _SETTLE_TIMEOUT = 60.0
 """Seconds to wait for the creation, deletion or move of a container that is in progress."""
 
@@ -219,7 +224,7 @@ class Evacuations:
         with trio.move_on_after(_SETTLE_TIMEOUT):
             async with self._node.log.watch(CONTAINERS.name) as changes:
                 while (container := self._get(id).container).phase != "created":
-                    self._check_reachable(container.member)
+                    await self._check_reachable(container.member)
                     await anext(changes)
             return
         raise NodeError("It is still being created, moved or deleted")
@@ -320,7 +325,7 @@ class Evacuations:
             raise NodeError(f"{failure}. It is running on {self._name(source)} again") from None
 
     async def _relocate(self, job: Job, id: str, target: int, mode: str, name: str = "") -> None:
-        self._check_reachable(target)
+        await self._check_reachable(target)
         new_name = "" if name == self._get(id).name else name
         request = Relocation(self._node.member, target, mode, lifecycle_events.requestor_of(job.requestor), new_name)
         await self._on_owner(id, "relocate", request, partial(self.steps.relocate, id, request, job.requestor))
@@ -342,7 +347,7 @@ class Evacuations:
         if owner == self._node.member:
             await local()
             return
-        self._check_reachable(owner)
+        await self._check_reachable(owner)
         request = partial(peers.request, owner, "POST", f"/internal/containers/{id}/{step}", body)
         try:
             response = await run_until(request, partial(peers.wait_offline, owner))
@@ -353,9 +358,12 @@ class Evacuations:
         await self._node.store.catch_up()
         response.metadata()
 
-    def _check_reachable(self, member: int) -> None:
-        if member != self._node.member and member not in self._node.members.reachable():
-            raise Unavailable(f"Member {self._name(member)} is unreachable")
+    async def _check_reachable(self, member: int) -> None:
+        """Raise Unavailable if a member is silent for longer than a stall, such as the writes of a move can cause."""
+        while member != self._node.member and member not in self._node.members.reachable():
+            if not REACHABLE_WITHIN <= self._node.log.liveness().get(member, _STALL) < _STALL:
+                raise Unavailable(f"Member {self._name(member)} is unreachable")
+            await trio.sleep(_RECHECK_INTERVAL)
 
     async def _set_origin(self, job: Job, instance: Expanded, member: int) -> None:
         request = f"{'evacuate' if member else 'restore'} container {instance.qualified_name}"

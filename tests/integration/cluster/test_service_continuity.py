@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import failover
+from tests.harness import external_addresses, failover
 from tests.harness.daemons import Cluster
 from tests.harness.servers import PREFIX
 from tests.harness.workloads.service import ADDRESS, NAME, Service
@@ -25,7 +25,7 @@ def test_service_keeps_its_address_and_rows(cluster: Cluster) -> None:
             service.wait_for_rows()
             if member is not cluster[1]:  # Give every member the database and the address.
                 api.lxc("move", NAME, "--target", member.name, "--stateless", timeout=300)
-            api.post(f"/1.0/cluster/addresses/{ADDRESS}", {"target": member.name})
+            external_addresses.move(api, ADDRESS, member.name)
             service.wait_for_rows()
             api.lxc("cluster", "evacuate", member.name, "--force", timeout=300)
             assert api.get(f"/1.0/instances/{NAME}")["location"] != member.name
@@ -36,7 +36,7 @@ def test_service_keeps_its_address_and_rows(cluster: Cluster) -> None:
         assert not service.lost_rows(service.wait_for_rows())
 
         api = cluster[1]
-        api.post(f"/1.0/cluster/addresses/{ADDRESS}", {"target": "m3"})
+        external_addresses.move(api, ADDRESS, "m3")
         replicated_until = service.wait_for_rows()
         api.command("failover", "replicate", NAME)
         failover.wait_protected(api, NAME)

@@ -209,14 +209,14 @@ def test_guest_with_an_outdated_mtu_can_reply_through_another_member(site: Site)
 @pytest.mark.lab
 def test_rejection_by_an_acl_reaches_the_client_through_another_member(site: Site) -> None:
     site.api.post("/1.0/network-acls", {"name": "closed"})
-    site.api.lxc("network", "set", "front", "security.acls=closed")
+    site.cluster[1].lxc("network", "set", "front", "security.acls=closed")  # Others do not wait for a stalled m1.
     try:
         for address in PUBLIC.values():
             move(site.api, address, "m3")
             with pytest.raises(ConnectionRefusedError), site.connection(address):
                 pass
     finally:
-        site.api.lxc("network", "unset", "front", "security.acls")
+        site.cluster[1].lxc("network", "unset", "front", "security.acls")
 
 
 def test_removed_port_resets_its_connections_and_deletion_withdraws_the_address(site: Site) -> None:

@@ -538,7 +538,7 @@ def test_encryption(cluster: Cluster, site: Site) -> None:
     assert cluster[2].process is not None
     inside = f"nsenter --mount -t {cluster[2].process.pid}"
     with ExitStack() as stack:
-        with host.changed(f"{inside} mount --bind /dev/null $(command -v wg)", f"{inside} umount $(command -v wg)"):
+        with host.changed(f"{inside} mount --bind /dev/null $(command -v wg)", f"{inside} umount -l $(command -v wg)"):
             with pytest.raises(ApiError, match="Install the package wireguard-tools"):
                 cluster[2].patch("/1.0", {"config": {ENCRYPTION: "true"}})
             stack.enter_context(_encrypted(cluster))
