@@ -43,8 +43,10 @@ async def test_start_yields_to_a_later_stop(obstacle: str, autojump_clock: trio.
     steps = EvacuationSteps(node, Mock(runner=runner), Mock(), Mock(pending_report=pending.get))
     if obstacle == "host shutdown":
         node.shutdown.set()
+    evacuations = Evacuations(node, steps)
+    assert evacuations.interrupted_moves(leaving=()) == ["c"]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(Evacuations(node, steps).finish_move, "c")
+        nursery.start_soon(evacuations.finish_move, "c")
         await trio.sleep(1)
         if pending.pop("c", None):
             instance_db.transition(tx, "c", STOPPED, last_state__power="STOPPED")
