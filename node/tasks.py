@@ -21,6 +21,8 @@ _FIRST_RETRY = 1.0
 _LAST_RETRY = 30.0
 _RECOVERED_AFTER = 60.0
 """Seconds without an error after which a task that has a loop of its own counts as healthy again."""
+_WAIT_LOG_INTERVAL = 300.0
+"""Seconds between the log messages of a task that waits for the cluster."""
 
 
 class Wakeup:
@@ -65,11 +67,13 @@ class TaskStatus:
     Attributes:
         succeeded_at: Unix time at which a step last returned, or 0.
         errors: The errors that are being retried, by the object that they concern. The key of the step itself is "".
+        quiet_until: Time on trio's clock before which a wait for the cluster is not logged again.
     """
 
     succeeded_at: float = 0.0
     failures: int = 0
     errors: dict[str, str] = field(default_factory=dict)
+    quiet_until: float = -math.inf
 
 
 class TaskRunner:
@@ -100,10 +104,12 @@ class TaskRunner:
         """Record an error of a task, and log it unless it is a repetition. A lost quorum is no fault of the task."""
         cause = first_exception(error)
         message = error_message(cause)
-        if isinstance(cause, Unavailable):
-            logger.info("background task is waiting for the cluster", task=name, error=message)
-            return
         status = self.statuses[name]
+        if isinstance(cause, Unavailable):
+            if trio.current_time() >= status.quiet_until:
+                status.quiet_until = trio.current_time() + _WAIT_LOG_INTERVAL
+                logger.info("background task is waiting for the cluster", task=name, error=message)
+            return
         message = f"{subject}: {message}" if subject else message
         if status.errors.get(subject) != message:
             trace = error if is_internal_error(cause) else None

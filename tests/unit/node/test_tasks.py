@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import trio
 
@@ -48,6 +49,14 @@ async def test_lost_quorum_is_retried_but_is_no_failure(nursery: trio.Nursery, a
     nursery.start_soon(runner.run, NO_RAFT, [Task("task", step)])
     await trio.sleep(5)
     assert (step.times, runner.statuses["task"].failures) == ([0, 1], 0)
+
+
+async def test_lost_quorum_is_logged_rarely(nursery: trio.Nursery, autojump_clock: trio.abc.Clock) -> None:
+    step = Step(*[Unavailable("no quorum")] * 400)
+    with patch("lxdnode.node.tasks.logger") as logger:
+        nursery.start_soon(TaskRunner().run, NO_RAFT, [Task("task", step)])
+        await trio.sleep(500)
+    assert (len(step.times), logger.info.call_count) == (401, 2)
 
 
 async def test_restarted_loop_becomes_healthy_by_staying_up(
