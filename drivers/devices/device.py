@@ -36,6 +36,7 @@ class DeviceContext:
         pools: Directory in which the storage pools are mounted.
         beneath: Host directory that symlinks in a disk's source must not lead out of.
         network: The keys that a NIC inherits from its managed network, or None if it is not attached to one.
+        has_overlay_parent: Whether the device's `parent` is the name of an overlay in the container's project.
     """
 
     name: str
@@ -50,6 +51,7 @@ class DeviceContext:
     pools: Path | None = None
     beneath: Path | None = None
     network: Mapping[str, str] | None = None
+    has_overlay_parent: bool = False
 
     def state_path(self, kind: str, what: str = "") -> Path:
         """Return the path of a host-side state file of this device, named `KIND.DEVICE.SUFFIX`.

@@ -15,7 +15,7 @@ from lxdnode.node.instances.records import (
     expanded_value,
     profile_users,
 )
-from lxdnode.node.members.db import name_of
+from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.profiles.instance_keys import PLACEMENT_GROUP
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import get_project
@@ -117,7 +117,8 @@ def violation(view: View, group: PlacementGroup) -> str:
     subject = f'Placement group "{group.name}" of project "{group.project}"'
     if group.is_spread:
         crowded = sorted(name_of(view, member) for member, count in counts.items() if count > 1)
-        return f"{subject} has several instances on {' and '.join(crowded)}" if crowded else ""
+        place = " and ".join(crowded) if is_clustered(view) else "this server"
+        return f"{subject} has several instances on {place}" if crowded else ""
     members = sorted(name_of(view, member) for member in counts)
     return f"{subject} is split across {' and '.join(members)}" if len(members) > 1 else ""
 
@@ -177,6 +178,8 @@ def _check_joined(tx: Tx, group: PlacementGroup, ids: list[str]) -> None:
     others = Counter(members.values())
     for member in new:
         if reason := refusal(group, others, member):
+            if not is_clustered(tx.peek):
+                raise Invalid(f"This server {reason}. Set rigor=permissive")
             raise Invalid(f"Member {name_of(tx, member)} {reason}. Use another member, or set rigor=permissive")
         others[member] += 1
 

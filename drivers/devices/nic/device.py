@@ -42,6 +42,11 @@ def _start(context: DeviceContext) -> list[Part]:
     if kind == "overlay":
         return [_on_overlay(context, nic)]
     parent = nic.get("parent", "") if kind != "p2p" else ""
+    if parent and context.has_overlay_parent and not hotplug.exists(parent):
+        raise InvalidSetting(
+            f"The overlay '{parent}' cannot be the parent of nic '{context.name}'. "
+            f"Use network={parent} instead of nictype and parent"
+        )
     _check_host(context.name, nic, parent)
     if nic.get("vlan") and kind in ("macvlan", "physical", *ADDRESSED_TYPES):
         parent = vlans.acquire(context, parent, int(nic["vlan"]))

@@ -14,6 +14,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
+from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.instances import placement
 from lxdnode.node.instances.availability.policy import is_protected
 from lxdnode.node.instances.evacuation import db, plan, policy
@@ -351,6 +352,8 @@ class Evacuations:
         request = partial(peers.request, owner, "POST", f"/internal/containers/{id}/{step}", body)
         try:
             response = await run_until(request, partial(peers.wait_offline, owner))
+        except ConnectionBroken:
+            response = None
         except NodeError as error:
             raise Unavailable(f"Lost contact with member {self._name(owner)}: {error}") from None
         if response is None:

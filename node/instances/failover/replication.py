@@ -20,6 +20,7 @@ from lxdnode.drivers.storage import registry, rsync
 from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume
 from lxdnode.drivers.storage.replicas import Replicas
 from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.instances import intents, placement, placement_groups
 from lxdnode.node.instances.availability import policy
 from lxdnode.node.instances.availability.records import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
@@ -146,6 +147,8 @@ class Replication:
         self._offered[id] = request
         try:
             response = await run_until(send, partial(peers.wait_offline, standby))
+        except ConnectionBroken:
+            response = None
         except NodeError as error:
             raise Unavailable(f"{lost}: {error}") from None
         finally:

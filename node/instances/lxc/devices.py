@@ -37,7 +37,7 @@ from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
 from lxdnode.node.instances.lxc.idmap_shift import VolumeShifter
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.volatile import device_keys
-from lxdnode.node.networks.records import OVERLAY, find_bridge
+from lxdnode.node.networks.records import OVERLAY, find_bridge, is_on_overlay
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import get_project
 from lxdnode.node.state import Node
@@ -423,7 +423,20 @@ class DeviceManager:
                 with _as_device_error(name):
                     check_not_nat_target(instance.effective_devices, name)
             yield DeviceContext(
-                name, entry, kept, paths.devices, idmap, volume, shifted, nvidia, pools, beneath, network=network
+                name,
+                entry,
+                kept,
+                paths.devices,
+                idmap,
+                volume,
+                shifted,
+                nvidia,
+                pools,
+                beneath,
+                network=network,
+                has_overlay_parent=is_on_overlay(
+                    self._store.view(), {"network": entry.get("parent", "")}, instance.project
+                ),
             )
 
     def _volume(self, project: str, name: str, entry: Mapping[str, str], is_mapped: bool) -> tuple[Path | None, bool]:

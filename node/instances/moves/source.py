@@ -14,6 +14,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil, tar_transfer
 from lxdnode.drivers.storage.base import Volume
 from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.instances.availability import policy
 from lxdnode.node.instances.availability.records import REPLICAS
@@ -187,7 +188,10 @@ class MoveSource:
         path = f"/internal/containers/{id}/receive"
         request = partial(peers.request, target, "POST", path, handover)
         with self._containers.transfers.sender(id) as sender:
-            response = await run_until(request, partial(peers.wait_offline, target))
+            try:
+                response = await run_until(request, partial(peers.wait_offline, target))
+            except ConnectionBroken:
+                response = None
             if response is None:
                 name = name_of(self._node.store.view(), target)
                 raise Unavailable(

@@ -157,3 +157,14 @@ def test_compact_group_has_one_standby(api: Daemon) -> None:
         api.lxc("init", "bb", name, "--target=m3", "--config=cluster.failover=true", JOIN)
         failover.wait_protected(api, name)
     assert len({failover.status(api, name)["standby"] for name in "abc"}) == 1
+
+
+def test_errors_on_a_standalone_server_name_no_member(server: Daemon) -> None:
+    server.post(GROUPS, {"name": "web", "config": {"policy": "spread", "rigor": "strict"}})
+    init = ("init", "--empty", JOIN)
+    server.lxc(*init, "a")
+    assert "This server already has an instance" in error_of(server, *init, "b")
+    server.patch(GROUP, {"config": {"rigor": "permissive"}})
+    server.lxc(*init, "b")
+    with pytest.raises(ApiError, match="has several instances on this server"):
+        server.patch(GROUP, {"config": {"rigor": "strict"}})

@@ -13,6 +13,7 @@ from tests.harness.crash.paused_steps import at
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.images import start_operation
 from tests.harness.programs import faults, patched_daemon
+from tests.harness.restricted import Client
 from tests.harness.servers import PREFIX
 from tests.harness.workloads.boot_log import BootLog
 
@@ -102,7 +103,9 @@ def test_guest_that_cannot_be_checkpointed_is_evacuated_with_streams(cluster: Cl
     within(30, "m1 has a replica", lambda: any(cluster[1].mounted.glob("storage-pools/*/images/.replica-received-*")))
 
 
-def test_move_needs_no_room_in_the_limits_of_a_restricted_project(cluster: Cluster, api: Daemon) -> None:
+def test_move_needs_no_room_in_the_limits_of_a_restricted_project(
+    cluster: Cluster, api: Daemon, tmp_path: Path
+) -> None:
     def lxc(command: str) -> str:
         return api.lxc("--project", "tenant", *command.split()).stdout.decode()
 
@@ -116,8 +119,14 @@ def test_move_needs_no_room_in_the_limits_of_a_restricted_project(cluster: Clust
     lxc("move c renamed --target m2")
     assert lxc("exec renamed -- ls /data") == "kept\n"
     wait_for_cleanup(cluster)
+    lxc("project set tenant restricted.cluster.target=allow")
+    tenant = Client.generate(tmp_path / "tenant").trust(cluster.members, ["tenant"])
+    tenant.call(api, "POST", "/1.0/instances/renamed?project=tenant&target=m1", MOVE)
+    assert lxc("exec renamed -- ls /data") == "kept\n"
+    api.delete(tenant.url)
+    wait_for_cleanup(cluster)
     lxc("delete -f renamed")
-    lxc("storage volume delete default data --target m2")
+    lxc("storage volume delete default data --target m1")
     api.delete("/1.0/projects/tenant")
 
 
@@ -160,9 +169,11 @@ def test_nothing_is_lost_if_a_daemon_is_killed(
     guest = BootLog(api, "killed", "bb", POOLS, {"boot.autostart": "false"})
     failover.wait_for_voters(cluster)
     with at(cluster[2], step) as flag:
-        start_operation(cluster[1], f"{guest.url}?target=m2", MOVE)
+        move = start_operation(cluster[1], f"{guest.url}?target=m2", MOVE)
         within(60, "the step is reached", flag.read_text)
         cluster[victim].kill()
+        if (step, victim) == ("commit", 2):
+            assert "Lost contact with target member m2. Start it" in result_of(cluster[1], move)["err"]
         cluster[victim].start().wait_ready()
         if location == "m1":
             guest.check()

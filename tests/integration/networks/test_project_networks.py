@@ -153,3 +153,13 @@ def test_lxc_attaches_an_overlay_to_a_profile(cluster: Cluster) -> None:
     assert cluster[1].get("/1.0/profiles/extra?project=red")["devices"] == {"lan": NIC | {"name": "eth1"}}
     for command in ("network detach-profile lxdbr0 extra", "profile delete extra"):
         lxc(cluster[1], "red", command)
+
+
+def test_overlay_as_a_parent_is_explained(cluster: Cluster, cluster_fingerprint: str) -> None:
+    cluster[1].post(NETWORKS, {"name": "wide", "type": "overlay", "config": SUBNET})
+    nic = {"type": "nic", "nictype": "bridged", "parent": "wide"}
+    create(cluster[1], "default", "a", cluster_fingerprint, "m1", devices={"eth0": nic})
+    with pytest.raises(ApiError, match="Use network=wide instead"):
+        cluster[1].put("/1.0/instances/a/state", {"action": "start"})
+    cluster[1].delete("/1.0/instances/a")
+    cluster[1].delete(f"{NETWORKS}/wide")
