@@ -192,9 +192,13 @@ class DivergedData:
         driver = self._storage.driver(left.pool)
         if volume.kind is Kind.CUSTOM:
             await volume_snapshots.drop_intents(self._node.local_state, left.id)
+        can_rename = renamed is not None and await driver.has_volume(volume) and not await driver.has_volume(renamed)
+        # An earlier attempt may have freed the name, and a client may have reused it since this one began.
+        if not self._is_left(left):
+            return
         if renamed is None:
             await driver.delete_volume(volume)
-        elif await driver.has_volume(volume) and not await driver.has_volume(renamed):
+        elif can_rename:
             await driver.rename_volume(volume, renamed.name)
         if volume.kind is Kind.CONTAINER:
             self._storage.unlink(volume.name)
