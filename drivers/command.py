@@ -128,6 +128,7 @@ async def running(
     name: str,
     stdin: int | None = None,
     stdout: int | None = None,
+    stderr: int | None = None,
     env: Mapping[str, str] | None = None,
     allowed: Collection[int] = (0,),
     pass_fds: Sequence[int] = (),
@@ -141,6 +142,7 @@ async def running(
         name: Name used in error messages.
         stdin: Input descriptor. By default the input is empty.
         stdout: Output descriptor. By default the output is captured together with stderr.
+        stderr: Descriptor for errors. By default they are captured for the error message.
 
     Raises:
         DriverError: The command exited with a code that is not in `allowed`.
@@ -151,7 +153,7 @@ async def running(
             [str(arg) for arg in argv],
             stdin=subprocess.PIPE if stdin is None else stdin,
             stdout=stderr_capture.descriptor if stdout is None else stdout,
-            stderr=stderr_capture.descriptor,
+            stderr=stderr_capture.descriptor if stderr is None else stderr,
             env=with_owner_marker(os.environ if env is None else env),
             pass_fds=pass_fds,
             start_new_session=True,
@@ -175,7 +177,7 @@ async def _cleanup(process: trio.Process) -> None:
         await _kill(process)
     with trio.CancelScope(shield=True):
         await process.wait()
-        for stream in (process.stdin, process.stdout):
+        for stream in (process.stdin, process.stdout, process.stderr):
             if stream is not None:
                 await trio.aclose_forcefully(stream)
 

@@ -1,8 +1,8 @@
 """Run external commands on untrusted files in a bubblewrap sandbox.
 
 Use this for files from containers, images, backups and other servers. The command sees only the host's programs and the
-directories that it is given, so symlinks, `..` and swapped directories cannot lead elsewhere. It has no device or
-network access, and only file-related privileges. For a single file, use `Root` instead.
+directories that it is given, so symlinks, `..` and swapped directories cannot lead elsewhere. It has no device access,
+no network access unless it is given `Network`, and only file-related privileges. For a single file, use `Root` instead.
 """
 
 import ctypes
@@ -13,6 +13,7 @@ import sys
 import termios
 from collections.abc import AsyncIterator, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -58,10 +59,11 @@ _BWRAP = (
 )
 _DENIED = """
     mount umount2 pivot_root chroot open_tree move_mount mount_setattr fsopen fsconfig fsmount fspick setns unshare
-    open_by_handle_at socket io_uring_setup ptrace process_vm_readv process_vm_writev pidfd_getfd bpf perf_event_open
+    open_by_handle_at io_uring_setup ptrace process_vm_readv process_vm_writev pidfd_getfd bpf perf_event_open
     keyctl add_key request_key quotactl quotactl_fd swapon swapoff sethostname setdomainname syslog fanotify_init
-    bind connect sendto sendmsg sendmmsg
 """.split()
+_SOCKET_CALLS = ("socket", "bind", "connect", "sendto", "sendmsg", "sendmmsg")
+_NETWORK_FILES = ("/etc/hosts", "/etc/nsswitch.conf", "/etc/resolv.conf", "/etc/ssl/certs/ca-certificates.crt")
 _NEW_SYSCALLS = range(467, 512)
 """System calls from Linux 6.15 on, which libseccomp may not know by name. They fail with ENOSYS. The first can create a
 writable copy of a mount.
@@ -73,6 +75,21 @@ _ALLOW, _FAIL = 0x7FFF0000, 0x00050000
 _LOAD, _IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
 _SYSCALL_OFFSET, _REQUEST_OFFSET = 0, 24 if sys.byteorder == "little" else 28
 """Offsets in `seccomp_data` of the system call number and of the low half of ioctl's request argument."""
+
+
+@dataclass(frozen=True)
+class Network:
+    """Gives a command the host's network, resolver and trusted certificates.
+
+    Attributes:
+        hostname: The host name that the command sees.
+        environment: Additional variables. Unlike arguments, only root can read them.
+        namespace: A network namespace to use instead of the host's.
+    """
+
+    hostname: str
+    environment: Mapping[str, str]
+    namespace: Path | None = None
 
 
 def reader_slot() -> AbstractAsyncContextManager[None]:
@@ -118,12 +135,14 @@ async def running(
     writes: Mounts | None = None,
     stdin: int | None = None,
     stdout: int | None = None,
+    stderr: int | None = None,
     allowed: Collection[int] = (0,),
     pass_fds: Sequence[int] = (),
     ioctls: Sequence[int] = (),
     denied: tuple[str, ...] = (),
     has_proc: bool = True,
     memory: int | None = None,
+    network: Network | None = None,
 ) -> AsyncIterator[trio.Process]:
     """Run a command in the sandbox while the `async with` block streams its input and output.
 
@@ -133,22 +152,35 @@ async def running(
         ioctls: Additional ioctl requests to allow.
         denied: Additional system calls to block.
     """
-    command.require(argv[0])
-    bpf_filter = _only_ioctls([*_IOCTLS, *ioctls]) + _seccomp_filter(denied)
+    command.require((reads or {}).get(argv[0], argv[0]))
+    bpf_filter = _only_ioctls([*_IOCTLS, *ioctls]) + _seccomp_filter(denied if network else denied + _SOCKET_CALLS)
     with ExitStack() as opened:
         # Use a thread: a container can hold the lock of a directory on the path.
-        built = _sandbox_command(reads or {}, writes or {}, bpf_filter, has_proc, memory)
+        built = _sandbox_command(reads or {}, writes or {}, bpf_filter, has_proc, memory, network)
         prefix, descriptors = await trio.to_thread.run_sync(lambda: opened.enter_context(built))
         fds = (*descriptors, *pass_fds)
         async with command.running(
-            *prefix, *argv, name=name, stdin=stdin, stdout=stdout, env=_ENVIRONMENT, allowed=allowed, pass_fds=fds
+            *prefix,
+            *argv,
+            name=name,
+            stdin=stdin,
+            stdout=stdout,
+            stderr=stderr,
+            env={**_ENVIRONMENT, **(network.environment if network else {})},
+            allowed=allowed,
+            pass_fds=fds,
         ) as process:
             yield process
 
 
 @contextmanager
 def _sandbox_command(
-    reads: Mounts, writes: Mounts, bpf_filter: bytes, has_proc: bool, memory: int | None = None
+    reads: Mounts,
+    writes: Mounts,
+    bpf_filter: bytes,
+    has_proc: bool,
+    memory: int | None = None,
+    network: Network | None = None,
 ) -> Iterator[tuple[list[str], list[int]]]:
     """Yield the bubblewrap command prefix and the descriptors that it needs. `bpf_filter` is the seccomp filter."""
     command.require(_BWRAP[0])
@@ -157,7 +189,11 @@ def _sandbox_command(
     unconfined = apparmor.without_profile("bwrap")
     # If many commands together exhaust the host's memory, the kernel must kill them, and not a container.
     limits = ("choom", "-n", "1000", "--", "prlimit", f"--data={memory or _MEMORY_LIMIT}")
-    args = [*limits, *unconfined, *_BWRAP, *(_PROC if has_proc else _EMPTY_PROC)]
+    enter = ("nsenter", f"--net={network.namespace}") if network and network.namespace else ()
+    args = [*limits, *enter, *unconfined, *_BWRAP, *(_PROC if has_proc else _EMPTY_PROC)]
+    if network:
+        args += ["--unshare-uts", "--hostname", network.hostname]
+        args += [arg for file in _NETWORK_FILES for arg in ("--ro-bind-try", file, file)]
     with ExitStack() as opened:
 
         def add(descriptor: int) -> str:

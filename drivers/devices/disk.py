@@ -1,8 +1,10 @@
 """The `disk` device type: the root file system, bind mounts and custom volumes."""
 
+import os
 import stat
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from lxdnode.drivers.config import Key, boolean, is_false, is_true, only_for, only_off, parse_integer, parse_size, size
@@ -12,18 +14,51 @@ from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Pa
 from lxdnode.drivers.devices.unix import cgroup_rules
 from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.instance_type import INSTANCE_TYPES
-from lxdnode.drivers.linux import idmap
+from lxdnode.drivers.linux import idmap, mount_api
 from lxdnode.drivers.lxc import mounts
+from lxdnode.drivers.storage import initial_owner
 from lxdnode.drivers.storage.btrfs.subvolumes import is_in_btrfs
 
 _PROPAGATION = ("private", "shared", "slave", "unbindable", "rprivate", "rshared", "rslave", "runbindable")
 _RECURSIVE = "The recursive option is only supported for additional bind-mounted paths."
 _RAW_OPTIONS = "raw.mount.options"
+_OTHER_VOLUME_TYPES = ("container", "image", "virtual-machine")
+_MAX_SUBPATH_DEPTH = 32
+GENERATED_SOURCES = ("cloud-init:config", "agent:config")
+"""The sources of CD-ROMs that the daemon creates for a virtual machine."""
+MISSING_PATH = 'Disk entry is missing the required "source" or "path" property'
 
 
 def is_root(device: Device) -> bool:
     """Return whether a device is the root disk: a disk at `/` without a source."""
     return device.get("type") == "disk" and device.get("path") == "/" and not device.get("source")
+
+
+def is_tmpfs(device: Device) -> bool:
+    """Return whether a device is a disk that exists only in memory."""
+    return device.get("type") == "disk" and device.get("source") == "tmpfs:" and not device.get("pool")
+
+
+def volume_name(disk: Device) -> str:
+    """Return the volume in the `source` of a disk with a pool, which has the form `[custom/]VOLUME[/SUBPATH]`."""
+    return disk.get("source", "").removeprefix("custom/").partition("/")[0]
+
+
+def subpath(disk: Device) -> str:
+    """Return the path within its custom volume that a disk mounts, or ""."""
+    return disk.get("source", "").removeprefix("custom/").partition("/")[2] if disk.get("pool") else ""
+
+
+def renamed_source(disk: Device, volume: str) -> str:
+    """Return a disk's `source` with another volume name, and the same prefix and subpath."""
+    has_prefix = disk["source"].startswith("custom/") or (subpath(disk) and volume in ("custom", *_OTHER_VOLUME_TYPES))
+    return "/".join(filter(None, ("custom" if has_prefix else "", volume, subpath(disk))))
+
+
+def is_share(device: Device) -> bool:
+    """Return whether a device is a disk that a virtual machine mounts as a directory, rather than as a drive."""
+    has_path = device.get("path", "") not in ("", "/")
+    return device.get("type") == "disk" and has_path and device.get("source") not in GENERATED_SOURCES
 
 
 def propagation(value: str) -> None:
@@ -34,16 +69,20 @@ def propagation(value: str) -> None:
 
 def _check(device: Device) -> None:
     path, source, pool = (device.get(name, "") for name in ("path", "source", "pool"))
-    if not path or (path != "/" and not source):
-        raise ValueError('Disk entry is missing the required "source" or "path" property')
+    if path != "/" and not source:
+        raise ValueError(MISSING_PATH)
+    if pool and source in GENERATED_SOURCES:
+        raise ValueError(f'A disk with source={source} cannot have a "pool"')
     if path == "/" and source:
         raise ValueError('Root disk entry may not have a "source" property set')
-    if path != "/" and device.get("size"):
+    if path != "/" and device.get("size") and not is_tmpfs(device):
         raise ValueError("Only the root disk may have a size quota")
-    if device.get("recursive") and (path == "/" or pool):
+    if device.get("recursive") and (path == "/" or pool or is_tmpfs(device)):
         raise ValueError(_RECURSIVE)
     if pool and path != "/":
-        _check_volume(source)
+        _check_volume(device)
+    if not pool and source.startswith(("tmpfs:", "tmpfs-overlay:")) and not is_tmpfs(device):
+        raise ValueError(f'The source "{source}" is not supported. Use "tmpfs:" for an empty file system')
     if not pool and source.startswith(("ceph:", "cephfs:")):
         raise ValueError(f'Ceph sources such as "{source}" are not supported. Use a custom volume of a Ceph pool')
     if pool and path != "/" and is_true(device.get("shift")):
@@ -54,8 +93,16 @@ def _check(device: Device) -> None:
 
 
 def _unused(device: Device) -> list[str]:
-    """Return the keys for host sources that are set on a root disk or a custom volume."""
-    return [_RAW_OPTIONS] if device.get(_RAW_OPTIONS) and (device.get("pool") or is_root(device)) else []
+    """Return the keys of a disk that are for other kinds of sources."""
+    if is_tmpfs(device):
+        return [key for key in (_RAW_OPTIONS, "shift", "limits.read", "limits.write", "limits.max") if device.get(key)]
+    keys = [_RAW_OPTIONS] if device.get("pool") or is_root(device) else []
+    keys += () if subpath(device) else initial_owner.INITIAL_KEYS
+    return [key for key in keys if device.get(key)]
+
+
+def _fixed_keys(device: Device) -> tuple[str, ...]:
+    return ("size",) if is_tmpfs(device) else ()
 
 
 def _check_on_host(device: Device, pools: Path | None) -> None:
@@ -64,14 +111,16 @@ def _check_on_host(device: Device, pools: Path | None) -> None:
         raise ValueError(_RECURSIVE)
 
 
-def _check_volume(source: str) -> None:
+def _check_volume(device: Device) -> None:
+    source = device["source"]
     if source.startswith("/"):
         raise ValueError("Storage volumes cannot be specified as absolute paths")
     prefix, slash, _ = source.partition("/")
-    if slash and prefix in ("container", "image"):
+    if slash and prefix in _OTHER_VOLUME_TYPES:
         raise ValueError(f"Using {prefix} storage volumes is not supported")
-    if slash and prefix != "custom":
-        raise ValueError(f'Unknown storage type prefix "{prefix}" found')
+    names = source.split("/")
+    if slash and ({"", ".", ".."} & set(names) or len(names) > _MAX_SUBPATH_DEPTH or "\0" in source):
+        raise ValueError(f'Invalid path in a volume: use at most {_MAX_SUBPATH_DEPTH} names, and no "." or ".."')
 
 
 def _start(context: DeviceContext) -> list[Part]:
@@ -79,6 +128,8 @@ def _start(context: DeviceContext) -> list[Part]:
     disk = context.entry
     if is_root(disk):
         return []
+    if is_tmpfs(disk):
+        return [Mount(_mount_tmpfs(context), disk["path"], ("bind", disk.get("propagation") or "private"))]
     source = context.path or Path(disk["source"])
     if not source_path.exists(source, context.pools):
         if is_true(disk.get("optional")) or is_false(disk.get("required")):
@@ -111,13 +162,52 @@ def _start(context: DeviceContext) -> list[Part]:
     return [*nodes, Mount(source, disk["path"], options)]
 
 
+def _mount_tmpfs(context: DeviceContext) -> Path:
+    """Mount a new tmpfs on the host, where the container cannot enlarge it. Its pages are charged to their writers."""
+    target = context.state_path("disk", "mnt")
+    target.mkdir(exist_ok=True)
+    tree = mount_api.new_mount("tmpfs", size=str(parse_size(context.entry.get("size", "")) or "50%"))
+    try:
+        initial_owner.apply(Path(f"/proc/self/fd/{tree}"), context.entry, context.idmap, "1777")
+        mount_api.set_nodev(tree)
+        if is_true(context.entry.get("readonly")):
+            mount_api.set_read_only(tree)
+        mount_api.move_mount(tree, target)
+    finally:
+        os.close(tree)
+    return target
+
+
+def _mount_subpath(context: DeviceContext, volume: Path, target: Path, read_only: bool) -> None:
+    """Mount a path in a custom volume on the host. Missing directories are created, and symlinks are refused."""
+    names = subpath(context.entry).split("/")
+    pinned = volume
+    with ExitStack() as opened:
+        for count, name in enumerate(names, 1):
+            is_new = False
+            with suppress(FileExistsError):
+                (pinned / name).mkdir(0o700)
+                is_new = True
+            pinned = Path(f"/proc/self/fd/{opened.enter_context(source_path.open_in_pool(volume, names[:count]))}")
+            if is_new and pinned.is_dir():  # Another container may have replaced it.
+                initial_owner.apply(pinned, context.entry, () if context.shifted else context.idmap)
+        if not pinned.is_dir() and not pinned.is_file():
+            raise InvalidSetting(f'The source of disk "{context.name}" is neither a directory nor a regular file')
+        if pinned.is_dir() and _exposes_other_subvolumes(context):
+            idmap.mount(pinned, target, idmap.IDENTITY, read_only)
+        else:
+            mounts.bind_on_host(pinned, target, False, read_only, dev=False)
+
+
 def _prepare_source(context: DeviceContext, source: Path, recursive: bool, read_only: bool) -> Path:
     """Return the path from which liblxc should mount a disk's source.
 
     The source is first mounted on the host if the container's root user could not mount it, or not safely.
     """
     kept = context.state_path("disk", "mnt")
-    if not context.path and context.beneath:
+    if context.path and subpath(context.entry):
+        _mount_subpath(context, context.path, kept, read_only)
+    elif not context.path and context.beneath:
         with source_path.open_beneath(context.beneath, source, context.pools) as path_fd:
             pinned = Path(f"/proc/self/fd/{path_fd}")
             if pinned.is_block_device():
@@ -193,10 +283,11 @@ def rate(value: str) -> None:
 DISK = DeviceType(
     "disk",
     (
-        Key("path", doc="Mount point inside the container"),
-        Key("source", doc="Path on the host, or volume name if `pool` is set"),
+        Key("path", doc="Mount point in the instance. Without it, a virtual machine gets a drive"),
+        Key("source", doc="Path on the host, `tmpfs:`, or `VOLUME[/SUBPATH]` if `pool` is set"),
         Key("pool", extension="storage", doc="Storage pool that holds the volume"),
-        Key("size", size, live=True, doc="Quota of the root disk"),
+        Key("size", size, live=True, doc="Quota of the root disk, or size of a tmpfs"),
+        *initial_owner.keys("a tmpfs, or of the directories that are created for a subpath", "container_disk_tmpfs"),
         Key("readonly", boolean, "false", doc="Whether to mount read-only"),
         Key("optional", boolean, "false", doc="Whether the source may be missing"),
         Key("required", boolean, "true", doc="Whether the source must exist; the inverse of `optional`"),
@@ -216,10 +307,11 @@ DISK = DeviceType(
             doc="Whether files of a host path have the same owners in the container as on the host",
         ),
         Key(_RAW_OPTIONS, extension="container_raw_mount", doc="Mount options for a source that is a block device"),
-        *(
-            Key(name, live=True, doc="For virtual machines only; LXD ignores it for containers too")
-            for name in ("boot.priority", "size.state", "io.cache", "io.bus")
-        ),
+        # Containers ignore these, whatever their values.
+        Key("boot.priority", live=True, doc="A VM boots from the device with the highest; 1 for the root disk"),
+        Key("io.bus", default="virtio-scsi", live=True, doc="For a VM: `virtio-scsi`, `virtio-blk` or `nvme`"),
+        Key("io.cache", default="none", live=True, doc="For a VM: `none`, `writeback` or `unsafe`"),
+        Key("size.state", live=True, doc="Space in a VM's root volume for its saved memory"),
         Key("limits.read", rate, live=True, doc="Read limit in bytes per second, or with the suffix `iops`"),
         Key("limits.write", rate, live=True, doc="Write limit in bytes per second, or with the suffix `iops`"),
         Key("limits.max", rate, live=True, doc="Limit for both reads and writes"),
@@ -228,11 +320,12 @@ DISK = DeviceType(
     _start,
     validate_on_host=_check_on_host,
     unused=_unused,
+    fixed_keys=_fixed_keys,
     unsupported={"ceph.*": "Using Ceph as the source of a disk"},
     ignored=(
         only_off("Attaching the volume of a virtual machine", "source.type", off="custom"),
         *only_for("`ceph:` and `cephfs:` sources", "ceph.cluster_name", "ceph.user_name"),
-        *only_for("virtual machines", "io.threads"),
+        *only_for("the thread pool of virtiofsd", "io.threads"),
     ),
     instance_types=INSTANCE_TYPES,
 )

@@ -13,6 +13,7 @@ from lxdnode.drivers.devices.infiniband import INFINIBAND
 from lxdnode.drivers.devices.nic.device import NIC
 from lxdnode.drivers.devices.nic.keys import NIC_TYPES, check_gateways, expand_network
 from lxdnode.drivers.devices.proxy.device import PROXY, nat_target, with_nat_target
+from lxdnode.drivers.devices.tpm import TPM
 from lxdnode.drivers.devices.unix import UNIX_BLOCK, UNIX_CHAR
 from lxdnode.drivers.devices.unix_hotplug import UNIX_HOTPLUG
 from lxdnode.drivers.devices.usb import USB
@@ -22,9 +23,9 @@ from lxdnode.drivers.instance_type import INSTANCE_TYPES
 NONE = DeviceType("none", (), no_validation, lambda context: [], instance_types=INSTANCE_TYPES)
 """The `none` device type, which masks a profile's device of the same name."""
 DEVICE_TYPES: dict[str, DeviceType] = {
-    kind.name: kind for kind in (NONE, NIC, DISK, UNIX_CHAR, UNIX_BLOCK, UNIX_HOTPLUG, USB, GPU, INFINIBAND, PROXY)
+    kind.name: kind for kind in (NONE, NIC, DISK, UNIX_CHAR, UNIX_BLOCK, UNIX_HOTPLUG, USB, GPU, INFINIBAND, PROXY, TPM)
 }
-_UNSUPPORTED_TYPES = ("pci", "tpm")
+_UNSUPPORTED_TYPES = ("pci",)
 
 DEVLXD, LXCFS = RESERVED = "/dev/lxd", "/var/lib/lxcfs"
 """Reserved device names for the mounts that every container gets."""
@@ -48,7 +49,7 @@ def validate_devices(devices: Mapping[str, Device], expanded: bool = False, pool
             kind = _validate_device(name, device)
             if expanded:
                 kind.validate_on_host(device, pools)
-            elif kind is DISK:
+            elif kind is DISK and device.get("path"):
                 if device["path"] in paths:
                     raise ValueError(f'More than one disk device uses the same path "{device["path"]}"')
                 paths.add(device["path"])

@@ -45,6 +45,10 @@ with hundreds of snapshots needs a tenth of this limit.
 """
 
 
+class NotInArchive(DriverError):
+    """A tarball has no `metadata.yaml`."""
+
+
 class Template(msgspec.Struct, frozen=True):
     """A template entry in `metadata.yaml`: its triggers (`when`) and its source file in `templates/`."""
 
@@ -115,7 +119,7 @@ async def _search(archive: Path, kind: Format) -> bytes:
         return os.pread(out, MAX_FILE_SIZE, 0)
     except DriverError as error:
         if "Not found in archive" in str(error):
-            raise DriverError("Metadata tarball is missing metadata.yaml") from None
+            raise NotInArchive("Metadata tarball is missing metadata.yaml") from None
         raise DriverError(f"Could not extract image metadata.yaml from tar: {error}") from None
     finally:
         os.close(out)
@@ -306,6 +310,7 @@ def _read(files: Root, name: str) -> bytes | None:
 _MODE, _PARENT_MODE = 0o644, 0o755
 _MAX_TEMPLATES = 64
 """Maximum templates per start. Each can take half a second, and autostarted containers wait for each other."""
+_MAX_RENDERED_BYTES = 8 << 20
 _RENDER_CPU_SECONDS = 10
 """Total CPU seconds for all templates, since the step budget underestimates some work. Wall time would fail on a busy
 host.
@@ -327,24 +332,46 @@ def render_templates(volume: Path, root: Root, triggers: Collection[str], contex
     Raises:
         DriverError: A template failed. The container must not start without the file.
     """
+    due = _due(volume, triggers)
+    deadline = time.thread_time() + _RENDER_CPU_SECONDS
+    for path, template, trigger in due:
+        _render(volume, root, path, template, trigger, context, deadline)
+
+
+def render_to_memory(volume: Path, triggers: Collection[str], context: Context) -> list[tuple[str, Template, bytes]]:
+    """Like `render_templates`, but return (path in the guest, template, content) for a guest to write itself."""
+    rendered = []
+    size = 0
+    deadline = time.thread_time() + _RENDER_CPU_SECONDS
+    for path, template, trigger in _due(volume, triggers):
+        with _template_errors(path, template):
+            variables = _variables(path, template, trigger, context)
+            content = to_bytes(render(_source(volume, template.template), variables, deadline))
+            size += len(content)
+            if size > _MAX_RENDERED_BYTES:
+                raise DriverError(f"the templates produce more than {_MAX_RENDERED_BYTES} bytes")
+        rendered.append((path, template, content))
+    return rendered
+
+
+def _due(volume: Path, triggers: Collection[str]) -> list[tuple[str, Template, str]]:
+    """Return (path, template, trigger) for the templates that one of `triggers` selects."""
     text = read_from_volume(volume)
     if text is None:
-        return
+        return []
     templates = decode(text).templates.items()
     due = [
         (path, template, trigger) for path, template in templates for trigger in triggers if trigger in template.when
     ]
     if len(due) > _MAX_TEMPLATES:
         raise DriverError(f"The container has {len(due)} templates to render, but the limit is {_MAX_TEMPLATES}")
-    deadline = time.thread_time() + _RENDER_CPU_SECONDS
-    for path, template, trigger in due:
-        _render(volume, root, path, template, trigger, context, deadline)
+    return due
 
 
 def _render(
     volume: Path, root: Root, path: str, template: Template, trigger: str, context: Context, deadline: float
 ) -> None:
-    try:
+    with _template_errors(path, template):
         exists = _exists(root, path)
         if exists and template.create_only:
             return
@@ -353,6 +380,12 @@ def _render(
             return
         text = render(_source(volume, template.template), _variables(path, template, trigger, context), deadline)
         _write(root, path, text, exists, deadline)
+
+
+@contextmanager
+def _template_errors(path: str, template: Template) -> Iterator[None]:
+    try:
+        yield
     except (DriverError, TemplateError, OSError, ValueError, RecursionError, OverflowError) as error:
         reason = format_os_error(error) if isinstance(error, OSError) else error
         raise DriverError(f"Failed to render template {template.template} for {path}: {reason}") from None

@@ -1,4 +1,4 @@
-"""Pack a container's volume into a unified image tarball, without modifying the volume."""
+"""Pack an instance's volume into a unified image tarball, without modifying the volume."""
 
 import os
 import subprocess
@@ -12,7 +12,7 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers import sandbox
-from lxdnode.drivers.images import compressors
+from lxdnode.drivers.images import compressors, vm_images
 from lxdnode.drivers.images.metadata import NAME
 from lxdnode.drivers.images.tar_unshift import unshift
 from lxdnode.drivers.linux.idmap import IdMap, to_container
@@ -35,6 +35,7 @@ async def pack(
     *,
     shifted: IdMap = (),
     spool: Path | None = None,
+    disk: Path | None = None,
 ) -> None:
     """Stream a volume as a unified image. Equal content gives identical bytes.
 
@@ -45,6 +46,7 @@ async def pack(
         write: Called with each block of output.
         shifted: ID map by which the root file system is shifted on disk.
         spool: Directory for the temporary file that squashfs needs, since it cannot be streamed.
+        disk: For a virtual machine, a temporary qcow2 file that takes the place of `rootfs/`.
 
     Raises:
         DriverError: tar or the compressor failed.
@@ -55,11 +57,16 @@ async def pack(
         (texts / NAME).write_bytes(metadata)
         os.utime(texts / NAME, (0, 0))
         mapped = await trio.to_thread.run_sync(_owner_maps, volume / "rootfs", shifted, texts, "/texts")
+        reads = {"/texts": texts, "/volume": volume}
+        if disk:
+            os.utime(disk, (0, 0))
+            reads[f"/{vm_images.DISK}"] = disk
+            parts += ["-C", "/", vm_images.DISK]
         arguments = (
-            *(*_OPTIONS, *_REPRODUCIBLE_OPTIONS, *_SPARSE_OPTIONS, *mapped),
+            *(*_OPTIONS, *_REPRODUCIBLE_OPTIONS, *(() if disk else _SPARSE_OPTIONS), *mapped),
             *("-cf", "-", "-C", "/texts", NAME, "-C", "/volume", *parts),
         )
-        packing = partial(_packing, arguments, {"/texts": texts, "/volume": volume}, compressor, shifted)
+        packing = partial(_packing, arguments, reads, compressor, shifted)
         if compressor == compressors.SQUASHFS:
             with tempfile.TemporaryFile(dir=spool) as file:
                 async with packing(file.fileno()):

@@ -17,6 +17,7 @@ from zlib_ng import gzip_ng, zlib_ng
 from lxdnode.drivers import sandbox
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError, with_remedy
+from lxdnode.drivers.images import disks
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import BACKUP_YAML, STATE, is_directory
 
@@ -109,6 +110,17 @@ def detect(path: Path) -> Format:
     )
 
 
+def is_archive(path: Path) -> bool:
+    """Return whether `detect` knows the format of a file."""
+    head = _read_head(path)
+    return any(known.matches(head) for known in FORMATS)
+
+
+def extension_of(path: Path) -> str:
+    """Return the file name extension for an image file, which may be a disk. Raises DriverError as `detect` does."""
+    return ".qcow2" if disks.format_of(path) == disks.QCOW2 else detect(path).extension
+
+
 def is_plain_tar(path: Path) -> bool:
     """Return whether a file is a tarball that neither `detect` nor tar itself would take for a compressed one."""
     head = _read_head(path)
@@ -138,7 +150,7 @@ async def check_split(image: Path, rootfs: Path | None) -> None:
                 reads={"/image": image},
                 memory=kind.memory,
             )
-        detect(rootfs or image)
+        extension_of(rootfs or image)
     except DriverError as error:
         raise DriverError(message) from error
     if rootfs and kind.extension == ".tar" and (await trio.Path(image).stat()).st_size % _HEAD:
@@ -198,7 +210,7 @@ async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> No
     Raises:
         DriverError: Unpacking failed. The caller must remove the partial result.
     """
-    await _extract(image, target)
+    await extract(image, target)
     await fsutil.remove(
         target / STATE
     )  # It could be mistaken for the container's own CRIU checkpoint, which is trusted.
@@ -206,7 +218,7 @@ async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> No
     if rootfs is not None:
         root = target / "rootfs"
         _make_root(root, image)
-        await _extract(rootfs, root)
+        await extract(rootfs, root)
     if not is_directory(target / "rootfs"):
         raise DriverError(f"Image is missing a rootfs: {image}")
 
@@ -227,23 +239,24 @@ def _make_root(root: Path, image: Path) -> None:
         ) from None
 
 
-async def _extract(archive: Path, target: Path) -> None:
+async def extract(archive: Path, target: Path, *, without: str = "") -> None:
+    """Extract an image file into a directory, except for the file `without`, or raise DriverError."""
     try:
         kind = detect(archive)
         async with sandbox.reader_slot():
-            await (_unsquash(archive, target) if kind.squashfs else _untar(archive, kind, target))
+            await (_unsquash(archive, target, without) if kind.squashfs else _untar(archive, kind, target, without))
     except DriverError as error:
         raise await _explain(error, archive, target) from None
 
 
-async def _unsquash(archive: Path, target: Path) -> None:
-    argv = ("unsquashfs", "-f", "-n", "-d", "/target", "/image")
+async def _unsquash(archive: Path, target: Path, without: str) -> None:
+    argv = ("unsquashfs", "-f", "-n", "-d", "/target", *(("-excludes", "/image", without) if without else ("/image",)))
     await sandbox.run(*argv, reads={"/image": archive}, writes={"/target": target})
 
 
-async def _untar(archive: Path, kind: Format, target: Path) -> None:
+async def _untar(archive: Path, kind: Format, target: Path, without: str) -> None:
     plain = await trio.to_thread.run_sync(inflate, archive) if kind.extension == ".tar.gz" else None
-    excluded = _DEVICES if _in_user_namespace() else ()
+    excluded = [*(_DEVICES if _in_user_namespace() else ()), *([f"--exclude={without}"] if without else [])]
     option = "--no-auto-compress" if plain else _decompress_option(kind)
     argv = ("tar", option, _RECORD_SIZE, *_ATTRIBUTES, *excluded, "-C", "/target", "-xf", "-")
     with open(plain.path if plain else archive, "rb") as source:  # noqa: ASYNC230 - only tar reads it

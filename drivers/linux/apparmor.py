@@ -71,12 +71,13 @@ class KernelFeatures:
 
 @dataclass(frozen=True)
 class Confinement:
-    """Container settings that determine its AppArmor profile. `raw` is `raw.apparmor`, appended to the rules."""
+    """Instance settings that determine its AppArmor profile. `raw` is `raw.apparmor`, appended to the rules."""
 
     name: str
     privileged: bool = False
     nesting: bool = False
     raw: str = ""
+    is_qemu: bool = False
 
 
 @dataclass(frozen=True)
@@ -125,17 +126,34 @@ def without_profile(name: str) -> list[str]:
 
 
 def render(confinement: Confinement, named: ProfileNames, kernel: KernelFeatures) -> str:
-    """Return the text of a container's AppArmor profile."""
-    lines = [
+    """Return the text of an instance's AppArmor profile."""
+    rules = _qemu_rules(named.profile) if confinement.is_qemu else _container_rules(confinement, named, kernel)
+    body = "".join(f"  {line}\n" for line in (*rules, *confinement.raw.splitlines()))
+    return f'{_ABI}\nprofile "{named.profile}" flags=(attach_disconnected,mediate_deleted) {{\n{body}}}\n'
+
+
+def _qemu_rules(profile: str) -> list[str]:
+    """Return rules without programs, capabilities, mounts or IP sockets. The sandbox decides which files QEMU has."""
+    return [
+        "/{,**} rwk,",
+        "/usr/** m,",
+        "deny /proc/sys/** w,",
+        "unix,",
+        "network unix,",
+        "signal (receive),",
+        f'signal (send) peer="{profile}",',
+        "ptrace (readby, tracedby),",
+    ]
+
+
+def _container_rules(confinement: Confinement, named: ProfileNames, kernel: KernelFeatures) -> list[str]:
+    return [
         *_base(named.profile),
         # Without a cgroup namespace, a mounted hierarchy exposes all containers' cgroups.
         *(() if kernel.cgroup_namespaces else ("deny mount fstype=(cgroup cgroup2),",)),
         *(_stacking_rules(named.namespace) if kernel.stacking else ("deny /{,**/}sys/kernel/security/** wkl,",)),
         *(() if confinement.nesting or not confinement.privileged else _privileged_mount_rules()),
-        *confinement.raw.splitlines(),
     ]
-    body = "".join(f"  {line}\n" for line in lines)
-    return f'{_ABI}\nprofile "{named.profile}" flags=(attach_disconnected,mediate_deleted) {{\n{body}}}\n'
 
 
 def _base(profile: str) -> Iterable[str]:
@@ -185,12 +203,12 @@ class AppArmor:
         """Whether a container can load its own AppArmor policy under its profile."""
         return self._kernel is not None and self._kernel.stacking
 
-    def label(self, container: str) -> str:
-        """Return the AppArmor label that liblxc should apply to a container, or "" if AppArmor is unavailable."""
+    def label(self, container: str, *, is_stacked: bool = True) -> str:
+        """Return the AppArmor label for an instance's processes, or "" if AppArmor is unavailable."""
         if self._kernel is None:
             return ""
         named = names(container, self._state)
-        return named.profile + (f"//&:{named.namespace}:" if self._kernel.stacking else "")
+        return named.profile + (f"//&:{named.namespace}:" if is_stacked and self._kernel.stacking else "")
 
     async def check(self, confinement: Confinement) -> None:
         """Check that a container's AppArmor profile compiles.

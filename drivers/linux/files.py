@@ -204,13 +204,13 @@ class Root:
             raise OSError(errno.EFBIG, f"The file has more than {limit} bytes", path)
         return text
 
-    def replace(self, path: str, text: bytes) -> None:
+    def replace(self, path: str, text: bytes, mode: int = 0o644) -> None:
         """Atomically replace a path with a file that has the given contents."""
         with self._parent(path) as (parent, name), capabilities.suspended(capabilities.SYS_RESOURCE):
             with suppress(FileNotFoundError):
                 os.unlink(TEMP_NAME, dir_fd=parent)
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-            with open(os.open(TEMP_NAME, flags, 0o644, dir_fd=parent), "wb") as file:
+            with open(os.open(TEMP_NAME, flags, mode, dir_fd=parent), "wb") as file:
                 file.write(text)
                 file.flush()
                 os.fdatasync(file.fileno())

@@ -383,7 +383,8 @@ def mount(path: Path, target: Path, entries: IdMap, readonly: bool = False, *, d
     Raises:
         DriverError: The mount failed.
     """
-    target.mkdir(exist_ok=True)
+    if not target.is_file():  # The caller creates the mount point of a file.
+        target.mkdir(exist_ok=True)
     try:
         tree = _tree(path, entries, readonly, dev)
         try:

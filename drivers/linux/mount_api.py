@@ -9,6 +9,7 @@ import os
 
 _OPEN_TREE, _MOVE_MOUNT, _FSOPEN, _FSCONFIG, _FSMOUNT, _MOUNT_SETATTR = 428, 429, 430, 431, 432, 442
 _CLOSE_ON_EXEC, _CREATE = 1, 6
+_SET_STRING = 1
 _CWD, _CLONE, _RECURSIVE, _EMPTY_PATH = -100, 1, 0x8000, 0x1000
 _FROM_EMPTY, _TO_EMPTY = 0x4, 0x40
 _DETACH, _NO_FOLLOW = 2, 8
@@ -28,10 +29,12 @@ def open_tree(source: str | os.PathLike[str], *, recursive: bool = False) -> int
     return _syscall(_OPEN_TREE, _CWD, os.fsencode(source), flags)
 
 
-def new_mount(kind: str) -> int:
+def new_mount(kind: str, **options: str) -> int:
     """Return a detached mount of a new file system that needs no source, such as `tmpfs`."""
     context = _syscall(_FSOPEN, kind.encode(), _CLOSE_ON_EXEC)
     try:
+        for name, value in options.items():
+            _syscall(_FSCONFIG, context, _SET_STRING, name.encode(), value.encode(), 0)
         _syscall(_FSCONFIG, context, _CREATE, None, None, 0)
         return _syscall(_FSMOUNT, context, _CLOSE_ON_EXEC, 0)
     finally:

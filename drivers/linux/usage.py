@@ -39,11 +39,12 @@ def read(init: Process, groups: ContainerCgroups, layout: Layout) -> Usage:
         swap=memory[2],
         swap_peak=memory[3],
         processes=count_processes(groups, layout),
-        interfaces=_interfaces(init),
+        interfaces=read_interfaces(init),
     )
 
 
-def _interfaces(init: Process) -> list[Interface]:
+def read_interfaces(init: Process) -> list[Interface]:
+    """Return the interfaces in the network namespace of a process."""
     try:
         with namespace_of(init, "net") as network:
             return interfaces_of(f"/proc/self/fd/{network}")

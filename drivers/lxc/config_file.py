@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_interface
 from pathlib import Path
 
+from lxdnode.drivers.console_log import APPLICATION_LOG_SIZE
 from lxdnode.drivers.device_parts import PHYSICAL_NIC_KIND, Access, Mount, Nic, Part
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.cgroup import Layout, Setting
@@ -73,6 +74,9 @@ After a CRIU restore, liblxc always reports a stop, but it has not reaped init y
 /proc/PID/stat is then 1 (SIGHUP) for a reboot, see reboot(2). The hook is inline shell, which starts fastest.
 """
 
+_STATUS_HOOK = 'echo "$LXD_NODE_WAIT_STATUS" > "$0"; true'
+"""Post-stop hook that saves how init has ended, which `interposer.c` provides."""
+
 _LINE_TERMINATORS = "\n\r\0"
 """Characters that end a configuration line for liblxc. NUL ends the entire file."""
 
@@ -106,6 +110,14 @@ def is_default_rule(rule: str) -> bool:
     kind, numbers, _ = rule.split()
     wildcard = f"{kind} {numbers.partition(':')[0]}:* rwm"
     return f"{kind} {numbers} rwm" in _DEFAULT_DEVICE_RULES or wildcard in _DEFAULT_DEVICE_RULES
+
+
+@dataclass(frozen=True)
+class Application:
+    """The command line of an application container's init, and the file that gets its wait status."""
+
+    init: str
+    wait_status: Path
 
 
 @dataclass(frozen=True)
@@ -149,6 +161,7 @@ class Configuration:
     own_policy: bool = False
     permit: Path | None = None
     mount_hook: Path | None = None
+    application: Application | None = None
     raw: str = ""
     environment: Mapping[str, str] = field(default_factory=dict)
     kernel_limits: Mapping[str, str] = field(default_factory=dict)
@@ -172,6 +185,7 @@ def render(configuration: Configuration, layout: Layout) -> str:
         DriverError: A value contains a line break.
     """
     lines = [
+        *(_application(configuration.application) if configuration.application else []),
         *_base(configuration),
         *([f"lxc.hook.start-host = test -e {configuration.permit}"] if configuration.permit else []),
         *([f"lxc.hook.mount = {configuration.mount_hook}"] if configuration.mount_hook else []),
@@ -202,7 +216,7 @@ def _base(configuration: Configuration) -> Iterable[str]:
     yield f"lxc.console.logfile = {configuration.console}"
     # Use two rotating 128 KiB log files as the ring buffer. liblxc's own buffer is lost on stop, and the Python binding
     # cannot read it.
-    yield "lxc.console.size = auto"
+    yield f"lxc.console.size = {APPLICATION_LOG_SIZE if configuration.application else 'auto'}"
     yield "lxc.console.rotate = 1"
     # Use exact names, so that leftovers can be removed before a start. With a common prefix, liblxc adds a suffix
     # (NAME-1) after an aborted start.
@@ -213,6 +227,12 @@ def _base(configuration: Configuration) -> Iterable[str]:
     paths = (configuration.stopped.parent, sys.executable, Path(__file__).parents[3])
     yield f"lxc.hook.stop = sh -c {shlex.quote(_RETURN_HOOK)} {shlex.join(map(str, paths))}"
     yield f"lxc.hook.post-stop = sh -c {shlex.quote(_STOP_HOOK)} {shlex.quote(str(configuration.stopped))}"
+
+
+def _application(application: Application) -> Iterable[str]:
+    yield f"lxc.init.cmd = {application.init}"
+    yield f"lxc.hook.post-stop = sh -c {shlex.quote(_STATUS_HOOK)} {shlex.quote(str(application.wait_status))}"
+    yield "lxc.mount.entry = shm dev/shm tmpfs nosuid,nodev,create=dir 0 0"
 
 
 def cgroup_names(group: str) -> tuple[str, str]:

@@ -1,4 +1,4 @@
-"""Attach to and resize a running container's console, and read its log. Only one client can attach at a time."""
+"""Attach to and resize a running container's console. Only one client can attach at a time."""
 
 import os
 import re
@@ -16,9 +16,6 @@ from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.linux.procfs import root_of
 from lxdnode.drivers.lxc.containers import RunningContainer
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
-
-LOG_SIZE = 128 * 2**10
-"""Bytes of console log to keep, the same as LXD's ring buffer."""
 
 
 @dataclass(frozen=True)
@@ -105,31 +102,3 @@ def resize(init: Process, width: int, height: int) -> None:
 
 _PTY_MAJORS = range(136, 144)
 """Major device numbers of pseudo-terminals."""
-
-
-def read_log(file: Path) -> bytes:
-    """Return the last `LOG_SIZE` bytes of the console log, including the rotated file.
-
-    Raises:
-        FileNotFoundError: The container has never run.
-    """
-    current = file.read_bytes()
-    former = _rotated_log(file)
-    before = former.read_bytes() if former.exists() else b""
-    return (before + current)[-LOG_SIZE:]
-
-
-def clear_log(file: Path) -> None:
-    """Truncate the console log and delete the rotated file. liblxc continues writing at the new end.
-
-    Raises:
-        DriverError: The log is not a regular file.
-    """
-    if not stat.S_ISREG(file.lstat().st_mode):
-        raise DriverError("The console log is not a regular file")
-    _rotated_log(file).unlink(missing_ok=True)
-    os.truncate(file, 0)
-
-
-def _rotated_log(file: Path) -> Path:
-    return file.with_name(file.name + ".1")

@@ -56,6 +56,8 @@ from lxdnode.drivers.storage import fsutil
 
 logger = structlog.get_logger(__name__)
 StopReason = Literal["stop", "reboot"]
+STOP_SIGNAL_FILE = "application/stop-signal"
+"""Holds the number of an application's stop signal. The path is relative to the directory of `stopped`."""
 _KILL_TIMEOUT, _KILL_STEP_TIMEOUT = 30.0, 2.0
 _SHUTDOWN_RETRY_INTERVAL = 2.0
 _FREEZE_TIMEOUT = 10.0
@@ -214,6 +216,8 @@ class RunningContainer:
                 await self.init.wait()
 
     def _shutdown_signal(self) -> int:
+        with contextlib.suppress(FileNotFoundError):
+            return int((self.stopped.parent / STOP_SIGNAL_FILE).read_text())
         is_systemd = Path(f"/proc/{self.init.pid}/comm").read_bytes().strip() == b"systemd"
         return signal.SIGRTMIN + 3 if is_systemd else signal.SIGPWR
 

@@ -13,15 +13,20 @@
 #include <stdarg.h>
 #include <stdbool.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 /* liblxc starts with no open descriptors and opens at most four per cgroup hierarchy. */
 #define DESCRIPTOR_LIMIT 256
+/* The size at which an application's log is rotated (see console_log.py), and the most that liblxc adds at once. */
+#define APPLICATION_LOG_SIZE (1 << 20)
+#define CONSOLE_CHUNK_SIZE 1024
 
 static __typeof__(execve) *libc_execve;
 static __typeof__(execvpe) *libc_execvpe;
@@ -216,6 +221,36 @@ pid_t fork(void)
      */
     if (setsid() < 0 || prctl(PR_SET_DUMPABLE, 0) != 0)
         _exit(1);
+    return 0;
+}
+
+/* Give the stop hooks the wait status of init. liblxc tells it only to a daemon that is connected at that moment. */
+pid_t waitpid(pid_t pid, int *status, int options)
+{
+    pid_t reaped = wait4(pid, status, options, NULL);
+    const char *init = getenv("LXC_PID");
+    char text[16];
+
+    if (reaped > 0 && status && init && reaped == atoi(init)) {
+        snprintf(text, sizeof(text), "%d", *status);
+        setenv("LXD_NODE_WAIT_STATUS", text, 1);
+    }
+    return reaped;
+}
+
+/*
+ * liblxc garbles a chunk of console output that it splits between two log files: it repeats the start in place of the
+ * end. If a nearly full log appears to be full, the whole chunk goes to the next file.
+ */
+int fstat64(int fd, struct stat64 *status)
+{
+    if (fstatat64(fd < 0 ? -1 : fd, "", status, AT_EMPTY_PATH) != 0)
+        return -1;
+
+    off64_t space = APPLICATION_LOG_SIZE - status->st_size;
+
+    if (guard_exec && space > 0 && space < CONSOLE_CHUNK_SIZE && (fcntl(fd, F_GETFL) & O_APPEND))
+        status->st_size = APPLICATION_LOG_SIZE;
     return 0;
 }
 

@@ -49,7 +49,8 @@ def _interfaces(value: str) -> None:
             raise ValueError(f"Invalid interface name '{name.strip()}'") from None
 
 
-def _domain(value: str) -> None:
+def domain_name(value: str) -> None:
+    """Raise ValueError unless a value is a DNS domain."""
     if not re.fullmatch(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?", value, re.ASCII):
         raise ValueError(f'Invalid domain name "{value}"')
 
@@ -126,7 +127,7 @@ NETWORK = Table(
         Key("dns.mode", one_of("dynamic", "managed", "none"), default="managed", doc="DNS registration mode."),
         Key("dns.nameservers", list_of(address), extension="network_dns_nameservers",
             doc="Comma-separated DNS servers announced by DHCP and router advertisements, instead of the gateway."),
-        Key("dns.search", list_of(_domain), extension="network_dns_search",
+        Key("dns.search", list_of(domain_name), extension="network_dns_search",
             doc="Comma-separated search domains announced by DHCP."),
         Key("fan.overlay_subnet", network_address(4), default="240.0.0.0/8", doc="Overlay subnet of the fan."),
         Key("fan.type", one_of("vxlan", "ipip"), default="vxlan", doc="Tunnel type of the fan."),
@@ -227,7 +228,8 @@ OVERLAY = Table(
     [
         Key("bridge.mtu", between("MTU", 1280, 16384),
             doc="MTU of the NICs; by default the largest that fits the links between members, up to 1500."),
-        Key("dns.domain", or_keywords(_domain, ""), default="lxd", doc="Domain for DHCP clients and DNS resolution."),
+        Key("dns.domain", or_keywords(domain_name, ""), default="lxd",
+            doc="Domain for DHCP clients and DNS resolution."),
         Key("dns.mode", one_of("managed", "none"), default="managed", doc="Whether instances have DNS names."),
         Key("ipv4.address", _overlay_gateway(4), doc="IPv4 address of the gateway in CIDR notation."),
         Key("ipv4.dhcp", boolean, default="true", doc="Whether to offer each NIC its address with DHCP."),

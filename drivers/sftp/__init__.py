@@ -1,1 +1,1 @@
-"""SFTP access to a container's files, served by OpenSSH's `sftp-server`."""
+"""SFTP: OpenSSH's `sftp-server` for a container's files, and a client for those of a virtual machine."""

@@ -9,7 +9,7 @@ import shlex
 import subprocess
 import tempfile
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import IO
@@ -25,11 +25,13 @@ from lxdnode.drivers.storage import tar_transfer
 
 Count = Callable[[int], None]
 """Called with the size of each decompressed block before it is written. It raises to refuse the block."""
+Target = Path | int
+"""Where a tarball goes: a file to create and sync, or the descriptor of a pipe."""
 INDEX, BACKUP_YAML = "backup/index.yaml", "backup/container/backup.yaml"
 HEADER = "backup/optimized_header.yaml"
 CONTAINER, SNAPSHOTS = "backup/container", "backup/snapshots"
 _ATTRIBUTES = ("--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
-_LITERAL_NAMES = ("--no-wildcards", "--no-unquote")
+LITERAL_NAMES = ("--no-wildcards", "--no-unquote")
 """Makes tar take the following names literally. A snapshot name may contain `*` or a backslash."""
 _DECOMPRESSORS = {"--gzip": compressors.GZIP, "--lzma": ("xz",)} | {
     f"--{name}": (name,) for name in ("xz", "bzip2", "zstd")
@@ -47,7 +49,7 @@ _LARGE_RECORDS = "--record-size=128K"
 
 
 async def pack(
-    target: Path,
+    target: Target,
     container: Path,
     snapshots: Mapping[str, Path],
     texts: Mapping[str, bytes],
@@ -69,9 +71,9 @@ async def pack(
     """
     volumes = {"/container": container} | {f"/snapshots/{name}": path for name, path in snapshots.items()}
     with tempfile.TemporaryDirectory(prefix="lxd-node-") as scratch:
-        _write_files(Path(scratch), texts)
+        write_files(Path(scratch), texts)
         argv = _tar_command([name.removeprefix("/") for name in volumes], list(texts))
-        await _write_tarball(target, argv, {"/texts": Path(scratch), **volumes}, compressor, key)
+        await write_tarball(target, argv, {"/texts": Path(scratch), **volumes}, compressor, key)
 
 
 def volume_member(snapshot: str) -> str:
@@ -80,7 +82,7 @@ def volume_member(snapshot: str) -> str:
 
 
 async def pack_volume(
-    target: Path, volumes: Mapping[str, Path], index: bytes, compressor: str, *, is_block: bool
+    target: Target, volumes: Mapping[str, Path], index: bytes, compressor: str, *, is_block: bool
 ) -> None:
     """Write a backup tarball of a custom volume and its snapshots. Files may change meanwhile.
 
@@ -93,11 +95,11 @@ async def pack_volume(
     """
     members = {volume_member(name) + (".img" if is_block else ""): path for name, path in volumes.items()}
     with tempfile.TemporaryDirectory(prefix="lxd-node-") as scratch:
-        _write_files(Path(scratch), {INDEX: index})
-        options = ("--format=posix", "--sort=name", "--sparse", *_ATTRIBUTES, *_LITERAL_NAMES)
+        write_files(Path(scratch), {INDEX: index})
+        options = ("--format=posix", "--sort=name", "--sparse", *_ATTRIBUTES, *LITERAL_NAMES)
         argv = ("tar", *options, "-cf", "-", "-C", "/texts", INDEX, "-C", "/", *members)
         reads = {"/texts": Path(scratch)} | {f"/{member}": path for member, path in members.items()}
-        await _write_tarball(target, argv, reads, compressor, None, allowed=(0, _FILES_CHANGED))
+        await write_tarball(target, argv, reads, compressor, None, allowed=(0, _FILES_CHANGED))
 
 
 def stream_path(snapshot: str, path: str = "/") -> str:
@@ -113,7 +115,7 @@ def stream_path(snapshot: str, path: str = "/") -> str:
 
 
 async def pack_streams(
-    target: Path, stage: Path, streams: Iterable[str], texts: Mapping[str, bytes], compressor: str, key: bytes
+    target: Target, stage: Path, streams: Iterable[str], texts: Mapping[str, bytes], compressor: str, key: bytes
 ) -> None:
     """Write a signed optimized backup tarball from send streams that have been saved as files.
 
@@ -124,13 +126,13 @@ async def pack_streams(
         compressor: Compression algorithm, such as `gzip` or `none`.
         key: HMAC key for the signature.
     """
-    _write_files(stage, texts)
-    argv = ("tar", "--format=posix", *_LITERAL_NAMES, "-cf", "-", "-C", "/stage", *texts, *streams)
-    await _write_tarball(target, argv, {"/stage": stage}, compressor, key)
+    write_files(stage, texts)
+    argv = ("tar", "--format=posix", *LITERAL_NAMES, "-cf", "-", "-C", "/stage", *texts, *streams)
+    await write_tarball(target, argv, {"/stage": stage}, compressor, key)
 
 
-async def _write_tarball(
-    target: Path,
+async def write_tarball(
+    target: Target,
     argv: Sequence[str],
     reads: sandbox.Mounts,
     compressor: str,
@@ -139,7 +141,7 @@ async def _write_tarball(
 ) -> None:
     """Run the tar command `argv`, sign its output if there is a `key`, and compress the result into `target`."""
     sign = None if key is None else partial(_signed, key=key)
-    with open_private(target) as descriptor:
+    with open_private(target) if isinstance(target, Path) else nullcontext(target) as descriptor:
         async with (
             sandbox.running(
                 *argv, _LARGE_RECORDS, name="tar", reads=reads, stdout=subprocess.PIPE, allowed=allowed
@@ -147,7 +149,8 @@ async def _write_tarball(
             compressors.compressing(tar, compressor, descriptor, sign),
         ):
             pass
-        await trio.to_thread.run_sync(os.fdatasync, descriptor)
+        if isinstance(target, Path):
+            await trio.to_thread.run_sync(os.fdatasync, descriptor)
 
 
 def _signed(source: IO[bytes], key: bytes) -> Iterator[bytes]:
@@ -176,7 +179,8 @@ def is_signed(plain: Path, key: bytes) -> bool:
     return hmac.compare_digest(signature, _signature(mac))
 
 
-def _write_files(scratch: Path, texts: Mapping[str, bytes]) -> None:
+def write_files(scratch: Path, texts: Mapping[str, bytes]) -> None:
+    """Create small files in a directory, given their contents by relative path."""
     for path, text in texts.items():
         file = scratch / path
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -197,7 +201,7 @@ def _tar_command(volumes: list[str], texts: list[str]) -> list[str]:
     """Return the tar command for a backup. `volumes` are paths in the sandbox, and `texts` paths in the tarball."""
     return [
         *("tar", "--format=posix", "--sort=name", "--sparse", *_ATTRIBUTES),
-        *("--transform=s,^\\(container\\|snapshots\\)\\(/\\|$\\),backup/\\1\\2,S", "--anchored", *_LITERAL_NAMES),
+        *("--transform=s,^\\(container\\|snapshots\\)\\(/\\|$\\),backup/\\1\\2,S", "--anchored", *LITERAL_NAMES),
         *(f"--exclude={volume}/backup.yaml" for volume in volumes),
         *("-cf", "-", "-C", "/texts", *texts),
         *("-C", "/", *volumes),
@@ -284,7 +288,7 @@ async def stream_member(plain: Path, member: str) -> AsyncGenerator[bytes, None]
     Raises:
         DriverError: Extraction failed, possibly after some blocks were yielded.
     """
-    argv = ("tar", *_LITERAL_NAMES, "--occurrence=1", "-xOf", "/archive", member)
+    argv = ("tar", *LITERAL_NAMES, "--occurrence=1", "-xOf", "/archive", member)
     async with (
         sandbox.reader_slot(),
         sandbox.running(
@@ -311,7 +315,7 @@ async def unpack(archive: Path, member: str, volume: Path, *, with_top: bool = F
     rename = f"--transform=s,^{'/'.join(['[^/]*'] * depth)},.,S" if with_top else f"--strip-components={depth}"
     option = detect(archive).tar
     decompress = ("-I", shlex.join(compressors.GZIP)) if option == "--gzip" else (option,)
-    options = (*decompress, _LARGE_RECORDS, "-p", *_ATTRIBUTES, rename, *_LITERAL_NAMES, "-C", "/volume")
+    options = (*decompress, _LARGE_RECORDS, "-p", *_ATTRIBUTES, rename, *LITERAL_NAMES, "-C", "/volume")
     async with sandbox.reader_slot():
         await sandbox.run(
             "tar",

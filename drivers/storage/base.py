@@ -17,7 +17,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import mountinfo
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import tar_transfer
+from lxdnode.drivers.storage import block_volume_files, tar_transfer
 from lxdnode.drivers.storage.usage import Gauge, of_file_system
 
 POOLS = "storage-pools"
@@ -27,8 +27,8 @@ FILES = "disks"
 SCRATCH = ".scratch-"
 """Prefix of the image volumes that hold temporary files during a transfer."""
 NO_PROJECT_QUOTAS = "the pool doesn't support quotas unless it is on ext4 or XFS that is mounted with prjquota"
-ContentType = Literal["filesystem", "block"]
-"""What a volume holds: files, or one disk. This is independent of its `Kind`."""
+ContentType = Literal["filesystem", "block", "iso"]
+"""What a volume holds: files, one disk, or a read-only disc image. This is independent of its `Kind`."""
 
 
 def loop_file_path(state: Path, pool: str) -> Path:
@@ -75,7 +75,7 @@ class Volume:
 
     @property
     def is_block(self) -> bool:
-        return self.content_type == "block"
+        return self.content_type != "filesystem"
 
     @property
     def path(self) -> PurePath:
@@ -150,10 +150,14 @@ class Resources:
 
 @dataclass(frozen=True)
 class ImageContent:
-    """The image from which to create a volume. `unpack` extracts its files into a directory."""
+    """The image from which to create a volume. `unpack` extracts its files into a directory.
+
+    `size` is the bytes that the volume needs, or 0 if that is unknown.
+    """
 
     fingerprint: str
     unpack: Callable[[Path], Awaitable[None]]
+    size: int = 0
 
 
 class Driver(ABC):
@@ -174,7 +178,6 @@ class Driver(ABC):
     """
     clones_volumes: ClassVar[bool] = True
     """Whether a copy within the pool is made without copying each file."""
-    content_types: ClassVar[tuple[ContentType, ...]] = ("filesystem",)
     stream_format: ClassVar[str] = ""
     """The key in `registry.STREAM_FORMATS` of the format for optimized backups and migrations, or ""."""
 
@@ -224,31 +227,34 @@ class Driver(ABC):
         """
         yield self.path(volume)
 
-    def disk(self, volume: Volume) -> AbstractAsyncContextManager[Path]:
+    @asynccontextmanager
+    async def disk(self, volume: Volume) -> AsyncIterator[Path]:
         """Yield the path of a block volume's disk, which exists after `grow_disk` or `write_disk`."""
-        raise self._no_block_volumes()
+        async with self.mounted(volume) as path:
+            yield path / block_volume_files.FILE
 
     async def disk_size(self, volume: Volume) -> int:
         """Return the size in bytes of a block volume's disk. Anything else in its place is an error."""
-        raise self._no_block_volumes()
+        async with self.mounted(volume) as path:
+            return await block_volume_files.current_size(path)
 
     async def grow_disk(self, volume: Volume) -> None:
         """Create or extend a block volume's disk to its configured size. It is never shrunk, which could lose data."""
-        raise self._no_block_volumes()
+        async with self.mounted(volume) as path:
+            await block_volume_files.grow(path, block_volume_files.size_of(volume.config))
 
     async def write_disk(self, volume: Volume, chunks: AsyncIterator[bytes]) -> None:
         """Replace the contents of a block volume's disk, up to its configured size. The caller must sync the volume.
 
         Unchanged blocks stay shared with snapshots.
         """
-        raise self._no_block_volumes()
+        async with self.mounted(volume) as path:
+            await block_volume_files.write(path, chunks, max_size=block_volume_files.size_of(volume.config))
 
     async def copy_disk(self, volume: Volume, disk: Path) -> None:
         """Like `write_disk`, but from the `disk` of another volume, whatever its size."""
-        raise self._no_block_volumes()
-
-    def _no_block_volumes(self) -> DriverError:
-        return DriverError(f'Storage pool "{self.pool}" does not support block volumes')
+        async with self.mounted(volume) as path:
+            await block_volume_files.copy(path, disk)
 
     async def activate(self, volume: Volume) -> None:  # noqa: B027  # Most drivers need nothing.
         """Activate a volume if possible, for example before its container starts.

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import filesystems
+from lxdnode.drivers.storage import block_volume_files, filesystems
 from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.base_mounted import MountingDriver
 from lxdnode.drivers.storage.keys import POOL
@@ -59,7 +59,7 @@ class BlockDriver(MountingDriver):
         return POOL.value(self.config, key)
 
     async def _can_clone(self, source: Volume, target: Volume) -> bool:
-        kind, size = await self._filesystem_type(source), parse_size(target.config.get("size", ""))
+        kind, size = await self._filesystem_type(source), _device_size(target)
         if not filesystems.can_mount_clone(kind):
             return False
         return not size or filesystems.can_shrink(kind) or size >= await self._size(source)
@@ -70,7 +70,7 @@ class BlockDriver(MountingDriver):
 
     async def _make(self, volume: Volume) -> None:
         kind = self._filesystem_type_for(volume)
-        size = parse_size(volume.config.get("size", "")) or parse_size(self._setting("volume.size"))
+        size = _device_size(volume) or parse_size(self._setting("volume.size"))
         await self._check_size(volume, size)
         await self._create_device(volume, size, kind)
         await filesystems.make(await self._open(volume), kind, is_zeroed=self._is_zeroed)
@@ -94,7 +94,7 @@ class BlockDriver(MountingDriver):
         return not await filesystems.needs_remount(self.path(volume))
 
     async def sized_for_copy(self, target: Volume, source: Volume, origin: Driver) -> Volume:
-        if not isinstance(origin, BlockDriver) or target.config.get("size"):
+        if not isinstance(origin, BlockDriver) or target.config.get("size") or target.is_block:
             return target
         return Volume(target.kind, target.name, {**target.config, "size": str(await origin._size(source))})
 
@@ -114,9 +114,20 @@ class BlockDriver(MountingDriver):
             await filesystems.shrink(await self._open(volume), size)
             await self._resize(volume, size)
 
+    async def grow_disk(self, volume: Volume) -> None:
+        await self.set_quota(volume, max(_device_size(volume), await self._size(volume)))
+        await super().grow_disk(volume)
+
     async def usage(self, volume: Volume) -> int | None:
         path = self.path(volume)
         return await filesystems.usage(path) if path.is_mount() else None
 
     async def exceeds(self, volume: Volume, size: int) -> bool:
         return await self._size(volume) > await self._rounded(size)
+
+
+def _device_size(volume: Volume) -> int:
+    """Return the bytes that a volume's configuration calls for, or 0. A disk image needs a file system around it."""
+    if volume.is_block:
+        return block_volume_files.capacity_for(block_volume_files.size_of(volume.config))
+    return parse_size(volume.config.get("size", ""))

@@ -1,31 +1,62 @@
-"""Block volumes on `dir` and btrfs pools, stored as one sparse file in the volume's directory, as in LXD.
+"""The disk of a block volume or a virtual machine: one sparse raw file in the volume's directory.
 
 Containers cannot reach the file. The functions take the volume's path and raise `DriverError` on failure.
 """
 
+import ctypes
 import errno
 import os
 import stat
+import struct
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import trio
 
+from lxdnode.drivers.chunk_reader import ChunkReader
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.linux import fsync
 
 FILE = "root.img"
 _DEFAULT_SIZE, _BOUNDARY = "10GiB", 8192
 """LXD's default size, and the multiple of bytes to which it rounds up."""
+MAX_SIZE = 64 << 40
+"""Bytes that a disk from an image, a backup or another server may have."""
 _CHUNK_SIZE = 128 << 10
+_MAX_EXTENT = 1 << 20
+_EXTENT = struct.Struct("!QI")
+"""Offset and length of the data that follows in a sparse stream. The last has the disk's size and the length 0."""
+_PUNCH_HOLE_KEEP_SIZE = 3
+_MIN_OVERHEAD = 384 << 20
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def size_of(config: Mapping[str, str]) -> int:
     """Return the size in bytes that a block volume's configuration specifies, rounded up as in LXD."""
     size = parse_size(config.get("size", "")) or parse_size(_DEFAULT_SIZE)
     return size + -size % _BOUNDARY
+
+
+def capacity_for(size: int) -> int:
+    """Return the bytes that a file system needs for files of `size` bytes, its own metadata and some small files."""
+    return size + size // 16 + _MIN_OVERHEAD
+
+
+def is_plain(volume: Path) -> bool:
+    """Return whether a directory has a disk with just the attributes that this module gives to one. Blocks."""
+    try:
+        status = (volume / FILE).lstat()
+        names = set(os.listxattr(volume / FILE, follow_symlinks=False)) - {"security.selinux"}
+    except OSError:
+        return False
+    return not names and (status.st_mode, status.st_uid, status.st_gid, status.st_nlink) == (
+        stat.S_IFREG | 0o600,
+        0,
+        0,
+        1,
+    )
 
 
 async def current_size(volume: Path) -> int:
@@ -40,7 +71,7 @@ async def grow(volume: Path, size: int) -> None:
         raise DriverError(f"A block volume of {size} bytes is too large. Specify a smaller size")
     async with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
         await trio.to_thread.run_sync(_grow, file, size)
-    await fsutil.sync_directories(volume)
+        await trio.to_thread.run_sync(fsync.sync_directory, volume)
 
 
 def _grow(file: int, size: int) -> None:
@@ -70,6 +101,43 @@ async def write(volume: Path, pieces: AsyncIterator[bytes], *, max_size: int) ->
         await trio.to_thread.run_sync(os.ftruncate, file, end)
 
 
+async def read_sparse(volume: Path) -> AsyncGenerator[bytes, None]:
+    """Stream a disk without its holes, for `write_sparse`."""
+    async with _opened(volume, os.O_RDONLY) as file:
+        size = os.fstat(file).st_size
+        offset = 0
+        while True:
+            offset, data = await trio.to_thread.run_sync(_read_extent, file, offset, size)
+            yield _EXTENT.pack(offset, len(data)) + data
+            if not data:
+                return
+            offset += len(data)
+
+
+def _read_extent(file: int, offset: int, size: int) -> tuple[int, bytes]:
+    offset = min(_next_data(file, offset, size), size)
+    return offset, os.pread(file, min(_MAX_EXTENT, size - offset), offset)
+
+
+async def write_sparse(volume: Path, chunks: AsyncIterator[bytes]) -> None:
+    """Replace a disk's contents with an untrusted stream from `read_sparse`. The caller must sync the volume."""
+    reader = ChunkReader(chunks)
+    end = 0
+    async with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
+        while len(header := await reader.read(_EXTENT.size)) == _EXTENT.size:
+            offset, length = _EXTENT.unpack(header)
+            if not end <= offset <= MAX_SIZE or length > _MAX_EXTENT:
+                break
+            if offset > end:
+                await trio.to_thread.run_sync(_zero, file, end, offset)
+            if not length and not await reader.read(1):
+                await trio.to_thread.run_sync(os.ftruncate, file, offset)
+                return
+            await trio.to_thread.run_sync(_update, file, offset, await reader.read(length))
+            end = offset + length
+    raise DriverError("The received disk is incomplete or invalid")
+
+
 async def copy(volume: Path, disk: Path) -> None:
     """Replace a block volume's contents with those of another disk image. The caller must sync the volume."""
     async with _opened(disk.parent, os.O_RDONLY, disk.name) as source, _opened(volume, os.O_RDWR | os.O_CREAT) as file:
@@ -78,13 +146,15 @@ async def copy(volume: Path, disk: Path) -> None:
 
 def _copy_changes(source: int, file: int) -> None:
     """Make two files equal, without reading the holes that they have in common."""
-    size = os.fstat(source).st_size
+    status = os.fstat(source)
+    size = status.st_size
     os.ftruncate(file, size)
     offset = 0
     while (offset := min(_next_data(one, offset, size) for one in (source, file))) < size:
         trio.from_thread.check_cancelled()
         _update(file, offset, os.pread(source, _CHUNK_SIZE, offset))
         offset += _CHUNK_SIZE
+    os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
 def _next_data(file: int, offset: int, size: int) -> int:
@@ -96,12 +166,30 @@ def _next_data(file: int, offset: int, size: int) -> int:
         return size
 
 
-def _update(file: int, offset: int, piece: bytes) -> None:
-    """Write a chunk only if it differs, which preserves holes and extents shared with snapshots."""
-    if os.pread(file, len(piece), offset).ljust(len(piece), b"\0") != piece:
-        done = 0
-        while done < len(piece):
-            done += os.pwrite(file, piece[done:], offset + done)
+def _update(file: int, offset: int, data: bytes) -> None:
+    """Write only the chunks that differ, which preserves extents shared with snapshots. Zeros become holes."""
+    for start in range(0, len(data), _CHUNK_SIZE):
+        piece = data[start : start + _CHUNK_SIZE]
+        position = offset + start
+        if piece == bytes(len(piece)):
+            _zero(file, position, position + len(piece))
+        elif os.pread(file, len(piece), position) != piece:
+            _write_all(file, position, piece)
+
+
+def _write_all(file: int, offset: int, piece: bytes) -> None:
+    done = 0
+    while done < len(piece):
+        done += os.pwrite(file, piece[done:], offset + done)
+
+
+def _zero(file: int, start: int, end: int) -> None:
+    """Make a range of a file read as zeros, and free its space if the file system can."""
+    while (start := _next_data(file, start, end)) < end:
+        if not _libc.fallocate64(file, _PUNCH_HOLE_KEEP_SIZE, ctypes.c_int64(start), ctypes.c_int64(end - start)):
+            return
+        _write_all(file, start, bytes(min(_CHUNK_SIZE, end - start)))
+        start += _CHUNK_SIZE
 
 
 @asynccontextmanager
@@ -118,7 +206,13 @@ async def _opened(volume: Path, flags: int, name: str = FILE) -> AsyncIterator[i
 
 def _open(image: Path, flags: int) -> int:
     """Open a disk image. A device node from a backup would give access to that device of the host."""
-    with suppress(FileNotFoundError):
-        if not stat.S_ISREG(image.lstat().st_mode):
+    if flags & os.O_CREAT:
+        with suppress(FileExistsError):
+            return os.open(image, flags | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    pinned = os.open(image, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+    try:
+        if not stat.S_ISREG(os.fstat(pinned).st_mode):
             raise DriverError(f"The disk image {image} is not a regular file")
-    return os.open(image, flags | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        return os.open(f"/proc/self/fd/{pinned}", flags & ~os.O_CREAT | os.O_CLOEXEC)
+    finally:
+        os.close(pinned)

@@ -8,9 +8,10 @@ import os
 import re
 import subprocess
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from pathlib import Path
+from functools import partial
+from pathlib import Path, PurePath
 
 import trio
 
@@ -18,6 +19,7 @@ from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import fsync, inode_flags, large_files, mountinfo
 from lxdnode.drivers.linux.directories import open_directory
+from lxdnode.drivers.storage import block_volume_files
 from lxdnode.drivers.storage.base import Freezer, is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.rsync import EXACT_TIMES, IN_PLACE, VANISHED, Destination
@@ -43,6 +45,7 @@ _HOLLOW_FRACTION = 0.05
 _MAX_HOLLOW_FILES = 200
 _MAX_HOLLOW_PATH = 1000
 """These limits keep a command line, and each of rsync's patterns, within bounds."""
+_MERGE_STAGE = ".lxd-node-restore"
 _INITIAL_FREEZE = 0.2
 """Seconds to keep a container frozen initially, in case the entire copy finishes in that time."""
 
@@ -117,19 +120,25 @@ async def copy(source: Path, target: Path, *, limit: str = "") -> None:
 
 
 async def copy_changes(
-    source: Path, target: Destination, *, limit: str = "", is_repeated: bool = False, in_place: bool = False
+    source: Path,
+    target: Destination,
+    *,
+    limit: str = "",
+    is_repeated: bool = False,
+    in_place: bool = False,
+    hollow: Sequence[str] = (),
 ) -> None:
     """Copy like `copy` to a destination with earlier versions of the files.
 
     Args:
         is_repeated: A pass has just been made, so read only the files whose size or modification time differs.
         in_place: Overwrite only the changed blocks of a file. See `rsync.IN_PLACE`.
+        hollow: The result of `hollow_files`, for a repeated pass. A first one looks for them itself.
     """
-    if is_repeated:
-        await _rsync(source, target, EXACT_TIMES, limit)
-        return
-    options = ["--checksum", *((*IN_PLACE, "--no-whole-file") if in_place else ())]
-    hollow = [] if target.bases else await hollow_files(source)
+    in_place = in_place and not is_repeated
+    options = [] if is_repeated else ["--checksum", *((*IN_PLACE, "--no-whole-file") if in_place else ())]
+    if not (is_repeated or target.bases):
+        hollow = await hollow_files(source)
     if hollow:
         options += ["--delete-excluded", *("--exclude=/" + re.sub(r"[*?[\\]", r"[\\\g<0>]", name) for name in hollow)]
     try:
@@ -166,15 +175,33 @@ async def hollow_files(path: Path) -> list[str]:
             for allocated, _, name in (record.partition(b" ") for record in records):
                 if float(allocated) < _HOLLOW_FRACTION and len(names) < _MAX_HOLLOW_FILES:
                     names.append(os.fsdecode(name))
+    if block_volume_files.FILE in names and await trio.to_thread.run_sync(block_volume_files.is_plain, path):
+        names.remove(block_volume_files.FILE)  # See `_copy_disk`.
     return names
 
 
 async def _rsync(source: Path, target: Destination, comparison: str, limit: str, *extra: str) -> None:
+    if limit in ("", "0") and await _copy_disk(source, target.volume / target.directory):
+        extra = (f"--filter=-sr /{block_volume_files.FILE}", *extra)
     options = (*_OPTIONS, comparison, *extra, _LIST_FIRST, "--bwlimit", limit or "0", *await target.options())
     argv = ("rsync", *options, "/source/", target.argument)
     reads, writes = {"/source": source}, {"/volume": target.volume}
     async with sandbox.running(*argv, name="rsync", reads=reads, writes=writes, allowed=(0, VANISHED), denied=_SLEEP):
         pass
+
+
+async def _copy_disk(source: Path, target: Path) -> bool:
+    """Copy the changes of a volume's disk, and return whether it has one. rsync would read its holes and rewrite it."""
+
+    def has_disk() -> bool:
+        is_plain = block_volume_files.is_plain
+        return is_plain(source) and (is_plain(target) or not os.path.lexists(target / block_volume_files.FILE))
+
+    if not await trio.to_thread.run_sync(has_disk):
+        return False
+    await trio.Path(target).mkdir(mode=0o700, exist_ok=True)
+    await block_volume_files.copy(target, source / block_volume_files.FILE)
+    return True
 
 
 async def restore(source: Path, target: Path, *, limit: str = "", ignored: tuple[str, ...] = ()) -> None:
@@ -185,6 +212,28 @@ async def restore(source: Path, target: Path, *, limit: str = "", ignored: tuple
     """
     await prepare_for_rsync(target)
     await _rsync(source, Destination(target), "--checksum", limit, *(f"--exclude=/{name}" for name in ignored))
+    await sync(target)
+
+
+async def merge(source: Path, name: str, target: Path, destination: str) -> None:
+    """Copy a file or directory over one in a tree that may be in use, keeping other files, and flush it to disk.
+
+    All data is first copied next to the destination and then linked into place, so a full volume loses no file.
+
+    Args:
+        name: Relative path in `source`, or "" for its top. Likewise `destination` in `target`.
+    """
+    stage = f"/target/{PurePath(destination).parent}/{_MERGE_STAGE}"
+    run_confined = partial(sandbox.run, reads={"/source": source}, writes={"/target": target}, has_proc=False)
+    remove_stage = partial(run_confined, "rm", "--recursive", "--force", "--one-file-system", stage)
+    await remove_stage()
+    try:
+        await run_confined("cp", *_CP_OPTIONS, "-T", f"/source/{name}", stage)
+        await run_confined("cp", "--archive", "--link", "--remove-destination", "-T", stage, f"/target/{destination}")
+    finally:
+        with trio.CancelScope(shield=True):
+            await remove_stage()
+    await run_confined("touch", "--no-dereference", f"--reference=/source/{name}", f"/target/{destination}")
     await sync(target)
 
 

@@ -23,7 +23,8 @@ from lxdnode.drivers.config import (
 )
 from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.linux.idmap import decode
-from lxdnode.drivers.storage.snapshot_keys import check_pattern, check_schedule, has_startup
+from lxdnode.drivers.storage import initial_owner
+from lxdnode.drivers.storage.snapshot_keys import check_backup_schedule, check_pattern, check_schedule, has_startup
 
 _SECONDS = {"S": 1, "M": 60, "H": 3600, "d": 86400, "w": 7 * 86400}
 _FILESYSTEM = one_of("btrfs", "ext4", "xfs")
@@ -259,6 +260,12 @@ VOLUME = Table(
             doc="When to take snapshots: cron expressions or aliases such as @daily, separated by a comma and a space.",
         ),
         Key(
+            "backups.schedule",
+            check_backup_schedule,
+            live=True,
+            doc="When to make off-site backups of the volume by itself. @never also leaves it out of its instances'.",
+        ),
+        Key(
             "zfs.blocksize", _record_size, live=True, extension="storage_zfs_blocksize", doc="Record size of new files."
         ),
         Key(
@@ -270,6 +277,7 @@ VOLUME = Table(
         ),
         Key("zfs.remove_snapshots", boolean, live=True, doc="Whether restoring a snapshot may delete newer snapshots."),
         Key("zfs.use_refquota", boolean, live=True, doc="Whether the quota excludes snapshots (refquota)."),
+        *initial_owner.keys("the top directory of a new custom volume.", "storage_initial_owner"),
         Key(LAST_MAP, id_map, doc="ID map by which the files are shifted on disk, as JSON."),
         Key(NEXT_MAP, id_map, doc="ID map requested by the container that last used the volume."),
         Key("user.*", live=True, doc="Free text."),
@@ -292,7 +300,12 @@ _POOL_DRIVERS = {
 }
 BLOCK = "block"
 """Pseudo driver name for validating block volumes, whose keys are the same in all pools."""
-_VOLUME_DRIVERS = {"block.": ("lvm", "ceph"), "lvm.": ("lvm",), "zfs.": ("zfs",)}
+_VOLUME_DRIVERS = {
+    "block.": ("lvm", "ceph"),
+    "lvm.": ("lvm",),
+    "zfs.": ("zfs",),
+    "initial.": ("btrfs", "ceph", "dir", "lvm", "zfs"),
+}
 QUOTA_DRIVERS = ("btrfs", "dir", "zfs")
 """The drivers whose volumes share the pool's space, so that their size is an optional limit."""
 

@@ -81,7 +81,7 @@ class _HardLinkStage(Stage):
         stage, work = self.driver.path(self.volume), self._work
         await fsutil.remove(work)
         await trio.Path(work).mkdir(mode=0o700)
-        is_first = not await trio.Path(stage / "rootfs").exists()
+        is_first = not any(await trio.Path(stage).iterdir())
         if is_first:  # With project quotas, the new directory cannot be moved into the container's project.
             await fsutil.remove(stage)
         else:

@@ -23,7 +23,6 @@ REPLICATING = (Btrfs.name, Zfs.name)
 """The drivers that can replicate volumes incrementally to another member."""
 CACHING_MOVES = (Btrfs.name,)
 """Those that keep the parents of a move for the way back. On ZFS, they would count towards the volume's size."""
-WITH_BLOCK_VOLUMES = tuple(name for name, driver in _DRIVERS.items() if "block" in driver.content_types)
 STREAM_FORMATS: dict[str, type[StreamFormat]] = {Btrfs.stream_format: BtrfsFormat, Zfs.stream_format: ZfsFormat}
 """The formats of optimized backups and migrations, by the name that a backup gives as its `backend`."""
 

@@ -33,6 +33,7 @@ _FEATURES = {
     "acls": ("--acls",),
     "checksum": ("--checksum",),
     "in_place": IN_PLACE,
+    "no_disk": ("--exclude=/root.img",),
 }
 FEATURES = frozenset(_FEATURES)
 """Optional rsync features, on which both sides must agree. LXD knows only `xattrs`, `delete` and `compress`.

@@ -1,4 +1,4 @@
-"""Parse and evaluate `snapshots.schedule` and `snapshots.pattern`."""
+"""Parse and evaluate `snapshots.schedule`, `backups.schedule` and `snapshots.pattern`."""
 
 import re
 import time
@@ -30,6 +30,7 @@ load.
 """
 _MAX_LENGTH = 500
 """Maximum length of a schedule or pattern. Both are parsed in the event loop and can come from an untrusted backup."""
+_MAX_BACKUPS_PER_HOUR = 12
 _RENDER_SECONDS = 1.0
 _CHECK_STEPS = 500
 """Template steps of a pattern. Without loops, even the longest pattern needs fewer."""
@@ -65,6 +66,23 @@ def check_schedule(schedule: str) -> None:
             CronSim(expression, datetime.now(UTC))
         except (CronSimError, AssertionError) as error:  # cronsim asserts on a step after `L` or `#`.
             raise ValueError(f'Invalid snapshots.schedule "{expression}": {error}') from None
+
+
+def check_backup_schedule(schedule: str) -> None:
+    """Raise ValueError unless a value is a valid schedule for off-site backups or their maintenance."""
+    if has_startup(schedule):
+        raise ValueError(f"Invalid schedule: {_STARTUP} applies only to snapshots")
+    try:
+        check_schedule(schedule)
+    except ValueError as error:
+        raise ValueError(str(error).replace("snapshots.schedule", "schedule").replace(f" {_STARTUP},", "")) from None
+    if max_per_hour(schedule) > _MAX_BACKUPS_PER_HOUR:
+        raise ValueError(f"Invalid schedule: it may be due at most {_MAX_BACKUPS_PER_HOUR} times an hour")
+
+
+def is_never(schedule: str) -> bool:
+    """Return whether a schedule is an explicit opt-out."""
+    return set(_entries(schedule)) == {_NEVER}
 
 
 def has_startup(schedule: str) -> bool:

@@ -14,7 +14,7 @@ TRANSACTION_LIMIT = 512 * 1024
 
 # Highest schema version that this daemon supports. Transactions, entries and snapshots record the version they require
 # (raft/DESIGN.md, "Versions"). Version 2 added projects.
-SCHEMA_VERSION = 5
+SCHEMA_VERSION = 6
 
 
 class Expect(msgspec.Struct, frozen=True, tag="document", tag_field="kind"):

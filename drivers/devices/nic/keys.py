@@ -74,7 +74,8 @@ def _family_keys(version: int, default_host_address: str) -> Iterator[Key]:
         f"{family}.address",
         live=True,
         extension="network",
-        doc="Static DHCP lease (bridged), or comma-separated addresses to configure (routed and ipvlan)",
+        doc="Static DHCP lease (bridged), or comma-separated addresses to configure (routed and ipvlan). "
+        "For an application, also `ADDRESS/PREFIX` or `none`",
     )
     yield Key(
         f"{family}.routes",
@@ -87,7 +88,8 @@ def _family_keys(version: int, default_host_address: str) -> Iterator[Key]:
         f"{family}.gateway",
         default="auto",
         extension="container_nic_routed_gateway",
-        doc="`auto` or `none`: whether to add a default route (routed and ipvlan). In mode l2, the gateway's address",
+        doc="`auto` or `none`: whether to add a default route (routed and ipvlan). "
+        "In mode l2, or with an application's `ADDRESS/PREFIX`, the gateway's address",
     )
     yield Key(
         f"{family}.host_address",
@@ -189,7 +191,7 @@ NIC_KEYS = Table(
             extension="container_nic_ipfilter",
             doc="Whether to drop packets from other IPv6 addresses (bridged)",
         ),
-        Key("boot.priority", live=True, doc="For virtual machines only; LXD ignores it for containers too"),
+        Key("boot.priority", live=True, doc="A VM boots from the device with the highest; containers ignore it"),
         Key(
             "maas.subnet.ipv4", live=True, extension="maas_network", doc="MAAS IPv4 subnet to register the container in"
         ),

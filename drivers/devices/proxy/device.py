@@ -12,6 +12,7 @@ from lxdnode.drivers.devices.proxy.address import Address
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
 from lxdnode.drivers.devices.unix import parse_mode
 from lxdnode.drivers.errors import InvalidSetting
+from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.drivers.linux.idmap import to_host
 
 _ADDRESS = re.compile(r"(?P<host>\[[^\]]+\]|[^:]*):(?P<ports>[0-9,-]+)")
@@ -194,4 +195,5 @@ PROXY = DeviceType(
     ),
     _check,
     _start,
+    instance_types=INSTANCE_TYPES,
 )

@@ -5,8 +5,7 @@ Quotas need a file system that enforces project quotas. Existing data is never o
 """
 
 import os
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import ClassVar, TypeVar
@@ -18,7 +17,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux import inode_flags, project_quota
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import block_volume_files, fsutil
+from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import (
     DIRECTORIES,
     NO_PROJECT_QUOTAS,
@@ -56,7 +55,6 @@ class Dir(Driver):
     name: ClassVar[str] = "dir"
     version: ClassVar[str] = "1"
     clones_volumes = False
-    content_types = ("filesystem", "block")
 
     @property
     def capabilities(self) -> Capabilities:
@@ -252,22 +250,6 @@ class Dir(Driver):
 
     async def has_volume(self, volume: Volume) -> bool:
         return await self._run_in_parent(volume, self.path(volume).is_dir)
-
-    @asynccontextmanager
-    async def disk(self, volume: Volume) -> AsyncIterator[Path]:
-        yield self.path(volume) / block_volume_files.FILE
-
-    async def disk_size(self, volume: Volume) -> int:
-        return await block_volume_files.current_size(self.path(volume))
-
-    async def grow_disk(self, volume: Volume) -> None:
-        await block_volume_files.grow(self.path(volume), block_volume_files.size_of(volume.config))
-
-    async def write_disk(self, volume: Volume, chunks: AsyncIterator[bytes]) -> None:
-        await block_volume_files.write(self.path(volume), chunks, max_size=block_volume_files.size_of(volume.config))
-
-    async def copy_disk(self, volume: Volume, disk: Path) -> None:
-        await block_volume_files.copy(self.path(volume), disk)
 
     async def configure_volume(self, volume: Volume) -> None:
         """Do nothing: volumes of this driver have no settings other than their size."""

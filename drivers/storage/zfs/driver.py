@@ -234,7 +234,7 @@ class Zfs(RecoverableDriver, StreamingDriver):
             await self._expose(volume)
 
     async def configure_volume(self, volume: Volume) -> None:
-        await self.set_quota(volume, parse_size(volume.config.get("size", "")))
+        await self.set_quota(volume, 0 if volume.is_block else parse_size(volume.config.get("size", "")))
         await self._apply_record_size(volume, is_new=False)
 
     async def set_quota(self, volume: Volume, size: int, *, force: bool = False) -> None:

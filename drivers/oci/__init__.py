@@ -1,0 +1,1 @@
+"""OCI images, and the application containers that run them."""

@@ -1,0 +1,159 @@
+"""Resolve the command, user, directory and environment of an application from its keys and its image's defaults.
+
+Functions take the instance's expanded configuration, and raise InvalidSetting. Those that take a `Root` block.
+"""
+
+import os
+import re
+import shlex
+import signal
+import stat
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import PurePosixPath
+
+from lxdnode.drivers.errors import InvalidSetting
+from lxdnode.drivers.linux.files import Root
+from lxdnode.drivers.oci.config import ImageConfig, application_of
+
+DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_INITS = ("/init", "/s6-init", "/sbin/init", "/usr/sbin/init", "/lib/systemd/systemd", "/usr/lib/systemd/systemd")
+"""Entry points that work only as PID 1."""
+_S6_OVERLAY = "/package/admin/s6-overlay"
+"""An image that has this directory needs PID 1 too: its entry point may be a script that ends with `exec /init`."""
+_MAX_DATABASE_SIZE = 1 << 20
+_MAX_COMMAND_LENGTH = 16384
+_MAX_PATH_LENGTH = 4095
+_MAX_SEARCHED_DIRECTORIES = 1024
+_MAX_SYMLINKS = 8
+_NUMBER = re.compile(r"[0-9]{1,10}")
+
+
+@dataclass(frozen=True)
+class User:
+    """The IDs of an application in its container, and its home directory."""
+
+    uid: int
+    gid: int
+    groups: list[int]
+    home: str
+
+
+def check_command(value: str) -> None:
+    """Raise ValueError unless a value is a command with a shell's quoting."""
+    if len(value) > _MAX_COMMAND_LENGTH or "\0" in value:
+        raise ValueError(f"A command can have at most {_MAX_COMMAND_LENGTH} characters, and no NUL")
+    if value and not shlex.split(value):
+        raise ValueError("The command is empty")
+
+
+def check_directory(value: str) -> None:
+    """Raise ValueError unless a value is an absolute path."""
+    if value and (not value.startswith("/") or "\0" in value):
+        raise ValueError("The directory must be an absolute path")
+
+
+def _image(config: Mapping[str, str]) -> ImageConfig:
+    return application_of(config) or ImageConfig()
+
+
+def image_environment(config: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that the image sets. A system container has none."""
+    entries = (entry.partition("=") for entry in _image(config).env or () if "\0" not in entry)
+    return {name: value for name, _, value in entries if name}
+
+
+def arguments(config: Mapping[str, str]) -> list[str]:
+    """Return `oci.entrypoint`, or else the image's entry point followed by its command."""
+    image = _image(config)
+    entrypoint = None if image.entrypoint == ("",) else image.entrypoint  # This clears that of a base image.
+    try:
+        command = shlex.split(config.get("oci.entrypoint", "")) or [*(entrypoint or ()), *(image.cmd or ())]
+    except ValueError as error:
+        raise InvalidSetting(f"Invalid value for oci.entrypoint: {error}") from None
+    if not command:
+        raise InvalidSetting("The image has no entry point or command. Set oci.entrypoint")
+    return command
+
+
+def directory(config: Mapping[str, str]) -> str:
+    """Return the absolute working directory."""
+    return str(PurePosixPath("/", config.get("oci.cwd") or _image(config).working_dir))
+
+
+def stop_signal(config: Mapping[str, str]) -> int:
+    """Return the number of the signal that asks the application to exit."""
+    given = _image(config).stop_signal or "SIGTERM"
+    numbers = {name.removeprefix("SIG"): int(number) for name, number in signal.Signals.__members__.items()}
+    numbers |= {str(number): number for number in range(1, signal.NSIG)}
+    for offset in range(signal.SIGRTMAX - signal.SIGRTMIN + 1):
+        numbers |= {f"RTMIN+{offset}": signal.SIGRTMIN + offset, f"RTMAX-{offset}": signal.SIGRTMAX - offset}
+    if number := numbers.get(given.upper().removeprefix("SIG")):
+        return number
+    raise InvalidSetting(f'The image has the unknown stop signal "{given}". Correct it in image.oci.config')
+
+
+def user(root: Root, config: Mapping[str, str]) -> User:
+    """Look up the user and groups in the container. As in Docker, an explicit group excludes supplementary ones."""
+    name, _, group = (config.get("oci.uid") or _image(config).user).partition(":")
+    group = config.get("oci.gid") or group
+    accounts = [row for row in _database(root, "/etc/passwd", 6) if _NUMBER.fullmatch(row[3])]
+    groups = _database(root, "/etc/group", 4)
+    uid = _id(name or "0", accounts, "user", "oci.uid")
+    account = next((row for row in accounts if int(row[2]) == uid), None)
+    home = account[5] if account else "/"
+    if group or account is None:
+        gid = _id(group or "0", groups, "group", "oci.gid")
+        return User(uid, gid, [gid], home)
+    gid = int(account[3])
+    return User(uid, gid, sorted({gid, *(int(row[2]) for row in groups if account[0] in row[3].split(","))}), home)
+
+
+def _id(name: str, rows: list[list[str]], kind: str, key: str) -> int:
+    if _NUMBER.fullmatch(name):
+        return int(name)
+    if row := next((row for row in rows if row[0] == name), None):
+        return int(row[2])
+    raise InvalidSetting(f'The {kind} "{name}" does not exist in the image. Set {key}')
+
+
+def _database(root: Root, path: str, columns: int) -> list[list[str]]:
+    """Return the valid rows of /etc/passwd or /etc/group, which need not exist."""
+    try:
+        for _ in range(_MAX_SYMLINKS):
+            if root.status(path).type == "symlink":
+                path = str(PurePosixPath(path).parent / root.read_link(path))
+        rows = (line.split(":") for line in root.read(path, _MAX_DATABASE_SIZE).decode(errors="replace").splitlines())
+    except FileNotFoundError:
+        return []
+    return [row for row in rows if len(row) >= columns and _NUMBER.fullmatch(row[2])]
+
+
+def encode(root: Root, config: Mapping[str, str], account: User, variables: Mapping[str, str]) -> bytes:
+    """Return the command file for `init.c`. `variables` override the default PATH and HOME."""
+    command = arguments(config)
+    environment = {"PATH": DEFAULT_PATH, "HOME": account.home, **variables}
+    program = _find_program(root, command[0], directory(config), environment["PATH"])
+    is_init = program in _INITS or (not config.get("oci.entrypoint") and root.exists(_S6_OVERLAY))
+    fields: list[object] = [int(is_init), account.uid, account.gid, directory(config), program]
+    for values in (account.groups, command, [f"{name}={value}" for name, value in environment.items()]):
+        fields += [len(values), *values]
+    if any("\0" in str(field) for field in fields):
+        raise InvalidSetting("The command, working directory and environment must not contain NUL bytes")
+    return "".join(f"{field}\0" for field in fields).encode()
+
+
+def _find_program(root: Root, name: str, working_directory: str, search_path: str) -> str:
+    if max(len(name), len(working_directory)) > _MAX_PATH_LENGTH:
+        raise InvalidSetting(f"The program and the working directory can have at most {_MAX_PATH_LENGTH} characters")
+    parents = [""] if "/" in name else search_path.split(":")
+    if len(parents) > _MAX_SEARCHED_DIRECTORIES:
+        raise InvalidSetting(f"PATH can have at most {_MAX_SEARCHED_DIRECTORIES} directories. Set environment.PATH")
+    for parent in parents:
+        path = str(PurePosixPath(working_directory, parent, name))
+        with suppress(OSError), root.open_path(path) as descriptor:
+            mode = os.fstat(descriptor).st_mode
+            if stat.S_ISREG(mode) and mode & 0o111:
+                return path
+    raise InvalidSetting(f'The container has no executable file "{name}". Set oci.entrypoint to another command')

@@ -1,0 +1,1 @@
+"""Run virtual machines with QEMU."""

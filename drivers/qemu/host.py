@@ -1,0 +1,53 @@
+"""Find QEMU, its optional parts, the guest agent and KVM on this host."""
+
+import os
+import platform
+import re
+import shutil
+from pathlib import Path
+from typing import Literal
+
+from lxdnode.drivers import command
+from lxdnode.drivers.errors import InvalidSetting
+
+QEMU = Path("/usr/bin/qemu-system-x86_64")
+KVM = Path("/dev/kvm")
+_AGENT_DIRECTORIES = ("/usr/libexec/incus", "/usr/lib/incus", "/opt/incus/agent")
+Hypervisor = Literal["", "emulation", "kvm"]
+
+
+def hypervisor() -> Hypervisor:
+    """Return the best way in which this host can run virtual machines, or "" if it cannot."""
+    if platform.machine() != "x86_64" or not QEMU.exists():
+        return ""
+    try:
+        os.close(os.open(KVM, os.O_RDWR | os.O_CLOEXEC))
+    except OSError:
+        return "emulation"
+    return "kvm"
+
+
+async def version() -> str:
+    """Return QEMU's version, such as `7.2.19`. Raises DriverError."""
+    match = re.search(rb"version ([\d.]+)", await command.run(QEMU, "--version", timeout=60))
+    return match[1].decode() if match else "unknown"
+
+
+def find_agent() -> Path | None:
+    """Return the packaged agent, or None. Incus's is preferred, because lxd-agent 5.0 loses terminal output."""
+    path = os.pathsep.join([*os.get_exec_path(), *_AGENT_DIRECTORIES])
+    names = ("incus-agent", f"incus-agent.linux.{os.uname().machine}", "lxd-agent")
+    return next((Path(found).resolve() for name in names if (found := shutil.which(name, path=path))), None)
+
+
+def has_spice() -> bool:
+    """Return whether QEMU's module for SPICE is installed."""
+    return any(Path("/usr/lib").glob("*-linux-gnu/qemu/ui-spice-core.so"))
+
+
+def require(package: str, *paths: str | Path) -> Path:
+    """Return the first of `paths` that exists, or raise InvalidSetting with the Debian package that provides it."""
+    for path in map(Path, paths):
+        if path.exists():
+            return path
+    raise InvalidSetting(f"{paths[0]} is not installed on this host. Run: apt install {package}")

@@ -1,0 +1,1 @@
+"""Off-site repositories, which restic reads and writes from inside the sandbox."""
