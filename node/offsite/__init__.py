@@ -1,0 +1,1 @@
+"""Off-site backups with restic: targets, schedules, restores and disaster recovery (doc/offsite-backups.md)."""

@@ -1,0 +1,157 @@
+"""Database records of off-site backups. Times are Unix timestamps, where 0 means never.
+
+The repository is the source of truth. `SERIES` and `BACKUPS` are a catalogue of it, which `catalog.py` can rebuild.
+"""
+
+from typing import Literal
+
+from lxdnode.node.store.tables import Record, Table, View
+
+Kind = Literal["instance", "volume", "image", "configuration"]
+"""What a backup is of. `configuration` is the cluster's database."""
+Purpose = Literal["backup", "read", "prune"]
+SCHEDULE = "backups.schedule"
+
+
+class Secret(Record, frozen=True):
+    """The key of a repository, and the credentials for its server by name."""
+
+    key: str = ""
+    credentials: dict[str, str] = {}
+
+
+class Target(Record, frozen=True):
+    """Database record of a backup target, keyed by its ID. `secret` is never shown."""
+
+    name: str = ""
+    description: str = ""
+    location: str = ""
+    config: dict[str, str] = {}
+    secret: Secret = Secret()
+    created_at: float = 0.0
+
+
+class Outcome(Record, frozen=True):
+    """The result of recurring work. `error` is that of the last attempt, or "" if it succeeded."""
+
+    succeeded_at: float = 0.0
+    failed_at: float = 0.0
+    error: str = ""
+
+
+class TargetState(Record, frozen=True):
+    """Database record of a target's maintenance, keyed by target ID.
+
+    Attributes:
+        damage: The errors that the last complete verification has found, or "". No backup expires meanwhile.
+    """
+
+    verification: Outcome = Outcome()
+    pruning: Outcome = Outcome()
+    damage: str = ""
+
+
+class Series(Record, frozen=True):
+    """Database record of the backups of one object on one target, keyed by `project_id` and `key`.
+
+    Attributes:
+        target: ID of the target.
+        subject: ID of the object, which may have been deleted.
+        project_id: Decides which clients see the backups, because a project's name can be reused. It is "" for the
+            configuration and for another cluster's backups, which only administrators see.
+        project: The project's name at the last backup. Likewise `name`, and the `pool` of a volume.
+        is_foreign: Another cluster has written the backups, so they never expire.
+    """
+
+    target: str = ""
+    subject: str = ""
+    kind: Kind = "instance"
+    project_id: str = ""
+    project: str = ""
+    name: str = ""
+    pool: str = ""
+    is_foreign: bool = False
+    backup: Outcome = Outcome()
+    test: Outcome = Outcome()
+
+    @property
+    def key(self) -> str:
+        """Identifies the series. It is also the group of its records in `BACKUPS`."""
+        return f"{self.target}:{self.project_id}:{self.subject}"
+
+
+class VolumeRef(Record, frozen=True):
+    """A custom volume in a backup, as it was named then."""
+
+    id: str = ""
+    project: str = ""
+    pool: str = ""
+    name: str = ""
+
+
+class Backup(Record, frozen=True):
+    """Database record of a complete backup, keyed by its series' key and its ID.
+
+    Attributes:
+        created_at: When the data was captured.
+        location: Name of the member that had the object.
+        size: Bytes in all files, without the holes of sparse ones.
+        added: Bytes that the repository did not have yet, before compression.
+        is_missing: The backup has disappeared from the repository.
+    """
+
+    id: str = ""
+    created_at: float = 0.0
+    location: str = ""
+    size: int = 0
+    added: int = 0
+    volumes: list[VolumeRef] = []
+    was_running: bool = False
+    is_missing: bool = False
+
+
+class Job(Record, frozen=True):
+    """Database record of work that uses a repository, keyed by target ID and job ID. A backup has its job's ID.
+
+    Attributes:
+        incarnation: That of the daemon which does the work.
+        series: The key of the series to which a backup adds.
+        operation: URL of the operation.
+        is_waiting: Pruning waits for other jobs, and only keeps new backups from starting.
+    """
+
+    purpose: Purpose = "read"
+    member: int = 0
+    incarnation: int = 0
+    series: str = ""
+    operation: str = ""
+    is_waiting: bool = False
+
+
+class PendingRecovery(Record, frozen=True):
+    """Database record of a disaster recovery, until the administrator confirms that the old cluster is gone.
+
+    Attributes:
+        target: ID of the target from which the cluster is being restored.
+        configuration: ID of the backup of the database.
+        before: Later backups are not used. 0 for no limit.
+    """
+
+    target: str = ""
+    configuration: str = ""
+    before: float = 0.0
+
+
+TARGETS = Table("backup-targets", Target, "backup_target")
+TARGET_STATES = Table("backup-target-states", TargetState)
+SERIES = Table("backup-series", Series)
+BACKUPS = Table("offsite-backups", Backup)
+JOBS = Table("backup-jobs", Job)
+RECOVERY = Table("backup-recovery", PendingRecovery)
+PENDING = "pending"
+"""The ID of the only record in `RECOVERY`."""
+
+
+def is_paused(view: View) -> bool:
+    """Return whether this cluster is an unconfirmed recovery, which must not disturb the cluster that it copies."""
+    return view.get(RECOVERY, PENDING) is not None
