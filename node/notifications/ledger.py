@@ -1,0 +1,139 @@
+"""Track problems over time, and decide what each channel still has to be told.
+
+There is no queue of messages. A message is the difference between the problems and what a channel was last told, so a
+storm, or a receiver that is down, needs no more memory than the problems themselves.
+"""
+
+import hashlib
+import math
+from collections.abc import Collection, Iterable
+
+import msgspec
+from msgspec.structs import replace
+
+from lxdnode.drivers.config import is_true, split_list
+from lxdnode.node.notifications import channels
+from lxdnode.node.notifications.records import RESOLVED, SEVERITIES, Channel, Delivery, Problem
+
+KEEP_ENDED = 86400.0
+"""Seconds for which an ended problem is kept, and so for which sending it is retried."""
+MAX_ENDED = 2000
+_MAX_DELAY = 3600.0
+"""The longest time in seconds for which a flapping problem must stay away to count as ended."""
+_CALM = 2 * _MAX_DELAY
+"""A problem that returns after more seconds than this is not flapping."""
+
+
+def key_of(problem: Problem) -> str:
+    """Return what identifies a problem over time. An event stays the same when another member reports it."""
+    identity = (0 if problem.is_event else problem.member, problem.type, problem.subject)
+    return hashlib.sha256(msgspec.json.encode(identity)).hexdigest()[:16]
+
+
+class Ledger(msgspec.Struct):
+    """The problems by `key_of`, and the deliveries by channel ID. All times are Unix times."""
+
+    problems: dict[str, Problem] = {}
+    deliveries: dict[str, Delivery] = {}
+
+    def copy(self) -> "Ledger":
+        """Return a ledger that later changes of this one do not affect."""
+        return Ledger(dict(self.problems), dict(self.deliveries))
+
+    def open_keys(self, member: int) -> set[str]:
+        """Return the keys of a member's current problems, or with 0, of the cluster-wide ones."""
+        return {key for key, one in self.problems.items() if one.member == member and not one.ended_at}
+
+    def update(self, member: int, found: Iterable[Problem], now: float, skipped: Collection[str] = ()) -> None:
+        """Record all current problems of a member. Its others have ended, unless their check is in `skipped`."""
+        current = {key_of(problem): problem for problem in found}
+        for key in self.open_keys(member) - current.keys():
+            if self.problems[key].check not in skipped:
+                self.problems[key] = replace(self.problems[key], ended_at=now)
+        for key, problem in current.items():
+            self.problems[key] = _seen_again(self.problems.get(key), problem, now)
+
+    def prune(self, channel_ids: Collection[str], now: float) -> float:
+        """Forget old problems and deleted channels, and return when the next problem is old."""
+        ended = sorted(((one.ended_at, key) for key, one in self.problems.items() if one.ended_at), reverse=True)
+        kept = [(at, key) for at, key in ended[:MAX_ENDED] if at + KEEP_ENDED > now]
+        for _at, key in ended[len(kept) :]:
+            del self.problems[key]
+        if not channel_ids:
+            self.problems.clear()
+        for key, problem in self.problems.items():
+            if any(id not in channel_ids for id in problem.sent):
+                sent = {id: told for id, told in problem.sent.items() if id in channel_ids}
+                self.problems[key] = replace(problem, sent=sent)
+        self.deliveries = {id: one for id, one in self.deliveries.items() if id in channel_ids}
+        return kept[-1][0] + KEEP_ENDED if kept else math.inf
+
+    def due(self, id: str, channel: Channel, now: float) -> tuple[list[Problem], float]:
+        """Return the problems to send to a channel now, and when the next one is due."""
+        rules = _Rules(id, channel)
+        times = [(rules.due_at(problem), problem) for problem in self.problems.values()]
+        due = [problem for at, problem in times if at <= now]
+        # The end is recorded without a message, so that a recurrence is sent.
+        silent = [one for one in due if one.ended_at and id in one.sent and not rules.sends_resolved]
+        self.mark_sent(id, silent)
+        later = min((at for at, _problem in times if at > now), default=math.inf)
+        return [one for one in due if rules.sends_resolved or not (one.ended_at and id in one.sent)], later
+
+    def mark_sent(self, id: str, problems: Iterable[Problem]) -> None:
+        """Record that a channel was told of problems, which may have changed since."""
+        for told in problems:
+            if (problem := self.problems.get(key := key_of(told))) is not None:
+                state = RESOLVED if told.ended_at else told.severity
+                self.problems[key] = replace(problem, sent=problem.sent | {id: state})
+
+
+def _seen_again(old: Problem | None, new: Problem, now: float) -> Problem:
+    if old is None:
+        return replace(new, started_at=now, ended_at=0.0, recurrences=0, sent={})
+    if old.is_event:
+        return replace(old, member=new.member, ended_at=0.0)
+    if not old.ended_at:
+        # A message may contain an age or a percentage, and each change would be a write to the database.
+        is_same = old.severity == new.severity
+        return old if is_same else replace(new, started_at=old.started_at, recurrences=old.recurrences, sent=old.sent)
+    sent = {id: told for id, told in old.sent.items() if told != RESOLVED}
+    recurrences = old.recurrences + 1 if now - old.ended_at < _CALM else 0
+    return replace(new, started_at=old.started_at if sent else now, recurrences=recurrences, sent=sent)
+
+
+class _Rules:
+    """A channel's settings that decide what is sent, and when."""
+
+    def __init__(self, id: str, channel: Channel) -> None:
+        self._id = id
+        self._created_at = channel.created_at
+        self._own_url = channels.url(channel.name)
+        self._ignored = {type.lower() for type in split_list(channels.setting(channel, "ignore"))}
+        self._severities = SEVERITIES[_rank(channels.setting(channel, "severity")) :]
+        self._delay = int(channels.setting(channel, "resolved.delay"))
+        self.sends_resolved = is_true(channels.setting(channel, "resolved"))
+
+    def due_at(self, problem: Problem) -> float:
+        told = problem.sent.get(self._id)
+        if told is None and not self._wants(problem):
+            return math.inf
+        if problem.is_event:
+            return 0.0 if told is None else math.inf
+        if not problem.ended_at:
+            is_news = told is None or told == RESOLVED or _rank(told) < _rank(problem.severity)
+            return 0.0 if is_news and self._wants(problem) else math.inf
+        if told == RESOLVED:
+            return math.inf
+        return problem.ended_at + min(self._delay << min(problem.recurrences, 12), _MAX_DELAY)
+
+    def _wants(self, problem: Problem) -> bool:
+        return (
+            (problem.is_event or problem.severity in self._severities)
+            and problem.type.lower() not in self._ignored
+            and problem.entity_url != self._own_url  # A message that arrives would disprove its own content.
+            and not 0 < problem.ended_at < self._created_at
+        )
+
+
+def _rank(severity: str) -> int:
+    return SEVERITIES.index(severity)

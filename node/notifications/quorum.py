@@ -1,0 +1,115 @@
+"""Report the loss and the return of quorum, from one member of each partition.
+
+Nothing can be committed meanwhile, so the members ask each other who speaks, and the speaker's ledger is a file.
+"""
+
+import time
+from functools import partial
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.node.errors import NodeError
+from lxdnode.node.local_state import LocalState, StateKind
+from lxdnode.node.members.db import members, name_of
+from lxdnode.node.notifications import channels
+from lxdnode.node.notifications.dispatcher import Dispatcher, Sender
+from lxdnode.node.notifications.ledger import Ledger
+from lxdnode.node.notifications.records import NO_QUORUM, Problem
+from lxdnode.node.state import Node
+
+logger = structlog.get_logger(__name__)
+
+PATH = "/internal/notifications/quorum"
+_KIND = StateKind("ledger", Ledger)
+_NAME = "quorum"
+_ASK_TIMEOUT = 5.0
+_ASK_INTERVAL = 5.0
+
+
+class Stance(msgspec.Struct):
+    """What a member knows about the quorum.
+
+    Attributes:
+        is_speaking: It has taken on reporting the current loss of quorum.
+        can_speak: It knows a channel, and is still part of the cluster.
+    """
+
+    has_quorum: bool
+    is_speaking: bool
+    can_speak: bool
+
+
+class QuorumReporter:
+    """Decides whether this member reports a loss of quorum. `dispatcher` sends the messages."""
+
+    def __init__(self, node: Node, sender: Sender) -> None:
+        self._node = node
+        self._ask_at: float | None = None
+        file = LocalState(node.directory / "notifications")
+        try:
+            ledger = file.get(_KIND, _NAME)
+        except (OSError, msgspec.DecodeError) as error:
+            logger.warning("failed to read the state of notifications", error=str(error))
+            ledger = None
+        self.dispatcher = Dispatcher(node, sender, ledger or Ledger(), partial(file.put, _KIND, _NAME))
+
+    def stance(self) -> Stance:
+        """Return this member's answer to the others."""
+        node = self._node
+        can_speak = channels.exist(node.store.view()) and not node.store.exclusion_reason
+        return Stance(node.log.status().has_quorum, can_speak and bool(self.dispatcher.ledger.open_keys(0)), can_speak)
+
+    async def check(self) -> None:
+        """Compare the quorum with what has been reported. Call this about once a second."""
+        own = self.stance()
+        if own.has_quorum:
+            self._ask_at = None
+            if own.is_speaking:
+                self._record([])
+        elif self._ask_at is None:  # An election or a restart is no news.
+            self._ask_at = trio.current_time() + self._node.settings.number("cluster.offline_threshold")
+        elif own.can_speak and not own.is_speaking and trio.current_time() >= self._ask_at:
+            others = await self._ask_others()
+            self._ask_at = trio.current_time() + _ASK_INTERVAL
+            if not self.stance().has_quorum and not any(self._takes_precedence(*other) for other in others.items()):
+                self._record([self._problem({self._node.member, *others})])
+
+    def _takes_precedence(self, member: int, stance: Stance) -> bool:
+        # If another member has quorum, only this one is cut off, and the leader reports that.
+        return stance.has_quorum or stance.is_speaking or (stance.can_speak and member < self._node.member)
+
+    async def _ask_others(self) -> dict[int, Stance]:
+        """Return the stances of the members that respond. Without a leader, no heartbeats say which these are."""
+        stances: dict[int, Stance] = {}
+
+        async def ask(member: int) -> None:
+            try:
+                response = await self._node.peers.request(member, "GET", PATH)
+                stances[member] = msgspec.convert(response.metadata(), Stance)
+            except NodeError as error:
+                logger.debug("no response from a member", member=member, error=str(error))
+
+        with trio.move_on_after(_ASK_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for member in members(self._node.store.view()):
+                    if member.number != self._node.member:
+                        nursery.start_soon(ask, member.number)
+        return stances
+
+    def _problem(self, reached: set[int]) -> Problem:
+        view = self._node.store.view()
+        missing = ", ".join(member.name for member in members(view) if member.number not in reached)
+        side = ", ".join(name_of(view, number) for number in sorted(reached))
+        cause = f"No response from {missing}" if missing else "All members respond, but they cannot elect a leader"
+        return Problem(
+            type=NO_QUORUM,
+            severity="high",
+            message=f"There is no quorum on {side}, so nothing can be changed there. {cause}",
+            remedy="Bring the members or their network back. If they are lost for good, run: lxd-node cluster recover",
+        )
+
+    def _record(self, problems: list[Problem]) -> None:
+        self.dispatcher.ledger.update(0, problems, time.time())
+        self.dispatcher.wakeup.set()

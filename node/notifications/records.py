@@ -1,0 +1,69 @@
+"""Database records of notification channels, and of what has been sent to them."""
+
+from typing import Literal
+
+from lxdnode.node.store.tables import Record, Table
+
+Severity = Literal["low", "moderate", "high"]
+SEVERITIES: tuple[Severity, ...] = ("low", "moderate", "high")
+RESOLVED = "resolved"
+NO_QUORUM = "Cluster has no quorum"
+"""The type of the problem that the members report without a leader."""
+
+
+class Channel(Record, frozen=True):
+    """Database record of a receiver of notifications, keyed by ID.
+
+    Attributes:
+        type: `webhook` or `email`.
+        secrets: The secret keys of the configuration, which `config` lacks.
+    """
+
+    name: str = ""
+    type: str = ""
+    description: str = ""
+    config: dict[str, str] = {}
+    secrets: dict[str, str] = {}
+    created_at: float = 0.0
+
+
+class Problem(Record, frozen=True):
+    """Database record of a finding of the health checks, keyed by `ledger.key_of`. Times are Unix times.
+
+    Attributes:
+        member: The ID of the member that has found it, or 0 if it is cluster-wide.
+        ended_at: When it was found to be gone, or 0.
+        recurrences: How often it has returned soon after its end.
+        sent: What each channel was last told, by ID: the severity, or `RESOLVED`.
+    """
+
+    type: str = ""
+    subject: str = ""
+    severity: Severity = "low"
+    message: str = ""
+    remedy: str = ""
+    entity_url: str = ""
+    check: str = ""
+    is_event: bool = False
+    member: int = 0
+    started_at: float = 0.0
+    ended_at: float = 0.0
+    recurrences: int = 0
+    sent: dict[str, str] = {}
+
+
+class Delivery(Record, frozen=True):
+    """Database record of the latest attempt to send to a channel, keyed by the channel's ID.
+
+    Attributes:
+        sent_at: Unix time of the latest message that the receiver has accepted, or 0.
+        error: Why the latest attempt has failed, or "". It has no secrets.
+    """
+
+    sent_at: float = 0.0
+    error: str = ""
+
+
+CHANNELS = Table("notification-channels", Channel, "notification_channel")
+PROBLEMS = Table("notification-problems", Problem)
+DELIVERIES = Table("notification-deliveries", Delivery)
