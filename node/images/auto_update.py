@@ -90,6 +90,8 @@ class ImageUpdater:
         new = await self._downloads.get(image.update_source, requestor, report, options)
         if new == fingerprint:
             return False
+        if (kind := db.find(self._node.store.view(), project, new)[1].type) != image.type:
+            raise NodeError(f'Cannot update image {fingerprint[:12]}: its source now has an image of type "{kind}"')
         await self._images.supersede(project, fingerprint, new, image.auto_update, requestor)
         return True
 

@@ -7,20 +7,29 @@ from functools import partial
 
 import msgspec
 
+from lxdnode.drivers import sandbox
 from lxdnode.drivers.config import format_size, is_true
-from lxdnode.node.errors import NodeError
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.drivers.oci.reference import Reference
+from lxdnode.drivers.oci.skopeo import Access, Skopeo
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_context
 from lxdnode.node.http.client import ConnectionOptions
+from lxdnode.node.http.gateway import sandbox_network
 from lxdnode.node.http.proxies import Proxies
-from lxdnode.node.images import db
+from lxdnode.node.images import db, oci, registries
 from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.metadata import check_file_boundary, describe
-from lxdnode.node.images.records import IMAGES, Image, Remote, image_group
+from lxdnode.node.images.records import IMAGES, OCI, Image, Remote, image_group
 from lxdnode.node.images.remotes.base import FoundImage, ImageServer, is_fingerprint
 from lxdnode.node.images.remotes.lxd import LxdServer
 from lxdnode.node.images.remotes.simplestreams import ListingCache, SimplestreamsServer
 from lxdnode.node.images.remotes.url import DirectServer
 from lxdnode.node.projects.addresses import destination_filter
+from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project, get_project
+from lxdnode.node.projects.restrictions import is_restricted
+from lxdnode.node.projects.uploads import Upload
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
@@ -57,7 +66,7 @@ class DownloadOptions:
             image,
             cached=self.cached,
             auto_update=self.auto_update and named,
-            update_source=source if named or self.record_source else None,
+            update_source=msgspec.structs.replace(source, type=image.type) if named or self.record_source else None,
         )
 
 
@@ -83,6 +92,9 @@ class Downloads:
         This waits for a concurrent download of the image only if it is from the same server, since another server could
         stall indefinitely.
         """
+        if source.protocol == OCI:
+            with error_context(f"Cannot pull {source.reference}"):
+                return await self._get_from_registry(source, requestor, report, options, secret)
         server = self._server(source, secret)
         remote_image = await server.find(source.alias)
         if is_fingerprint(source.alias):  # The server could use the fingerprint as an alias of another image.
@@ -95,6 +107,76 @@ class Downloads:
             await self._update_existing(source, remote_image, requestor, options)
         return remote_image.fingerprint
 
+    async def pull(
+        self, project: str, reference: str, requestor: str, report: ProgressCallback, *, restricted: bool
+    ) -> str:
+        """Return the fingerprint of the image that an OCI reference names now. A new one is downloaded and cached.
+
+        Args:
+            project: The project of the instance that needs the image.
+            restricted: A restricted client asks. This is implied in a restricted project, whose clients can edit the
+                references of its instances.
+        """
+        view = self._node.store.view()
+        owner = effective_project(view, project, IMAGES_FEATURE)
+        restricted = restricted or is_restricted(get_project(view, project))
+        if restricted and owner != project:
+            raise Forbidden(
+                f'Cannot pull an image for project "{project}": it lacks {IMAGES_FEATURE}, and a restricted project '
+                f'or client may not add images to project "{owner}"'
+            )
+        try:
+            source = Remote.in_registry(Reference.parse(reference), project, restricted=restricted)
+        except DriverError as error:
+            raise Invalid(str(error)) from None
+        return await self.get(source, requestor, report, self._cache_options(owner))
+
+    async def _get_from_registry(
+        self, source: Remote, requestor: str, report: ProgressCallback, options: DownloadOptions, secret: str
+    ) -> str:
+        registry = source.reference.registry
+        login = registries.login_for(self._node.store.view(), source, secret)
+        connection = self.connection_options(restricted=source.restricted)
+        if connection.destinations:  # For a loopback address, skopeo would not ask the gateway, and fail obscurely.
+            await connection.destinations.check(registry.partition(":")[0])
+        try:
+            async with (
+                self._node.locks.hold_named(f"download:{options.project}:{source.reference}", "download"),
+                sandbox_network(connection) as network,
+            ):
+                access = Access(registry, network, login.username, login.secret, login.certificate)
+                async with oci.workspace(self._images.directory, access) as skopeo:
+                    fingerprint, is_new = await self._pull_if_changed(skopeo, source, requestor, report, options)
+        except DriverError as error:
+            raise NodeError(str(error)) from None
+        if not (is_new or options.cached):
+            await self._update_existing(source, FoundImage(fingerprint), requestor, options)
+        return fingerprint
+
+    async def _pull_if_changed(
+        self, skopeo: Skopeo, source: Remote, requestor: str, report: ProgressCallback, options: DownloadOptions
+    ) -> tuple[str, bool]:
+        """Return the fingerprint of an OCI image, and whether this call has added it to the project."""
+        reference = source.reference
+        async with sandbox.reader_slot():
+            digest, size = await skopeo.resolve(reference)
+        pulled = (str(reference), digest)
+        view = self._node.store.view()
+        for fingerprint, image in db.all_images(view, options.project):
+            if image.pulled == pulled:
+                return fingerprint, False
+        properties = {
+            "description": f"{reference} (OCI)",
+            "id": reference.name,
+            "oci.reference": str(reference),
+            "oci.digest": digest,
+        }
+        upload = Upload(view, options.project, self._images.directory)
+        async with self._images.incoming(limit_size=True, project=options.project) as incoming:
+            await oci.convert(skopeo, f"docker://{reference.at(digest)}", size, properties, incoming, upload, report)
+            image = msgspec.structs.replace(await describe(await incoming.finish()), pulled=pulled)
+            return incoming.fingerprint, await self._add(incoming, image, source, requestor, options)
+
     async def _download_and_add(
         self,
         server: ImageServer,
@@ -106,12 +188,18 @@ class Downloads:
     ) -> bool:
         """Download an image and add it to the cluster. Return False if another request added it first."""
         async with self._images.incoming(limit_size=True, project=options.project) as incoming:
-            image = options.apply(await self._download(server, remote_image, incoming, report), source, remote_image)
-            async with self._images.lock(remote_image.fingerprint, "download"):
-                options.check()
-                return self._existing(options.project, remote_image) is None and await self._images.publish(
-                    options.project, incoming, image, requestor
-                )
+            image = await self._download(server, remote_image, incoming, report)
+            return await self._add(incoming, image, source, requestor, options)
+
+    async def _add(
+        self, incoming: IncomingImage, image: Image, source: Remote, requestor: str, options: DownloadOptions
+    ) -> bool:
+        found = FoundImage(incoming.fingerprint)
+        async with self._images.lock(found.fingerprint, "download"):
+            options.check()
+            return self._existing(options.project, found) is None and await self._images.publish(
+                options.project, incoming, options.apply(image, source, found), requestor
+            )
 
     async def _update_existing(
         self, source: Remote, remote_image: FoundImage, requestor: str, options: DownloadOptions
@@ -166,12 +254,14 @@ class Downloads:
         files = await incoming.finish()
         _require_same(incoming.fingerprint, remote_image.fingerprint)
         image = await describe(files)
-        await check_file_boundary(files)
+        await check_file_boundary(files, image)
         advertised = remote_image.image or image
         # Take the architecture from the files: this record also serves requests to other servers for the same image.
         return msgspec.structs.replace(
             advertised,
             architecture=image.architecture,
+            type=image.type,
+            disk_size=image.disk_size,
             size=image.size,
             split=image.split,
             uploaded_at=image.uploaded_at,
@@ -186,12 +276,21 @@ class Downloads:
         """
         settings = self._node.settings
         if int(settings.in_project(project, "images.auto_update_interval")) > 0:
-            for fingerprint, image in db.all_images(self._node.store.view(), project):
-                if image.auto_update and source.is_same_image(image.update_source):
-                    return fingerprint
-        auto_update = is_true(settings.in_project(project, "images.auto_update_cached"))
-        options = DownloadOptions(auto_update=auto_update, cached=True, project=project)
-        return await self.get(source, requestor, report, options, secret=secret)
+            images = db.all_images(self._node.store.view(), project)
+            copies = {key: image for key, image in images if source.is_same_image(image.update_source)}
+            # A pull puts a newer version beside the cached one. Members can differ in their architectures.
+            usable = [
+                (image.uploaded_at, key)
+                for key, image in copies.items()
+                if (image.architecture in host_architectures() if image.pulled else image.auto_update)
+            ]
+            if any(copies[key].auto_update for _time, key in usable):
+                return max(usable)[1]
+        return await self.get(source, requestor, report, self._cache_options(project), secret=secret)
+
+    def _cache_options(self, project: str) -> DownloadOptions:
+        auto_update = is_true(self._node.settings.in_project(project, "images.auto_update_cached"))
+        return DownloadOptions(auto_update=auto_update, cached=True, project=project)
 
 
 def _require_same(actual: str, expected: str) -> None:

@@ -11,7 +11,8 @@ import trio
 from werkzeug.http import parse_options_header
 from werkzeug.sansio.multipart import Data, Epilogue, Event, Field, File, MultipartDecoder, NeedData, State
 
-from lxdnode.drivers.images.unpack import detect
+from lxdnode.drivers.images.unpack import detect, extension_of
+from lxdnode.drivers.images.vm_images import DISK
 from lxdnode.node.errors import Invalid
 from lxdnode.node.images.files import PARTS, ImageFiles
 
@@ -65,9 +66,10 @@ async def blocks(file: Any, start: int, length: int) -> AsyncGenerator[bytes, No
 async def _multipart(fingerprint: str, metadata: Path, rootfs: Path) -> Body:
     """Return the multipart body of a split image. The metadata goes first, because clients hash the parts in order."""
     boundary = uuid.uuid4().hex
+    extension = extension_of(rootfs)
     heads = [
         _part_header(boundary, "metadata", f"meta-{fingerprint}{detect(metadata).extension}"),
-        b"\r\n" + _part_header(boundary, "rootfs", f"{fingerprint}{detect(rootfs).extension}"),
+        b"\r\n" + _part_header(boundary, DISK if extension == ".qcow2" else "rootfs", f"{fingerprint}{extension}"),
     ]
     tail = f"\r\n--{boundary}--\r\n".encode()
     both = [await open_with_size(path) for path in (metadata, rootfs)]
@@ -156,7 +158,8 @@ class _MultipartParser:
 
     def _begin(self, part: Field | File) -> None:
         """Start the next part. The decoder reports a part without a file name as a field, which is accepted too."""
-        if not self._remaining_parts or part.name != self._remaining_parts[0]:
+        name = "rootfs" if part.name == DISK else part.name
+        if not self._remaining_parts or name != self._remaining_parts[0]:
             raise Invalid(_INVALID)
         self._part, self._filename = self._remaining_parts.pop(0), part.filename if isinstance(part, File) else ""
 

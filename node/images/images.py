@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TypeVar, Unpack
 
@@ -10,11 +10,14 @@ import msgspec
 import structlog
 import trio
 
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.oci.skopeo import archive_format
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.errors import AlreadyExists, Forbidden, NodeError, NotFound, Unavailable
-from lxdnode.node.images import db
+from lxdnode.drivers.storage import fsutil
+from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, NotFound, Unavailable, error_context
+from lxdnode.node.images import db, oci
 from lxdnode.node.images.files import PARTS, ImageFiles, IncomingImage, files_of, remove, remove_partial
-from lxdnode.node.images.metadata import check_file_boundary, check_not_truncated, describe
+from lxdnode.node.images.metadata import MissingMetadata, check_file_boundary, check_not_truncated, describe
 from lxdnode.node.images.records import IMAGES, Image
 from lxdnode.node.local_state import StateKind, log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
@@ -64,12 +67,16 @@ class Images:
         self._node = node
         self._fetching: dict[str, trio.Event] = {}
         remove_partial(self.directory)
+        self._abandoned = list(self.directory.glob(f"{oci.WORK_PREFIX}*"))
 
     async def recover(self) -> None:
         """Remove image files that a previous daemon process stored but never recorded in the database.
 
         The database must be up to date. A member without quorum does not know how much of its log is committed.
         """
+        for path in self._abandoned:
+            with log_recovery_errors(image=path.name):
+                await fsutil.remove(path)
         for fingerprint, _intent in list(self._node.local_state.all(_INTENTS)):
             async with self.lock(fingerprint, "clean"):
                 with log_recovery_errors(image=fingerprint):
@@ -125,19 +132,44 @@ class Images:
     async def import_upload(self, incoming: IncomingImage, options: UploadOptions, requestor: str) -> tuple[str, int]:
         """Validate a received upload, add it as an image, and return (fingerprint, size).
 
+        An archive of Docker or OCI is converted, so its fingerprint is not the hash of the upload.
+
         Raises:
             NodeError: The image is invalid or already exists. Messages match LXD's.
         """
+        try:
+            return await self._import(incoming, options, requestor)
+        except MissingMetadata:
+            if options.expected or incoming.files.rootfs or not (kind := await archive_format(incoming.files.image)):
+                raise
+        with error_context("Cannot import the OCI image"):
+            return await self._import_oci(incoming.files, kind, options, requestor)
+
+    async def _import_oci(
+        self, files: ImageFiles, kind: str, options: UploadOptions, requestor: str
+    ) -> tuple[str, int]:
+        upload = Upload(self._node.store.view(), options.project, self.directory)
+        async with self.incoming(limit_size=True, project=options.project) as converted:
+            try:
+                with interruptible():
+                    async with oci.workspace(self.directory) as skopeo:
+                        source = skopeo.add_archive(files.image, kind)
+                        await oci.convert(skopeo, source, files.size, {"description": "OCI archive"}, converted, upload)
+            except DriverError as error:
+                raise NodeError(str(error)) from None
+            return await self._import(converted, replace(options, is_trusted=True, is_published=True), requestor)
+
+    async def _import(self, incoming: IncomingImage, options: UploadOptions, requestor: str) -> tuple[str, int]:
         async with incoming.finishing() as files:
             incoming.check(options.expected)
             fingerprint, image = incoming.fingerprint, await describe(files)
             # The uploader may have split it unlike its author, and all projects share the files of a fingerprint.
             if options.expected or files.rootfs or not options.is_trusted:
                 with interruptible():
-                    await check_file_boundary(files)
+                    await check_file_boundary(files, image)
             if not options.is_published:
                 with interruptible():
-                    await check_not_truncated(files)
+                    await check_not_truncated(files, image)
         point_of_no_return()
         created_at, expires_at = options.times or (image.created_at, image.expires_at)
         image = msgspec.structs.replace(
@@ -214,7 +246,7 @@ class Images:
                 requestor, f"import image {fingerprint[:12]}", lambda tx: db.add_placement(tx, fingerprint, member)
             )
             is_new = False
-        except (Forbidden, NotFound):  # The project is gone, or does not allow the image.
+        except (Forbidden, Invalid, NotFound):  # The project is gone, or it or the cluster does not allow the image.
             if self.local_files(fingerprint) is None:
                 remove(self.directory, fingerprint)
             await self._node.local_state.delete(_INTENTS, fingerprint)

@@ -16,6 +16,7 @@ from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.records import settings_of
+from lxdnode.node.offsite.records import is_paused
 from lxdnode.node.state import Node
 
 logger = structlog.get_logger(__name__)
@@ -64,6 +65,7 @@ class Autostart:
             if lifecycle.runner.live(instance.id) is None
             and should_autostart(instance)
             and instance.id not in self._queued
+            and self._node.locks.holder(instance.id) is not Action.UPDATE_IMAGE  # Its recovery starts it.
         ]
         self._queued.update(instance.id for instance in due)
         for instance in sorted(
@@ -79,6 +81,8 @@ class Autostart:
         try:
             now = self._reports.expand_with_pending(instance.id)  # It may have changed while others started.
             is_due = now.container.member == self._node.member and should_autostart(now)
+            if is_paused(self._node.store.view()):  # Only what the administrator has started for a rehearsal.
+                is_due = is_due and now.status.volatile.get("volatile.last_state.power") == "RUNNING"
             if is_due and not self._node.shutdown.is_set():  # `stop_all` would miss this container.
                 await self._containers.start(instance.id, stateful=now.status.stateful)
         except Exception as error:  # No failure may prevent the other containers or the daemon from starting.
@@ -134,6 +138,9 @@ class Autostart:
                     pass  # The start has now succeeded or failed.
         live = lifecycle.runner.live(instance.id)
         if live is None:
+            return
+        if live.held and instance.container.member != self._node.member:  # It still runs on the source of its move.
+            await live.abort()
             return
         live.busy = True
         power = "FROZEN" if live.is_frozen else "RUNNING"

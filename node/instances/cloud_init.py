@@ -36,6 +36,18 @@ def instance_id(container: Expanded) -> str:
     return container.config.get(INSTANCE_ID) or container.name
 
 
+def meta_data(instance: Expanded) -> str:
+    """Return the text of an instance's cloud-init meta-data."""
+    own = instance.config.get("user.meta-data", "")
+    return f"#cloud-config\ninstance-id: {instance_id(instance)}\nlocal-hostname: {instance.name}\n{own}"
+
+
+def seed(instance: Expanded) -> dict[str, str]:
+    """Return the files of cloud-init's NoCloud data source, by name. `cloud-init.*` keys override `user.*` keys."""
+    configured = {key.partition(".")[2]: text for key in reversed(_KEYS) if (text := instance.config.get(key))}
+    return {"meta-data": meta_data(instance), "user-data": "#cloud-config\n{}\n"} | configured
+
+
 def differs(container: Expanded, config: Mapping[str, str], devices: Devices) -> bool:
     """Return whether `config` and `devices` would change a container's cloud-init keys or NIC names.
 

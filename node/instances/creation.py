@@ -13,13 +13,13 @@ from typing import Protocol, TypedDict
 
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import canonical
-from lxdnode.drivers.instance_type import CONTAINER
+from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
 from lxdnode.node.errors import Invalid, NodeError, NotImplementedHere
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images import profiles as image_profiles
 from lxdnode.node.images.downloads import Downloads
-from lxdnode.node.images.records import Remote
-from lxdnode.node.instances import db, instance_types, placement, snapshot_db, validation, volatile
+from lxdnode.node.images.records import Remote, is_remote, secret_of
+from lxdnode.node.instances import db, instance_types, placement, snapshot_db, validation, vm_disks, volatile
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import KIND, Expanded, apply_profiles, expand
 from lxdnode.node.instances.source import (
@@ -30,6 +30,7 @@ from lxdnode.node.instances.source import (
     RemoteImageSource,
     SnapshotSource,
 )
+from lxdnode.node.instances.vm_state_policy import STATEFUL
 from lxdnode.node.members import db as member_db
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import Operation
@@ -38,7 +39,7 @@ from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import admission, restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project, get_project
-from lxdnode.node.settings.keys import DEFAULT_ARCHITECTURE
+from lxdnode.node.settings.keys import DEFAULT_ARCHITECTURE, VM_STATEFUL
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 
@@ -144,7 +145,7 @@ def member_for(
         if placement.accepts(view, project, source):
             return source
     group = target.removeprefix(placement.GROUP_PREFIX)
-    return launches.place(view, request.name, workload, group, downloads=bool(request.source.server))
+    return launches.place(view, request.name, workload, group, downloads=is_remote(request.source))
 
 
 def container_to_refresh(view: View, project: str, request: CreateRequest) -> str | None:
@@ -156,11 +157,11 @@ def container_to_refresh(view: View, project: str, request: CreateRequest) -> st
 def _workload(view: View, node: Node, project: str, request: CreateRequest) -> placement.Workload:
     """Return what the container of a creation request needs from its member."""
     if request.source.type == "copy":
-        origin = _find_origin(view, node, project, request.source)
+        origin = _find_origin(view, node, project, request.source, request.type)
     else:
         origin = InstanceSource()
         with suppress(NodeError):  # `resolve_request` reports it.
-            origin = _find_origin(view, node, project, request.source)
+            origin = _find_origin(view, node, project, request.source, request.type)
     names = origin.profiles if request.profiles is None else request.profiles
     ids = validation.profile_ids(view, project, [DEFAULT_PROFILE] if names is None else names)
     size = instance_types.limits(request.instance_type) if request.instance_type else {}
@@ -172,7 +173,9 @@ def _workload(view: View, node: Node, project: str, request: CreateRequest) -> p
     # The architecture of a remote image's alias depends on the member.
     architecture = origin.architecture or ("" if request.source.type == "image" else request.architecture)
     architecture = architecture or node.settings.in_project(project, DEFAULT_ARCHITECTURE)
-    return placement.Workload(project, _architecture(architecture), config, devices)
+    return placement.Workload(
+        project, _architecture(architecture), config, devices, type=origin.type or request.type or CONTAINER
+    )
 
 
 def resolve_request(
@@ -192,7 +195,7 @@ def resolve_request(
             CONTAINER_KEYS.check(volatile.UUID, given)
         except ValueError as error:
             raise Invalid(str(error)) from None
-    origin = _find_origin(view, node, project, request.source)
+    origin = _find_origin(view, node, project, request.source, request.type)
     size = instance_types.limits(request.instance_type) if request.instance_type else {}
     origin.check_type(request.type)
     wanted = db.InstanceSpec(
@@ -212,6 +215,9 @@ def resolve_request(
         if request.source.type == "migration"
         else (origin.config, origin.devices),
     )
+    is_new_vm = wanted.type != CONTAINER and request.source.type in ("image", "none")
+    if is_new_vm and node.settings.flag(VM_STATEFUL) and STATEFUL not in _workload(view, node, project, request).config:
+        wanted = replace(wanted, config={**wanted.config, STATEFUL: "true"})
     return wanted, origin
 
 
@@ -229,6 +235,7 @@ async def create(
         if admission.has_policy(node.store.view(), wanted.project):  # Fail before the download.
             await node.store.dry_run_pure(lambda tx: db.reserve(tx, new_id(), wanted, containers.host, operation.id))
         origin = await download(node, downloads, wanted.project, origin, operation, requestor)
+        origin.check_type(wanted.type)
         wanted = replace(
             wanted,
             architecture=origin.architecture,
@@ -248,14 +255,14 @@ async def download(
         report = operation.progress("download_progress")
         owner = effective_project(node.store.view(), project, IMAGES_FEATURE)
         fingerprint = await downloads.for_container(owner, origin.source, requestor, report, secret=origin.secret)
-    return _local_image_source(node.store.view(), project, owner, fingerprint)
+    return local_image_source(node.store.view(), project, owner, fingerprint)
 
 
-def rebuild_source(view: View, project: str, request: CreateRequestSource) -> InstanceSource:
+def rebuild_source(view: View, project: str, request: CreateRequestSource, kind: str) -> InstanceSource:
     """Resolve the `source` field of a rebuild request, or raise Invalid or NotFound."""
     if request.type not in ("image", "none"):
         raise Invalid(f'Cannot rebuild from a source of type "{request.type}": use "image" or "none"')
-    return _image_source(view, project, request) if request.type == "image" else InstanceSource()
+    return _image_source(view, project, request, kind) if request.type == "image" else InstanceSource()
 
 
 def _check_stateful_copy(request: CreateRequest) -> None:
@@ -274,8 +281,8 @@ def _architecture(name: str) -> str:
         raise Invalid(str(error)) from None
 
 
-def _find_origin(view: View, node: Node, project: str, request: CreateRequestSource) -> InstanceSource:
-    """Resolve the `source` field of a creation request.
+def _find_origin(view: View, node: Node, project: str, request: CreateRequestSource, kind: str) -> InstanceSource:
+    """Resolve the `source` field of a request to create an instance of the type `kind`, where "" stands for any.
 
     Raises:
         Invalid: The source is malformed.
@@ -285,7 +292,7 @@ def _find_origin(view: View, node: Node, project: str, request: CreateRequestSou
     if request.type == "none":
         return InstanceSource()
     if request.type == "image":
-        return _image_source(view, project, request)
+        return _image_source(view, project, request, kind)
     if request.type == "copy":
         return _copy_source(view, node, request.project or project, request)
     if request.type == "migration":
@@ -296,21 +303,21 @@ def _find_origin(view: View, node: Node, project: str, request: CreateRequestSou
     raise Invalid(f"Unknown source type {request.type}")
 
 
-def _image_source(view: View, project: str, request: CreateRequestSource) -> InstanceSource:
+def _image_source(view: View, project: str, request: CreateRequestSource, kind: str) -> InstanceSource:
     """Resolve the image source of a container in `project` to a local or remote image."""
-    if not request.server:
+    if not is_remote(request):
         owner = effective_project(view, request.project or project, IMAGES_FEATURE)
-        return _local_image_source(view, project, owner, _fingerprint(view, owner, request))
+        return local_image_source(view, project, owner, _fingerprint(view, owner, request, kind))
     if not (request.fingerprint or request.alias):
         raise Invalid("Property match is only supported for local images" if request.properties else _NO_IMAGE)
-    remote = Remote.from_request(request)
+    remote = Remote.from_request(request, type=kind, project=project)
     # The profiles decide the placement and the project's checks, which precede the download.
     downloaded = image_db.find_downloaded(view, effective_project(view, project, IMAGES_FEATURE), remote)
     profiles = None if downloaded is None else image_profiles.names(view, project, downloaded)
-    return RemoteImageSource(source=remote, secret=request.secret, profiles=profiles)
+    return RemoteImageSource(source=remote, secret=secret_of(request), profiles=profiles)
 
 
-def _local_image_source(view: View, project: str, owner: str, fingerprint: str) -> ImageSource:
+def local_image_source(view: View, project: str, owner: str, fingerprint: str) -> ImageSource:
     """Return the source of a container in `project` for an image of the project `owner`, given a fingerprint prefix.
 
     Raises:
@@ -323,13 +330,14 @@ def _local_image_source(view: View, project: str, owner: str, fingerprint: str) 
         fingerprint=fingerprint,
         project=owner,
         type=image.type,
+        disk_size=image.disk_size,
         architecture=image.architecture,
         config=config,
         profiles=image_profiles.names(view, project, image),
     )
 
 
-def _fingerprint(view: View, project: str, request: CreateRequestSource) -> str:
+def _fingerprint(view: View, project: str, request: CreateRequestSource, kind: str) -> str:
     """Select a local image by fingerprint, else by alias, else as the newest one with the requested properties."""
     if request.fingerprint:
         return request.fingerprint
@@ -341,7 +349,7 @@ def _fingerprint(view: View, project: str, request: CreateRequestSource) -> str:
     matching = [
         (image.created_at, fingerprint)
         for fingerprint, image in image_db.all_images(view, project)
-        if wanted <= image.properties.items()
+        if wanted <= image.properties.items() and image.type == (kind or CONTAINER)
     ]
     if not matching:
         raise Invalid("No matching image could be found")
@@ -395,6 +403,7 @@ class _Inherited(TypedDict):
     volume_description: str
     trigger: str
     resources: tuple[str, ...]
+    disk_size: int
 
 
 def _inherited(instance: Expanded, request: CreateRequestSource) -> _Inherited:
@@ -407,6 +416,7 @@ def _inherited(instance: Expanded, request: CreateRequestSource) -> _Inherited:
         "volume": instance.container.volume,
         "volume_description": instance.container.volume_description,
         "trigger": "copy",
+        "disk_size": vm_disks.disk_size(instance) if instance.type == VIRTUAL_MACHINE else 0,
         "resources": (request.source,),
     }
 

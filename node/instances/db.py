@@ -22,6 +22,7 @@ from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.keys import default_size, known_volume_keys
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, error_context, instance_busy
 from lxdnode.node.instances import (
+    applicability,
     cloud_init,
     ip_allocations,
     name_reservations,
@@ -36,12 +37,14 @@ from lxdnode.node.instances.availability.records import FAILOVERS, HANDOVERS, RE
 from lxdnode.node.instances.records import (
     CONTAINERS,
     FROZEN,
+    HEALTH,
     KIND,
     READY_KEY,
     RUNNING,
     SNAPSHOTS,
     STATUS,
     STOPPED,
+    UPDATES,
     Expanded,
     Instance,
     Snapshot,
@@ -52,14 +55,16 @@ from lxdnode.node.instances.records import (
 )
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import nic_acls
-from lxdnode.node.networks.records import NETWORKS, find_network_id
+from lxdnode.node.networks.records import NETWORKS, find_network_id, ports_of
 from lxdnode.node.profiles import bounds
-from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
+from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, require_features
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import get_project, qualify, with_project
+from lxdnode.node.projects import limits, trash
+from lxdnode.node.projects.records import HELD_ALLOCATIONS, HeldAllocation, get_project, qualify, with_project
 from lxdnode.node.storage import backup_db
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 DEFAULT_PROFILES = ("default",)
@@ -170,13 +175,20 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
         config, devices = validation.validate_and_expand(
             tx, project, own, local, [profile for _, profile in profiles], wanted.source_config, host.pools, is_new=True
         )
-        validation.check_device_types(wanted.type, local)
+        with error_context("Failed initialising instance"):
+            applicability.check_local(wanted.type, own, local)
+            applicability.check_expanded(wanted.type, config, devices)
         nic_acls.check_changed(tx, project, devices, wanted.source_config[1])
     volatile_keys |= {"volatile.apply_template": wanted.trigger} if wanted.trigger else {}
     volatile_keys = volatile.without_foreign_macs(tx.peek, project, volatile_keys)
     volatile_keys = volatile.fill(tx, id, cloud_init.new_id() | volatile_keys, devices)
+    require_features(tx, own, local)
     if wanted.type == CONTAINER:
+        volatile_keys = volatile.with_kind(volatile_keys, own)
         volatile.set_idmap(tx, id, host.member, host.range, config, volatile_keys)
+    else:
+        require_schema_version(tx, Feature.VIRTUAL_MACHINES)
+        volatile_keys |= volatile.new_generation()
     pool = validation.root_disk_pool(devices)
     container = Instance(
         name=wanted.name,
@@ -272,7 +284,8 @@ def update(
     expanded, expanded_devices = validation.validate_and_expand(
         tx, old.project, own, local, [profile for _, profile in profile_records], previous, host.pools
     )
-    validation.check_device_types(old.type, local)
+    applicability.check_local(old.type, own, local)
+    applicability.check_expanded(old.type, expanded, expanded_devices)
     validation.check_root_disk(old.container, expanded_devices)
     volatile_keys = volatile.with_own_macs(
         tx.peek, old.project, old.status.volatile, volatile_keys, is_restored=is_restored
@@ -283,7 +296,12 @@ def update(
         validation.check_addresses(tx, old.container, expanded_devices, old.devices)
         nic_acls.check_changed(tx, old.project, expanded_devices, old.devices)
         ports.check_new_macs(tx, id, volatile_keys)
+        require_features(tx, own, local)
     volatile_keys = volatile.fill(tx, id, volatile.merge_update(old.status.volatile, volatile_keys), expanded_devices)
+    if old.type == CONTAINER:
+        volatile_keys = volatile.with_kind(volatile_keys, own)
+    elif is_restored:
+        volatile_keys |= volatile.new_generation()
     if cloud_init.differs(old, expanded, expanded_devices):
         volatile_keys |= cloud_init.new_id()
     if old.type == CONTAINER and any(old.config.get(key) != expanded.get(key) for key in volatile.IDMAP_KEYS):
@@ -328,7 +346,8 @@ def record_rebuild(tx: Tx, id: str, image_keys: Mapping[str, str], architecture:
     put(tx, id, old, msgspec.structs.replace(old, config=config, architecture=architecture or old.architecture))
     transition(tx, id, STOPPED, apply_template="create", base_image=image_keys.get("volatile.base_image"))
     status = tx.get(STATUS, id) or Status()
-    tx.put(STATUS, id, msgspec.structs.replace(status, volatile=status.volatile | cloud_init.new_id()))
+    volatile_keys = volatile.with_kind(status.volatile, config) | cloud_init.new_id()
+    tx.put(STATUS, id, msgspec.structs.replace(status, volatile=volatile_keys))
 
 
 def check_with_profiles(view: View, id: str, host: Host) -> None:
@@ -416,7 +435,8 @@ def restore_snapshot(tx: Tx, id: str, snapshot: str, host: Host, *, stateful: bo
 
 def set_disk_idmap(tx: Tx, id: str, disk_map: str) -> None:
     """Record the ID map by which a container's files are shifted on disk."""
-    _update_volatile(tx, id, {"volatile.last_state.idmap": disk_map})
+    if _get(tx.peek, id).type == CONTAINER:
+        _update_volatile(tx, id, {"volatile.last_state.idmap": disk_map})
 
 
 def _update_volatile(tx: Tx, id: str, volatile: Mapping[str, str]) -> None:
@@ -467,6 +487,28 @@ def _change_project(tx: Tx, old: Expanded, moved: Instance) -> None:
     snapshot_db.change_pool(tx, old.id, moved.pool)
 
 
+def add_to_trash(tx: Tx, id: str, requestor: str) -> None:
+    """Have the deletion that this transaction begins keep a container in the trash, unless it is ephemeral."""
+    instance = expand(tx, id)
+    if not instance.container.ephemeral:
+        held = (tx.get(HELD_ALLOCATIONS, id) or HeldAllocation()).amounts
+        allocations = limits.with_held(limits.of_container(instance), held)
+        trash.add(tx, id, instance.container, instance.container.pool, allocations, requestor)
+
+
+def _trash_contents(view: View, id: str) -> trash.Contents:
+    instance = expand(view, id)
+    disks = failover_policy.volume_disks(instance)
+    volumes = {name: failover_policy.attached_volume(view, instance, disk) for name, disk in disks}
+    return trash.Contents(
+        instance=instance.container,
+        status=instance.status,
+        profiles=instance.profiles,
+        volumes={name: volume for name, volume in volumes.items() if volume},
+        overlay_addresses={device: port.addresses for device, port in ports_of(view, id).items()},
+    )
+
+
 def mark_deleting(tx: Tx, id: str) -> None:
     """Mark a container as being deleted, so that its data is removed even if the daemon crashes.
 
@@ -482,11 +524,12 @@ def mark_deleting(tx: Tx, id: str) -> None:
 
 
 def delete_records(tx: Tx, id: str) -> None:
-    """Delete all records of a container, if there are any, after its data was removed."""
+    """Delete all records of a container, if there are any, after its data was removed or moved to the trash."""
     container = tx.get(CONTAINERS, id)
     if container is None:
         return
     snapshot_db.delete_all_records(tx, id)
+    trash.settle(tx, id, lambda: _trash_contents(tx.peek, id))
     backup_db.instances.delete_all_records(tx, id)
     status = tx.get(STATUS, id) or Status()
     volatile.release(tx, id, status.volatile, container.member)
@@ -500,6 +543,10 @@ def delete_records(tx: Tx, id: str) -> None:
         tx.delete(HANDOVERS, id)
     if tx.peek.get(FAILOVERS, id):
         tx.delete(FAILOVERS, id)
+    if tx.peek.get(HEALTH, id):
+        tx.delete(HEALTH, id)
+    if tx.peek.get(UPDATES, id):
+        tx.delete(UPDATES, id)
 
 
 def set_host_names(tx: Tx, id: str, names: Mapping[str, str]) -> None:
@@ -545,6 +592,8 @@ def transition(
         new = msgspec.structs.replace(new, stopped_for=0)
     if new != status:
         tx.put(STATUS, id, new)
+    if (state == STOPPED or used_at is not None) and tx.get(HEALTH, id):
+        tx.delete(HEALTH, id)
     if event:
         tx.event(event, lifecycle_events.url("instances", container.name, project=container.project))
 
@@ -553,7 +602,9 @@ def fill_volatile(tx: Tx, id: str, host: Host) -> None:
     """Allocate the NIC names, MAC addresses and ID map that a container needs after its profiles have changed."""
     instance = expand(tx, id)
     volatile_keys = volatile.fill(tx, id, instance.status.volatile, instance.devices)
-    if instance.type == CONTAINER and not volatile.is_idmap_current(host.range, instance.config, volatile_keys):
+    if instance.type != CONTAINER:
+        volatile_keys = volatile.new_generation() | volatile_keys
+    elif not volatile.is_idmap_current(host.range, instance.config, volatile_keys):
         volatile.set_idmap(tx, id, host.member, host.range, instance.config, volatile_keys)
     if volatile_keys != instance.status.volatile:
         tx.put(STATUS, id, msgspec.structs.replace(instance.status, volatile=volatile_keys))

@@ -87,6 +87,28 @@ class RefreshIntent(msgspec.Struct):
     architecture: str = ""
 
 
+class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):
+    """Intent record for updating the image of an application container.
+
+    Attributes:
+        phase: With `new`, the snapshots are complete and the files may differ from them. With `old`, the files are
+            still or again those of the old version.
+        snapshot: Name of the snapshots of the container and of `volumes`.
+        fingerprint: That of the new image. Likewise `digest`.
+        runs: The container was running.
+        volumes: IDs of the custom volumes that a rollback restores.
+        error: Why the update is being rolled back, or "".
+    """
+
+    phase: Literal["old", "new"]
+    snapshot: str
+    fingerprint: str
+    digest: str
+    runs: bool
+    volumes: list[str]
+    error: str = ""
+
+
 class MoveIntent(msgspec.Struct):
     """Intent record for a container move. The local data is deleted if the container ends up elsewhere.
 
@@ -136,7 +158,8 @@ SNAPSHOTS = IntentKind(
 )
 CHECKPOINTS = IntentKind("checkpoints", CheckpointIntent, survives_takeover=True, deletes_volume=False)
 MOVES = IntentKind("moves", MoveIntent, survives_takeover=True, deletes_volume=True)
-_KINDS: tuple[IntentKind[Any], ...] = (VOLUMES, SHIFTS, REFRESHES, SNAPSHOTS, CHECKPOINTS, MOVES)
+IMAGE_UPDATES = IntentKind("image-updates", UpdateIntent, survives_takeover=False, deletes_volume=False)
+_KINDS: tuple[IntentKind[Any], ...] = (VOLUMES, SHIFTS, REFRESHES, SNAPSHOTS, CHECKPOINTS, MOVES, IMAGE_UPDATES)
 
 
 def _owners(local_state: LocalState, kind: IntentKind[N]) -> dict[str, str]:

@@ -13,11 +13,12 @@ import structlog
 import trio
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.errors import RestoreRefused, with_remedy
+from lxdnode.drivers.errors import DriverError, RestoreRefused, with_remedy
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import NodeError, instance_busy
 from lxdnode.node.images.images import Images
-from lxdnode.node.instances import db, unsupported_keys
+from lxdnode.node.instances import autorestart, db, unsupported_keys, vm_disks
 from lxdnode.node.instances.availability.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.availability.policy import pools_of
 from lxdnode.node.instances.driver.handle import InstanceHandle
@@ -26,7 +27,7 @@ from lxdnode.node.instances.held_allocations import HeldAllocations
 from lxdnode.node.instances.inflight import Transfers
 from lxdnode.node.instances.intents import check_no_pending_intent, current
 from lxdnode.node.instances.maas.registration import Registration
-from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Expanded, expand
+from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Expanded, Instance, expand
 from lxdnode.node.instances.renames import Renames
 from lxdnode.node.instances.root_volume import RootVolumes, root_size
 from lxdnode.node.instances.running import preflight
@@ -36,15 +37,18 @@ from lxdnode.node.instances.snapshot_db import add_all, batched_deletions, batch
 from lxdnode.node.instances.source import ImageSource, InstanceSource, MigrationSource
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members.db import check_not_evacuated
+from lxdnode.node.members.records import settings_of
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.projects.records import qualify
+from lxdnode.node.projects.trash import TRASH
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
 _SCHEDULED_WAIT_TIMEOUT = 30.0
+_DELETION_FIELDS = ("member", "phase", "operation")
 _LOCK_TIMEOUT = 10.0
 """Seconds that a short operation waits for a long one. Snapshots and copies of small containers end within it."""
 
@@ -78,6 +82,7 @@ class Lifecycle:
         self.renames = Renames(node, self.runner, self.root_volumes, maas)
         self.held_allocations = HeldAllocations(node, self.runner, self.root_volumes)
         self.transfers = Transfers()
+        self._backoff = autorestart.Backoff()
         self._exited: dict[
             str, InstanceHandle
         ] = {}  # Containers that exited by themselves, until they restart or stay stopped.
@@ -113,6 +118,7 @@ class Lifecycle:
                 point_of_no_return()
                 sink = origin.sink if isinstance(origin, MigrationSource) else None
                 volatile, volume = (sink.volatile, sink.volume) if sink else ({}, {})
+                volume = volume | await self.root_volumes.initial_keys(self._get(id))
                 *earlier, last = batches_to_add(snapshots)
                 for batch in earlier:
                     add = partial(add_all, container=id, snapshots=batch)
@@ -193,8 +199,12 @@ class Lifecycle:
         async with self.exclusive(id, Action.RENAME):
             await self.renames.rename(self._get(id), new, requestor, project)
 
-    async def delete(self, id: str, requestor: str) -> None:
-        """Delete a stopped container and everything that belongs to it, aborting any incoming migration."""
+    async def delete(self, id: str, requestor: str, *, to_trash: bool = False) -> None:
+        """Delete a stopped container and everything that belongs to it, aborting any incoming migration.
+
+        Args:
+            to_trash: Keep it in the trash, if its project has a retention period.
+        """
         if not self.runner.discovered.is_set():  # It may be running although its start is not recorded yet.
             self._node.store.check_quorum()
             await self.runner.discovered.wait()
@@ -202,15 +212,19 @@ class Lifecycle:
             async with self._node.locks.hold(id, Action.DELETE):
                 if self._node.store.view().get(CONTAINERS, id) is None:
                     return  # The aborted creation has already rolled everything back.
+        if to_trash:
+            await self._storage.volumes.trash.wait_for_deletions(self._get(id).project)
         async with self.exclusive(id, Action.DELETE):
             if self.runner.live(id) is not None:
                 raise NodeError("Instance is running")
-            await self._delete(id, requestor)
+            await self._delete(id, requestor, to_trash=to_trash)
 
-    async def _delete(self, id: str, requestor: str, *, as_ephemeral: bool = False) -> None:
+    async def _delete(self, id: str, requestor: str, *, as_ephemeral: bool = False, to_trash: bool = False) -> None:
         def mark_deleting(tx: Tx) -> None:
             if as_ephemeral and not expand(tx, id).container.ephemeral:  # The caller read a stale record.
                 raise NodeError("The container has stopped but was not deleted: it is no longer ephemeral")
+            if to_trash:
+                db.add_to_trash(tx, id, requestor)
             db.mark_deleting(tx, id)
 
         request = f"delete container {self._reports.name(id)}"
@@ -244,6 +258,7 @@ class Lifecycle:
             if self.runner.live(id) is not None:
                 raise NodeError("The instance is already running")
             await self._start(id, stateful)
+            self._backoff.cancel(id)
 
     async def _start(self, id: str, stateful: bool) -> None:
         if not stateful:
@@ -265,7 +280,11 @@ class Lifecycle:
         force = force or timeout == 0
         if force and await self._abort_start(id):
             async with self._node.locks.hold(id, Action.STOP):
+                await self._cancel_restart(id)
                 return
+        if self._is_restarting(id):
+            await self._stop_crash_loop(id, timeout, force)
+            return
         if force and id in self._exited:
             await self._stop_reboot_loop(id)
             return
@@ -312,10 +331,11 @@ class Lifecycle:
         process starts the container. An ephemeral container is not deleted.
         """
         force = force or timeout == 0
-        live = self._require_running(id, "The instance is already stopped")
-        if live.is_frozen and not force:
-            raise NodeError("Instance is not running")
+        self._require_running(id, "The instance is already stopped")
         async with self.exclusive(id, Action.RESTART):
+            live = self._require_running(id, "The instance is already stopped")  # Another request may have come first.
+            if live.is_frozen and not force:
+                raise NodeError("Instance is not running")
             self.runner.addresses.check_start(self._get(id))  # Leave it running if it could not start again.
             unsupported_keys.check_restrictions(self._get(id))
             await self._stop_running(id, live, timeout, force, restarting=True)
@@ -468,6 +488,7 @@ class Lifecycle:
         Raises:
             NodeError: It is still running after `timeout` seconds. A negative timeout means no limit.
         """
+        live.is_stop_requested = True
         await self._thaw(id, live)
         with trio.move_on_after(timeout if timeout >= 0 else float("inf")):
             await live.running.shut_down()
@@ -516,6 +537,11 @@ class Lifecycle:
                 return
             except Exception as error:  # Never crash the daemon.
                 logger.error("failed to restart container after its reboot", container=name, exc_info=error)
+        elif self._restarts(id, live):
+            logger.warning("container stopped by itself, and will be restarted", container=name)
+            self.runner.start_task(self._restart_at, id, self._backoff.schedule(id))
+            await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
+            return
         else:
             logger.info("container stopped by itself", container=name)
         await self._reports.report(id, STOPPED, "instance-shutdown")
@@ -523,6 +549,69 @@ class Lifecycle:
             await self._delete_ephemeral(id)
         except Exception as error:  # Never crash the daemon. The next daemon process retries.
             logger.error("failed to delete ephemeral container", container=name, exc_info=error)
+
+    def _is_restarting(self, id: str) -> bool:
+        if self._backoff.due(id):  # Another operation, such as an update, may have started it in the meantime.
+            if self.runner.live(id) is None or self._node.locks.holder(id) is Action.START:
+                return True
+            self._backoff.cancel(id)
+        last = self.runner.live(id) or self._exited.get(id)
+        return last is not None and not last.running.alive and not last.busy and self._restarts(id, last)
+
+    def _restarts(self, id: str, ended: InstanceHandle) -> bool:
+        """Return whether `boot.autorestart` applies to an exit."""
+        if ended.is_stop_requested or ended.target == "reboot" or not self._node.store.view().get(CONTAINERS, id):
+            return False
+        return is_true(self._get(id).config.get(autorestart.KEY))
+
+    async def _restart_at(self, id: str, due: float) -> None:
+        """Start an instance at a time on trio's clock, unless it was started, stopped, moved or deleted by then."""
+        await trio.sleep_until(due)
+        if self._backoff.due(id) != due:
+            return
+        async with self._node.locks.hold(id, Action.START):
+            if self._backoff.due(id) != due:
+                return
+            try:
+                if self._may_restart(id):
+                    if is_true(self._get(id).config.get(autorestart.KEY)):
+                        await self.runner.start(id, "instance-restarted", is_reboot=True)
+                    else:
+                        await self._cancel_restart(id)
+            except (NodeError, DriverError, OSError) as error:
+                logger.warning("failed to restart container", container=self._reports.name(id), error=str(error))
+                self.runner.start_task(self._restart_at, id, self._backoff.schedule(id))
+            finally:
+                if self._backoff.due(id) == due:
+                    self._backoff.finish(id)
+
+    def _may_restart(self, id: str) -> bool:
+        view = self._node.store.view()
+        record = view.get(CONTAINERS, id)
+        if not record or record.member != self._node.member or record.phase != "created" or self.runner.live(id):
+            return False
+        is_leaving = self._node.shutdown.is_set() or settings_of(view, record.member).evacuated
+        return not is_leaving and not self._lease.is_handing_over(id)
+
+    async def _cancel_restart(self, id: str) -> None:
+        """Leave a locked instance stopped if it is waiting for `boot.autorestart`."""
+        if self._backoff.due(id):
+            self._backoff.cancel(id)
+            await self._reports.report(id, STOPPED)
+            await self._delete_ephemeral(id)
+
+    async def _stop_crash_loop(self, id: str, timeout: int, force: bool) -> None:
+        """Stop an instance that `boot.autorestart` is about to start, or is starting."""
+        async with self.queued(id, Action.STOP):
+            if live := self.runner.live(id):
+                self._backoff.cancel(id)
+                await self._stop_running(id, live, timeout, force)
+                await self._delete_ephemeral(id)
+            elif ended := self._exited.get(id):  # Its exit is handled next.
+                ended.is_stop_requested = True
+                await self._reports.report(id, STOPPED)
+            else:
+                await self._cancel_restart(id)
 
     async def _stop_reboot_loop(self, id: str) -> None:
         """Force-stop a rebooting container.
@@ -548,15 +637,18 @@ class Lifecycle:
         await self.runner.apply_locked(id)
         new = self._get(id)
         await self._networks.write_static_leases(new)
-        before, after = root_size(old), root_size(new)
-        if before != after:
+        sizes = root_size if old.type == CONTAINER else vm_disks.sizes
+        if sizes(old) != sizes(new):  # Last, because a virtual machine's disk cannot shrink again.
             async with Rollback() as undo:
                 undo.add("restore the previous size", self.root_volumes.apply_quota, old)
                 await self.root_volumes.resize(id)
 
     async def delete_records(self, id: str) -> None:
         """Delete a container's database records after its data has been removed."""
-        pieces = list(batched_deletions(self._node.store.view(), id, partial(db.delete_records, id=id)))
+        view = self._node.store.view()
+        pieces = list(batched_deletions(view, id, partial(db.delete_records, id=id)))
+        if view.get(TRASH, id):  # A retry after a lost quorum may find the container restored under the same ID.
+            pieces = [partial(_unless_restored, id, view.get(CONTAINERS, id), piece) for piece in pieces]
         await self._node.delete_records_in_batches(pieces, f"delete record of container {self._reports.name(id)}")
 
     def _get(self, id: str) -> Expanded:
@@ -578,6 +670,7 @@ class Lifecycle:
                 (holder := self._node.locks.holder(id)) is Action.SCHEDULED
                 or (holder is Action.STOP and id in self._exited)
                 or (holder is Action.MIGRATE and id in self.transfers.delivered)
+                or self._looks_finished(id, holder)
             ):
                 async with self._node.locks.hold(id, action):
                     pass
@@ -592,6 +685,13 @@ class Lifecycle:
         async with self._node.locks.hold(id, action):
             await self.renames.retry_rollback(id)
             yield
+
+    def _looks_finished(self, id: str, action: Action | None) -> bool:
+        """Return whether clients already see the state that a start or stop leads to, and may act on it."""
+        live = self.runner.live(id)
+        if live is None or not live.running.alive:
+            return action is Action.STOP
+        return action in (Action.START, Action.RESTART) and not live.busy
 
     @asynccontextmanager
     async def queued(self, id: str, action: Action) -> AsyncIterator[None]:
@@ -620,3 +720,10 @@ class Lifecycle:
         """Raise NodeError if an operation, such as an export, is reading a container's snapshots."""
         if (reader := self._node.locks.pinned_by(id)) is not None:
             raise instance_busy(reader.text)
+
+
+def _unless_restored(id: str, deleted: Instance | None, func: Callable[[Tx], None], tx: Tx) -> None:
+    """Run a transaction function only if a container still has the record with which it went to the trash."""
+    record = tx.get(CONTAINERS, id)
+    if record and deleted and all(getattr(record, key) == getattr(deleted, key) for key in _DELETION_FIELDS):
+        func(tx)

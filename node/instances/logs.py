@@ -14,6 +14,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.linux import large_files
+from lxdnode.drivers.oci.config import is_application
 from lxdnode.node.budgets import LOGS
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver.handle import InstancePaths
@@ -85,32 +86,34 @@ class LogBudget:
 
 async def remove_expired(node: Node) -> None:
     """Remove the expired logs of this member's instances."""
-    known = {one.qualified_name for _, one in node.store.view().all(CONTAINERS) if one.member == node.member}
-    await trio.to_thread.run_sync(expire, node.directory / "logs", known, time.time())
+    known = {one.qualified_name: one for _, one in node.store.view().all(CONTAINERS) if one.member == node.member}
+    applications = {name for name, one in known.items() if is_application(one.config)}
+    await trio.to_thread.run_sync(expire, node.directory / "logs", known, time.time(), applications)
 
 
-def expire(logs: Path, known: Collection[str], now: float) -> None:
+def expire(logs: Path, known: Collection[str], now: float, applications: Collection[str] = ()) -> None:
     """Remove expired log files and the log directories of deleted containers.
 
     Files other than lxc.conf expire 48 hours after their last write. Directories of containers that are not in `known`
-    expire after 24 hours. `now` is a Unix timestamp.
+    expire after 24 hours. `now` is a Unix timestamp. The console logs of `applications` do not expire.
     """
     for directory in logs.iterdir() if logs.is_dir() else ():
         if directory.is_dir() and not directory.is_symlink():
             try:
-                _expire(directory, directory.name in known, now)
+                _expire(directory, directory.name in known, now, directory.name in applications)
             except FileNotFoundError:
                 continue  # Renamed or removed concurrently.
             except OSError as error:  # Never crash the daemon over a log file.
                 logger.warning("failed to remove expired container logs", directory=str(directory), error=str(error))
 
 
-def _expire(directory: Path, known: bool, now: float) -> None:
+def _expire(directory: Path, known: bool, now: float, keeps_console: bool) -> None:
     if not known and _last_change(directory) < now - _MAX_ORPHAN_AGE:
         shutil.rmtree(directory, ignore_errors=True)
         return
     for file in directory.iterdir():
-        if file.name != _KEPT_FILE and file.is_file() and file.lstat().st_mtime < now - _MAX_FILE_AGE:
+        is_kept = file.name == _KEPT_FILE or (keeps_console and file.name.startswith("console.log"))
+        if not is_kept and file.is_file() and file.lstat().st_mtime < now - _MAX_FILE_AGE:
             large_files.unlink(file)
 
 

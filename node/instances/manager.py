@@ -6,6 +6,7 @@ from functools import partial
 import trio
 
 from lxdnode.node.errors import NodeError
+from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db
 from lxdnode.node.instances.autostart import Autostart
@@ -18,6 +19,7 @@ from lxdnode.node.instances.evacuation.manager import Evacuations
 from lxdnode.node.instances.evacuation.steps import EvacuationSteps
 from lxdnode.node.instances.failover import db as failover_db
 from lxdnode.node.instances.failover.manager import Failover
+from lxdnode.node.instances.healthchecks.monitor import HealthMonitor
 from lxdnode.node.instances.intents import (
     containers_with_intents,
     departures,
@@ -38,6 +40,9 @@ from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.snapshots.manager import Snapshots
 from lxdnode.node.instances.snapshots.scheduler import Scheduler
+from lxdnode.node.instances.undelete import Undelete
+from lxdnode.node.instances.updates.scheduler import UpdateScheduler
+from lxdnode.node.instances.updates.updater import Updater
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.reconcile.loop import Reconciler
@@ -52,7 +57,9 @@ class InstanceManager:
     It constructs the services, such as `lifecycle`, `snapshots` and `moves`, and runs their crash recovery in order.
     """
 
-    def __init__(self, node: Node, storage: Storage, networks: Networks, images: Images, drivers: Drivers) -> None:
+    def __init__(
+        self, node: Node, storage: Storage, networks: Networks, images: Images, downloads: Downloads, drivers: Drivers
+    ) -> None:
         self._node = node
         self.runner: Runner  # These three and the runner call each other.
         self.reports = StatusWriter(node, lambda id: self.runner.state(id))
@@ -77,8 +84,15 @@ class InstanceManager:
         self.move_source = MoveSource(node, storage, self.lifecycle, self._move_recovery)
         self.move_target = MoveTarget(node, storage, self.lifecycle, self._move_recovery, self._maas)
         self.evacuations = Evacuations(node, EvacuationSteps(node, self.lifecycle, self.move_source, self.reports))
+        self.undelete = Undelete(node, storage, self.lifecycle, self._maas)
         self.refreshes = Refreshes(node, storage, self.lifecycle, self.reports)
         self.migrations = Migrations(node, storage, self.lifecycle, self.refreshes, self.reports)
+        health = HealthMonitor(node, self.runner)
+        self.runner.on_configured = health.follow
+        self.updater = Updater(
+            node, storage, downloads, self.lifecycle, self.reports, self.snapshots, self.refreshes, health
+        )
+        self.update_scheduler = UpdateScheduler(node, self.updater)
 
     async def run(
         self,
@@ -127,6 +141,7 @@ class InstanceManager:
             partial(self._move_recovery.recover, nursery),
             self._recover_volumes,
             self.lifecycle.renames.recover,
+            partial(self.updater.recover, nursery),
         )
         for finish in steps:
             with log_recovery_errors():  # The intent records may be unreadable.

@@ -8,7 +8,9 @@ import trio
 
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.images import disks
 from lxdnode.drivers.images.architectures import host_architectures, name_of
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE
@@ -76,7 +78,21 @@ class InstanceSink:
     @property
     def volatile(self) -> dict[str, str]:
         """Volatile keys for the received container: the ID map of its files and the pending template trigger."""
-        return {"volatile.last_state.idmap": self.disk_idmap, "volatile.apply_template": "copy"}
+        shifted = {} if self._is_vm else {"volatile.last_state.idmap": self.disk_idmap}
+        return shifted | {"volatile.apply_template": "copy"}
+
+    @property
+    def _is_vm(self) -> bool:
+        return expand(self._node.store.view(), self._id).type == VIRTUAL_MACHINE
+
+    @property
+    def disk_size(self) -> int:
+        """The bytes that the source announces for a virtual machine's disk, or 0."""
+        return self._sink.header.disk_size and disks.check_size(self._sink.header.disk_size)
+
+    @property
+    def _has_final_pass(self) -> bool:
+        return self._sink.header.criu is not None and not self._is_vm
 
     @property
     def volume(self) -> dict[str, str]:
@@ -94,10 +110,16 @@ class InstanceSink:
         snapshots = await self.receive_header()
         # A btrfs stream creates its own subvolume, which cannot be given a quota in advance.
         is_limited = self._storage.disk_limit(pool, expand(self._node.store.view(), self._id).project).key
-        native = "" if is_limited else self._storage.streams.accepted_format(pool, is_admin=self._is_admin)
+        native = (
+            "" if is_limited or self._is_vm else self._storage.streams.accepted_format(pool, is_admin=self._is_admin)
+        )
         driver = self._storage.driver(pool)
         await self._sink.send_header(
-            driver.config, native=native, in_place=updates_in_place(driver), incremental=not has_fixed_sizes(driver)
+            driver.config,
+            native=native,
+            is_block=self._is_vm,
+            in_place=updates_in_place(driver),
+            incremental=not has_fixed_sizes(driver),
         )
         return snapshots
 
@@ -118,7 +140,7 @@ class InstanceSink:
                 "Cannot refresh: the source server cannot transfer file deletions (no rsync delete feature)"
             )
         pool = expand(self._node.store.view(), self._id).container.pool
-        await self._sink.send_header(self._storage.driver(pool).config, only=snapshots)
+        await self._sink.send_header(self._storage.driver(pool).config, is_block=self._is_vm, only=snapshots)
         self._is_refresh = True
 
     @property
@@ -131,13 +153,17 @@ class InstanceSink:
         name = f"{expand(self._node.store.view(), self._id).name}/{snapshot}".rstrip("/")
         receive = partial(self._sink.receive_files, name=name)
         await stage.update(receive)
+        if self._is_vm:
+            async with stage.driver.mounted(stage.volume) as path:
+                await self._sink.receive_disk(path, name)
         # A running source sends a final delta. For a new container, a checkpoint may come first: see `_fill`.
-        if self._is_refresh and not snapshot and self._sink.header.criu is not None:
+        if self._is_refresh and not snapshot and self._has_final_pass:
             await stage.update(partial(receive, is_repeated=True), is_repeated=True)
 
     async def validate(self, path: Path, snapshot: str) -> None:
         """Validate and sync the received files of a snapshot, or of the container if `snapshot` is ""."""
-        await validate_volume(path, self._checkpoint_validator(snapshot) if snapshot else None)
+        kind = expand(self._node.store.view(), self._id).type
+        await validate_volume(path, self._checkpoint_validator(snapshot) if snapshot else None, kind)
 
     async def fill(self, pool: str, name: str, size: str) -> None:
         """Receive the snapshot volumes, then the container's root volume."""
@@ -164,7 +190,7 @@ class InstanceSink:
             incoming.mkdir(mode=0o700, parents=True)
             await sink.receive_files(incoming, f"{name} (processes)", CRIU_SOCKET)
             await self._validate_checkpoint("the container", incoming / FINAL)
-        if sink.header.criu is not None:  # The source was running: receive the final delta.
+        if self._has_final_pass:  # The source was running: receive the final delta.
             await sink.receive_files(path, name, is_repeated=True)
             await self.validate(path, "")
         if self.is_live:

@@ -7,6 +7,7 @@ All names in this module are qualified names.
 
 from lxdnode.node.errors import AlreadyExists
 from lxdnode.node.instances.records import find_qualified
+from lxdnode.node.projects import trash
 from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.store.tables import NAMES, Tx, View, names_group
 
@@ -27,7 +28,7 @@ def is_reserved(view: View, name: str) -> bool:
 def check_free(view: View, name: str, id: str = "") -> None:
     """Raise AlreadyExists if a container has this name, or if it is reserved for a container other than `id`."""
     short_name = split_qualified(name)[1]
-    if find_qualified(view, name) is not None:
+    if find_qualified(view, name) is not None or trash.is_stored_name(view, name):
         raise AlreadyExists(f'Name "{short_name}" already in use')
     if view.find(_ID_BY_RESERVED_NAME, name) not in (None, id):
         raise AlreadyExists(f'Name "{short_name}" already in use: another container is being renamed or moved to it')

@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 
 import trio
 
-from lxdnode.drivers.config import parse_integer, parse_size
+from lxdnode.drivers.config import is_true, parse_integer, parse_size
 from lxdnode.drivers.images.architectures import runnable_on
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, not_found
 from lxdnode.node.instances import placement_groups
@@ -30,7 +31,10 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.members.keys import MEMBER_KEYS, SCHEDULER
 from lxdnode.node.members.members import Memory
 from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP, Member, settings_of
+from lxdnode.node.profiles.instance_keys import DEFAULT_VM_MEMORY
 from lxdnode.node.projects import restrictions
+from lxdnode.node.settings.keys import VM_EMULATION
+from lxdnode.node.settings.settings import value_of
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS
@@ -62,11 +66,22 @@ class Workload:
     config: Config = field(default_factory=dict)
     devices: Devices = field(default_factory=dict)
     id: str = ""
+    type: str = CONTAINER
 
     @classmethod
     def of(cls, instance: Expanded) -> "Workload":
         """Return the needs of an existing container."""
-        return cls(instance.project, instance.container.architecture, instance.config, instance.devices, id=instance.id)
+        architecture = instance.container.architecture
+        return cls(instance.project, architecture, instance.config, instance.devices, instance.id, instance.type)
+
+    @property
+    def memory(self) -> str:
+        """The value of `limits.memory`, or its default."""
+        return self.config.get(_LIMIT) or _default_memory(self.type)
+
+
+def _default_memory(instance_type: str) -> str:
+    return "" if instance_type == CONTAINER else DEFAULT_VM_MEMORY
 
 
 class NoMemberFits(NodeError):
@@ -136,7 +151,8 @@ class _Usage:
                 self._add(-1, *self._counted.pop(id))
             if container := view.get(CONTAINERS, id):
                 snapshots = len(view.raw_records(SNAPSHOTS.name, id))
-                self._counted[id] = container.member, expanded_value(view, container, _LIMIT), snapshots
+                limit = expanded_value(view, container, _LIMIT) or _default_memory(container.type)
+                self._counted[id] = container.member, limit, snapshots
                 self._add(1, *self._counted[id])
 
     def _add(self, sign: int, member: int, limit: str, snapshots: int) -> None:
@@ -288,6 +304,8 @@ def unsuitable(view: View, member: Member, workload: Workload) -> str:
         return reason
     if workload.architecture and member.architecture and workload.architecture not in runnable_on(member.architecture):
         return f"is {member.architecture} and cannot run the architecture {workload.architecture}"
+    if workload.type != CONTAINER and (reason := lacks_hypervisor(view, member.number, member.hypervisor)):
+        return reason
     for disk, holders in _attached_volumes(view, workload):
         if (
             member.number not in holders
@@ -301,6 +319,15 @@ def unsuitable(view: View, member: Member, workload: Workload) -> str:
     return ""
 
 
+def lacks_hypervisor(view: View, number: int, hypervisor: str) -> str:
+    """Return why a member with the given `Member.hypervisor` cannot run virtual machines, or "" if it can."""
+    if not hypervisor:
+        return "has no QEMU (on x86_64, install qemu-system-x86, qemu-utils and ovmf, and restart lxd-node)"
+    if hypervisor != "kvm" and not is_true(value_of(view, number, VM_EMULATION)):
+        return f"has no usable /dev/kvm (enable virtualization, or set {VM_EMULATION}=true for slow emulation)"
+    return ""
+
+
 def unscheduled(view: View, number: int, group: str = "") -> str:
     """Return why a member is not chosen automatically, optionally from a group, or "" if it can be."""
     settings = settings_of(view, number)
@@ -311,9 +338,9 @@ def unscheduled(view: View, number: int, group: str = "") -> str:
 
 
 def _lacks_memory(workload: Workload, memory: Memory | None) -> str:
-    if memory is None or _limit_bytes(workload.config.get(_LIMIT, ""), memory) <= memory.memory_available:
+    if memory is None or _limit_bytes(workload.memory, memory) <= memory.memory_available:
         return ""
-    return f"has {memory.memory_available >> 20}MiB of memory available, but {_LIMIT} is {workload.config[_LIMIT]}"
+    return f"has {memory.memory_available >> 20}MiB of memory available, but {_LIMIT} is {workload.memory}"
 
 
 def _least_loaded(
@@ -322,11 +349,11 @@ def _least_loaded(
     """Return the ID of the candidate that ranks first, as described in `choose_member`."""
     _usage.update(node.log)
     memory, planned = node.members.memory(), list(planned)
-    limits = _usage.limits + Counter((number, other.config.get(_LIMIT, "")) for number, other in planned)
+    limits = _usage.limits + Counter((number, other.memory) for number, other in planned)
     counts = _usage.counts + Counter(number for number, _other in planned)
     uncommitted = Counter[int]()
     # Members that run an older release report no memory, and could not be compared.
-    if workload.config.get(_LIMIT) and memory.keys() >= set(candidates):
+    if workload.memory and memory.keys() >= set(candidates):
         uncommitted.update({number: memory[number].memory_total for number in candidates})
         for (number, limit), count in limits.items():
             if number in uncommitted:

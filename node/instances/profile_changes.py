@@ -194,6 +194,7 @@ async def _members_using(view: View, profile: str) -> set[int]:
 
 
 def _root_size(profile: Profile | None) -> str:
-    """Return the `size` of a profile's root disk device, or "" if there is none."""
+    """Return the `size` and `size.state` of a profile's root disk device as one text, or "" if it has neither."""
     disks = profile.devices.values() if profile else ()
-    return next((disk.get("size", "") for disk in disks if is_root(disk)), "")
+    root = next(filter(is_root, disks), {})
+    return f"{root.get('size', '')} {root.get('size.state', '')}".rstrip()

@@ -12,11 +12,13 @@ import msgspec
 
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError, with_remedy
-from lxdnode.drivers.images import metadata
+from lxdnode.drivers.images import disks, metadata
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.images.metadata import Metadata
 from lxdnode.drivers.images.pack import pack
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.linux.idmap import decode
+from lxdnode.drivers.oci.config import is_application
 from lxdnode.node.errors import NodeError
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.files import IncomingImage
@@ -82,12 +84,17 @@ async def publish(
             async with storage.mounted(instance.container.pool, instance.qualified_name) as volume:
                 text = await compute(_metadata, volume, instance, source.properties)
                 with interruptible():
+                    disk = None
+                    if instance.type == VIRTUAL_MACHINE:
+                        disk = locks.enter_context(disks.spool_file(images.directory))
+                        await disks.to_qcow2(volume, disk)
                     await pack(
                         volume,
                         text,
                         compressor,
                         lambda block: incoming.write("metadata", block),
-                        shifted=shifted,
+                        shifted=() if disk else shifted,
+                        disk=disk,
                         spool=node.directory,
                     )
             await incoming.finish()
@@ -118,6 +125,9 @@ def _metadata(volume: Path, instance: Expanded, properties: Mapping[str, str] | 
         DriverError: The container's metadata.yaml is invalid.
     """
     text = metadata.read_from_volume(volume)
+    if is_application(instance.config):
+        # It needs its defaults to start. It is no longer the registry's image, so it gets no reference for updates.
+        properties = {"type": "oci", "oci.config": instance.config.get("image.oci.config", "{}"), **(properties or {})}
     if text is not None and properties is None:
         return text
     if text is None:

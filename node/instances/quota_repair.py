@@ -6,6 +6,7 @@ Earlier versions raised the quota of a clone when its origin was deleted, and a 
 from collections.abc import Iterator
 
 from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.instances.root_volume import root_quota, root_volume
@@ -36,6 +37,8 @@ def _sizes(node: Node, pool: str, only: str = "") -> Iterator[tuple[str, Volume,
     """Yield (ID, volume, size in bytes) of this member's containers and custom file system volumes in a pool."""
     view = node.store.view()
     for id, container in view.all(CONTAINERS):
+        if container.type != CONTAINER:  # Its disk bounds a virtual machine.
+            continue
         if only in ("", id) and (container.member, container.pool, container.phase) == (node.member, pool, "created"):
             yield id, root_volume(container), root_quota(expand(view, id))
     for id, volume in view.all(VOLUMES, view.get_by_name(POOLS, pool)[0]):

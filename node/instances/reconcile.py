@@ -11,6 +11,7 @@ from lxdnode.node.instances.intents import MOVES
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, Instance
 from lxdnode.node.locks import Action
+from lxdnode.node.projects import trash
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -63,6 +64,8 @@ class InstanceReconciler:
             DriverError: A volume cannot be released.
         """
         for pool, name in self._storage.shared.active_containers():
+            if trash.is_stored_name(self._node.store.view(), name):  # The deletion is about to release it.
+                continue
             id = name_reservations.find_owner(
                 self._node.store.view(), name
             )  # A volume is renamed before its record is.

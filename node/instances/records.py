@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.devices.nic import guest_addresses
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, with_implied
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.instance_type import CONTAINER
@@ -33,6 +34,9 @@ STOPPED, RUNNING, FROZEN, ERROR = "Stopped", "Running", "Frozen", "Error"
 READY, READY_KEY = "Ready", "volatile.last_state.ready"
 """What clients see instead of `Running` once the guest has reported that it is ready, and the key that records that."""
 STATUS_CODES = {STOPPED: 102, RUNNING: 103, FROZEN: 110, ERROR: 112, READY: 113}
+STARTING = "starting"
+HEALTHY = "healthy"
+UNHEALTHY = "unhealthy"
 
 
 class Instance(Record, frozen=True):
@@ -185,6 +189,37 @@ class PlacementGroup(Record, frozen=True):
         return self.config["rigor"] == "strict"
 
 
+class Health(Record, frozen=True):
+    """Database record of the result of a running instance's health check, keyed by its ID. None exists while it starts.
+
+    Attributes:
+        message: Why it has become unhealthy.
+        since: Unix time.
+    """
+
+    status: str = STARTING
+    message: str = ""
+    since: float = 0.0
+
+
+class UpdateState(Record, frozen=True):
+    """Database record of the image updates of an application container, keyed by its ID.
+
+    Attributes:
+        cursor: The progress of `updates.schedule`.
+        error: Why the last update has failed, or "".
+        kept: Digest of the image that the container had afterwards.
+        rejected: Digest of an image that was rolled back, and that the schedule does not try again.
+    """
+
+    cursor: ScheduleCursor = ScheduleCursor()
+    error: str = ""
+    kept: str = ""
+    rejected: str = ""
+
+
+HEALTH = Table("instance_health", Health)
+UPDATES = Table("instance_updates", UpdateState)
 PLACEMENT_GROUPS = Table("placement_groups", PlacementGroup, "placement_group")
 CONTAINERS = Table("containers", Instance, KIND)
 STATUS = Table("status", Status)
@@ -238,8 +273,11 @@ class Expanded:
 
     @property
     def effective_devices(self) -> Devices:
-        """The expanded devices, with allocated addresses filled in for IP filters that have no static address."""
-        devices = {name: with_implied(device) for name, device in self.devices.items()}
+        """The expanded devices as the host applies them, with the addresses that were allocated for IP filters."""
+        devices = {
+            name: guest_addresses.for_host(with_implied(device), self.networks.get(name, {}).get("nictype", ""))
+            for name, device in self.devices.items()
+        }
         for name, allocation in self.status.allocations.items():
             nic = devices.get(name, {})
             if (nic.get("network") or nic.get("parent")) == allocation.network:
@@ -259,6 +297,12 @@ def check_created(container: Instance) -> None:
         raise instance_busy("move")
     if container.phase != "created":
         raise instance_busy("create" if container.phase == "pending" else "delete")
+
+
+def update_error(view: View, id: str, instance: Instance) -> str:
+    """Return why a container's last image update has failed, or "" if it has not or the image has changed since."""
+    state = view.get(UPDATES, id)
+    return state.error if state and state.kept == instance.config.get("image.oci.digest", "") else ""
 
 
 def find_qualified(view: View, qualified_name: str) -> str | None:

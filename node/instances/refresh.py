@@ -26,7 +26,7 @@ from lxdnode.drivers.storage.base import Freezer, Kind, Volume
 from lxdnode.drivers.storage.refresh import Stage, delete_replaced_files, stage_for
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import intents, snapshot_db
+from lxdnode.node.instances import intents, snapshot_db, vm_disks
 from lxdnode.node.instances.intents import REFRESHES, RefreshIntent
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Instance, Snapshot, expand
@@ -100,17 +100,25 @@ class Refreshes:
             parts = {one.name: Volume(Kind.SNAPSHOT, f"{name}/{one.name}") for one in snapshots or ()}
             parts[""] = Volume(Kind.SNAPSHOT if "/" in name else Kind.CONTAINER, name)
             driver = self._storage.driver(container.pool)
-            source = _LocalSource(driver, parts, freezer, disk_idmap=instance.local.get(_DISK_IDMAP, "[]"))
+            source = _LocalSource(
+                driver, parts, freezer, disk_idmap=instance.local.get(_DISK_IDMAP, "[]"), type=instance.type
+            )
             await self.refresh(id, source, snapshots, requestor)
 
     async def refresh(
-        self, id: str, source: RefreshSource, snapshots: Sequence[Snapshot] | None, requestor: str
+        self,
+        id: str,
+        source: RefreshSource,
+        snapshots: Sequence[Snapshot] | None,
+        requestor: str,
+        before_commit: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Make a container's files and snapshots identical to those of a source.
 
         Args:
             snapshots: The source's snapshots, oldest first, or None to leave the container's snapshots as they are.
                 They are matched by name and creation time, because names such as `snap0` are reused.
+            before_commit: Awaited when all data has arrived and passed its checks. A failure still changes nothing.
         """
         async with self._containers.exclusive(id, Action.REFRESH):
             self.check_stopped(id)
@@ -126,53 +134,61 @@ class Refreshes:
             )
             await source.request(intent.gained.values())
             receive = partial(self._receive, id, container, intent, source, gained, requestor)
-            await self._replace_files(id, intent, receive, requestor)
+            await self._replace_files(id, intent, receive, requestor, before_commit)
 
     async def rebuild(self, id: str, origin: InstanceSource, requestor: str) -> None:
         """Replace a container's files with those of a local image, or with none. Its snapshots are kept."""
         await self._node.wait_until_ready()
         async with self._containers.exclusive(id, Action.REBUILD):
-            self.check_stopped(id, "rebuild")
-            await self._finish(id, requestor)
-            container, instance = intents.readable(self._node, id), expand(self._node.store.view(), id)
-            if is_true(instance.config.get("security.protection.delete")):
-                raise Invalid(f'Cannot rebuild "{instance.name}": it is protected by security.protection.delete')
-            origin.check_type(instance.type)
-            if origin.architecture not in ("", *host_architectures()):
-                raise Invalid("Requested architecture isn't supported by this host")
-            image = await self._storage.image_content(origin.fingerprint) if isinstance(origin, ImageSource) else None
-            intent = RefreshIntent(
-                str(uuid.uuid4()), {}, [], "[]", image_keys=origin.config, architecture=origin.architecture
-            )
-            driver = self._storage.driver(container.pool)
-            staged = _pending_volume(container, intent.stage)
+            await self.rebuild_locked(id, origin, requestor)
 
-            async def unpack() -> None:
-                # The commit cannot be refused, so the stage reserves the project's budget for the image's properties.
-                rebuilt = msgspec.structs.replace(container, config={**container.config, **origin.config})
-                await self._reserve(id, intent.stage, _stage_record(rebuilt), requestor)
-                # An unpacked image would count towards the quota.
-                if (
-                    image
-                    and driver.capabilities.quota_excludes_image
-                    and self._storage.uses_image_volume(driver.pool, instance.project, image.fingerprint)
-                ):
-                    await driver.copy_volume(await self._storage.image_volume(driver.pool, image.fingerprint), staged)
-                    return
-                limit = self._storage.disk_limit(driver.pool, instance.project)
-                content = image and limit.bounded(image, staged, root_quota(instance))
-                await driver.create_volume(
-                    Volume(staged.kind, staged.name, {"size": root_size(instance)}), image=content
-                )
-                if image is None:
-                    async with driver.mounted(staged) as path:
-                        await self._containers.runner.driver(instance.type).initialize_volume(path)
-                        await fsutil.sync_directories(path)
+    async def rebuild_locked(self, id: str, origin: InstanceSource, requestor: str) -> None:
+        """Rebuild a container whose lock the caller holds."""
+        self.check_stopped(id, "rebuild")
+        await self._finish(id, requestor)
+        container, instance = intents.readable(self._node, id), expand(self._node.store.view(), id)
+        if is_true(instance.config.get("security.protection.delete")):
+            raise Invalid(f'Cannot rebuild "{instance.name}": it is protected by security.protection.delete')
+        origin.check_type(instance.type)
+        if origin.disk_size:
+            vm_disks.check_source_fits(instance, origin.disk_size)
+        if origin.architecture not in ("", *host_architectures()):
+            raise Invalid("Requested architecture isn't supported by this host")
+        image = await self._storage.image_content(origin.fingerprint) if isinstance(origin, ImageSource) else None
+        intent = RefreshIntent(
+            str(uuid.uuid4()), {}, [], "[]", image_keys=origin.config, architecture=origin.architecture
+        )
+        driver = self._storage.driver(container.pool)
+        staged = _pending_volume(container, intent.stage)
 
-            await self._replace_files(id, intent, unpack, requestor)
+        async def unpack() -> None:
+            # The commit cannot be refused, so the stage reserves the project's budget for the image's properties.
+            rebuilt = msgspec.structs.replace(container, config={**container.config, **origin.config})
+            await self._reserve(id, intent.stage, _stage_record(rebuilt), requestor)
+            # An unpacked image would count towards the quota.
+            if (
+                image
+                and driver.capabilities.quota_excludes_image
+                and self._storage.uses_image_volume(driver.pool, instance.project, image.fingerprint)
+            ):
+                await driver.copy_volume(await self._storage.image_volume(driver.pool, image.fingerprint), staged)
+                return
+            limit = self._storage.disk_limit(driver.pool, instance.project)
+            content = image and limit.bounded(image, staged, root_quota(instance))
+            await driver.create_volume(Volume(staged.kind, staged.name, {"size": root_size(instance)}), image=content)
+            if image is None:
+                async with driver.mounted(staged) as path:
+                    await self._containers.root_volumes.initialize(instance, path)
+
+        await self._replace_files(id, intent, unpack, requestor)
 
     async def _replace_files(
-        self, id: str, intent: RefreshIntent, stage: Callable[[], Awaitable[None]], requestor: str
+        self,
+        id: str,
+        intent: RefreshIntent,
+        stage: Callable[[], Awaitable[None]],
+        requestor: str,
+        before_commit: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Run `stage` to fill the pending snapshots of an intent record, then make them the container's."""
         async with Rollback() as undo:
@@ -182,6 +198,8 @@ class Refreshes:
             await self._check_commit(id, intent)
             point_of_no_return()
             self._node.store.check_quorum()
+            if before_commit:
+                await before_commit()
         await self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=True))
         await self._finish(id, requestor)
 
@@ -321,12 +339,13 @@ class _LocalSource(LocalSource):
     """A container or snapshot on this member as the source of a refresh."""
 
     disk_idmap: str
+    type: str
 
     async def request(self, snapshots: Collection[str]) -> None:
         pass
 
     async def validate(self, path: Path, snapshot: str) -> None:
-        await validate_volume(path, trust_checkpoint if snapshot else None)
+        await validate_volume(path, trust_checkpoint if snapshot else None, self.type)
 
     async def _copy_running(
         self, stage: Stage, path: Path, copy: Callable[..., Awaitable[None]], freezer: Freezer

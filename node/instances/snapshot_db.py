@@ -27,7 +27,7 @@ from lxdnode.node.instances.records import (
 from lxdnode.node.instances.volatile import split
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects import restrictions
+from lxdnode.node.projects import restrictions, trash
 from lxdnode.node.storage.snapshots_db import check_name
 from lxdnode.node.store.tables import Tx, View, in_batches
 from lxdnode.raft.fsm.transaction import TRANSACTION_LIMIT
@@ -250,8 +250,20 @@ def delete_record(tx: Tx, container: str, id: str) -> None:
 
 def delete_all_records(tx: Tx, container: str) -> None:
     """Delete all snapshot records of a container that is being deleted."""
-    for id in sorted(tx.raw_records(SNAPSHOTS.name, container)):
-        delete_record(tx, container, id)
+    ids = sorted(tx.raw_records(SNAPSHOTS.name, container))
+    _delete_with_container(tx, container, ids)
+
+
+def _delete_with_container(tx: Tx, container: str, ids: Iterable[str]) -> None:
+    """Delete snapshot records, or only release their names if the container goes to the trash."""
+    owner = tx.get(CONTAINERS, container)
+    if owner is None or tx.get(trash.TRASH, container) is None:
+        for id in ids:
+            delete_record(tx, container, id)
+        return
+    for snapshot in filter(None, (tx.peek.get(SNAPSHOTS, id, container) for id in ids)):
+        if tx.peek.find(KIND, full := f"{owner.name}/{snapshot.name}", owner.project):
+            tx.release_name(KIND, full, owner.project)
 
 
 def batched_deletions(view: View, container: str, last: Callable[[Tx], None]) -> Iterator[Callable[[Tx], None]]:
@@ -259,13 +271,8 @@ def batched_deletions(view: View, container: str, last: Callable[[Tx], None]) ->
 
     Each must run in its own transaction. One batch is left for `last` to delete with `delete_all_records`.
     """
-
-    def delete_batch(ids: list[str], tx: Tx) -> None:
-        for id in ids:
-            delete_record(tx, container, id)
-
     for ids in in_batches(view.raw_records(SNAPSHOTS.name, container))[1:]:
-        yield partial(delete_batch, ids)
+        yield partial(_delete_with_container, container=container, ids=ids)
     yield last
 
 

@@ -3,11 +3,13 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from lxdnode.drivers.images.disks import DiskImage
 from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Invalid
 from lxdnode.node.images.records import Remote
 from lxdnode.node.instances.migration_sink import InstanceSink
 from lxdnode.node.instances.records import Instance, Snapshot
+from lxdnode.node.storage.transfer import Source, Validate
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 
@@ -21,6 +23,7 @@ class InstanceSource:
         type: The instance type, or "" if the request decides it.
         volume: Configuration of the root volume.
         resources: Names of other containers to list in the operation's resources.
+        disk_size: Bytes of a virtual machine's disk, or 0 if that is unknown.
     """
 
     type: str = ""
@@ -32,6 +35,7 @@ class InstanceSource:
     volume_description: str = ""
     trigger: str = "create"
     resources: tuple[str, ...] = ()
+    disk_size: int = 0
 
     def check_type(self, wanted: str) -> None:
         """Raise Invalid if this source cannot fill an instance of the type `wanted`, where "" stands for any."""
@@ -45,6 +49,17 @@ class ImageSource(InstanceSource):
 
     fingerprint: str
     project: str = DEFAULT_PROJECT
+
+    def check_type(self, wanted: str) -> None:
+        if wanted not in ("", self.type):
+            raise Invalid(f"Requested image's type '{self.type}' doesn't match instance type '{wanted}'")
+
+
+@dataclass(frozen=True, kw_only=True)
+class DiskSource(InstanceSource):
+    """The source of a virtual machine: an uploaded disk image."""
+
+    image: DiskImage
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,6 +113,14 @@ class BackupSource(InstanceSource):
     snapshots: tuple[Snapshot, ...]
     backend: str = ""
     inner: tuple[Subvolume, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class FilesSource(InstanceSource):
+    """Container source: the files of one volume without snapshots, and the check that they must pass."""
+
+    files: Source
+    validate: Validate
 
 
 @dataclass(frozen=True, kw_only=True)

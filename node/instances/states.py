@@ -3,6 +3,7 @@
 For a listing (API extension `container_full`), all members are queried in parallel.
 """
 
+import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -29,6 +30,7 @@ from lxdnode.node.instances.records import (
     local_containers,
 )
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.volatile import EXIT_STATUS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import take_turn
@@ -69,12 +71,17 @@ async def read(
     live = runner.live(instance.id)
     status = displayed_state(instance, runner.state(instance.id))
     state: dict[str, Any] = {"status": status, "status_code": STATUS_CODES[status]}
+    if re.fullmatch("[0-9]{1,3}", exit_status := instance.status.volatile.get(EXIT_STATUS, "")):
+        state["exit_status"] = int(exit_status)
     if live is None or status == STOPPED:
         empty = {"disk": {}, "network": None, "memory": _NO_MEMORY, "pid": 0, "processes": 0, "cpu": {"usage": 0}}
         with suppress(DriverError, OSError, NodeError):  # Its volume is being created, moved or deleted.
             empty["disk"] = await _disk(runner, instance)
         return state | empty
+    if live.health:
+        state["health"] = live.health
     used = usages[live] if usages and live in usages else await run_blocking(instance.id, live.usage)
+    used = await live.complete_usage(used)
     if host_interfaces is None:
         host_interfaces = await trio.to_thread.run_sync(interface_names)
     return state | {

@@ -9,7 +9,9 @@ from dataclasses import dataclass
 import structlog
 
 from lxdnode.drivers.config import InvalidKey, Table, is_false
+from lxdnode.drivers.devices.nic import guest_addresses
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
+from lxdnode.drivers.oci.config import is_application
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances.records import Devices, Expanded
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
@@ -51,7 +53,8 @@ def find(config: Mapping[str, str], devices: Devices) -> list[Setting]:
 
     `volatile.*` keys are left out: they are another server's state, not settings."""
     rejected = [Setting("", key, config[key]) for key in _rejected(CONTAINER_KEYS, config)]
-    for name, device in devices.items():
+    for name, given in devices.items():
+        device = guest_addresses.for_host(given) if is_application(config) else given
         kind = DEVICE_TYPES[device["type"]]
         rejected += [Setting(name, key, device[key]) for key in {*_rejected(kind.table, device), *kind.unused(device)}]
     return sorted(stat_result for stat_result in rejected if not stat_result.key.startswith("volatile."))

@@ -11,24 +11,25 @@ from typing import Any
 from lxdnode.drivers.config import hostname, is_false, is_true
 from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.devices.nic import guest_addresses
 from lxdnode.drivers.devices.nic.keys import expand_network, network_type_error, static_address_error
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, missing_address_error, with_implied
 from lxdnode.drivers.devices.registry import (
-    DEVICE_TYPES,
     check_not_nat_target,
     root_disk,
     validate_devices,
     without_kept_keys,
 )
-from lxdnode.drivers.errors import with_remedy
+from lxdnode.drivers.errors import InvalidSetting, with_remedy
 from lxdnode.drivers.network.dnsmasq import dns_label
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
+from lxdnode.drivers.oci.config import application_of, is_application
 from lxdnode.node.errors import Invalid, NotFound, error_context, not_found
 from lxdnode.node.instances.records import Config, Devices, Expanded, Instance, apply_profiles
 from lxdnode.node.networks import nic_acls
 from lxdnode.node.networks.records import find_bridge, find_network, is_on_overlay, network_project
-from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
+from lxdnode.node.profiles.instance_keys import APPLICATION_KEYS, CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project, qualify
 from lxdnode.node.storage import volumes_db
@@ -66,9 +67,11 @@ def validate_and_expand(
     device_prefix = "Failed initialising instance: Invalid devices: " if is_new else "Invalid devices: "
     with _as_invalid(config_prefix):
         validate_config(_keys_to_validate(CONTAINER_KEYS.known(config), config, previous[0]))
+        _check_application_keys(config, previous[0])
     with _as_invalid(device_prefix):
-        validate_devices(without_kept_keys(devices, previous[1]))
-    expanded, expanded_devices = apply_profiles(profiles, config, devices)
+        on_host = _without_guest_addresses(view, project, devices) if is_application(config) else devices
+        validate_devices(without_kept_keys(on_host, previous[1]))
+    expanded, expanded_devices = apply_profiles(profiles, config, on_host)
     with _as_invalid(config_prefix):
         validate_config(CONTAINER_KEYS.known(expanded))
     with _as_invalid("Failed initialising instance: Failed getting root disk: " if is_new else device_prefix):
@@ -85,14 +88,33 @@ def validate_and_expand(
             _check_pool(view, name, device, is_new)
             if device.get("source"):
                 volumes_db.check_disk(view, project, device)
-    return expanded, expanded_devices
+    return expanded, expanded_devices | {name: dict(device) for name, device in devices.items()}
 
 
-def check_device_types(instance_type: str, devices: Devices) -> None:
-    """Raise Invalid if one of an instance's own, otherwise valid devices does not exist for its instance type."""
+def _check_application_keys(config: Config, previous: Config) -> None:
+    """Raise ValueError if an image's defaults are malformed, or a system container gets a key of applications."""
+    try:
+        if application_of(config) is not None:
+            return
+    except InvalidSetting as error:
+        raise ValueError(str(error)) from None
+    for key in APPLICATION_KEYS:
+        if key.name in config and config[key.name] != previous.get(key.name):
+            raise ValueError(f'"{key.name}" applies only to application containers, which come from OCI images')
+
+
+def _without_guest_addresses(view: View, project: str, devices: Devices) -> Devices:
+    """Validate and remove the NIC settings that take effect inside an application container. Raises ValueError."""
+    result = {}
     for name, device in devices.items():
-        if instance_type not in DEVICE_TYPES[device["type"]].instance_types:
-            raise Invalid(f'Invalid devices: a {instance_type} cannot have a {device["type"]} device. Remove "{name}"')
+        network = find_network(view, device.get("network", ""), project)
+        kind = network.type if network and network.type != "bridge" else ""
+        try:
+            guest_addresses.validate(device, kind)
+        except ValueError as error:
+            raise ValueError(f'Device validation failed for "{name}": {error}') from None
+        result[name] = guest_addresses.for_host(device, kind)
+    return result
 
 
 @contextmanager
@@ -277,12 +299,12 @@ def _static_addresses(view: View, project: str, devices: Devices) -> Iterator[tu
 def _address_error(view: View, member: int, nic: Device, key: str) -> str:
     """Return an error message if a static address is outside its subnet or is the bridge's own, otherwise ""."""
     network = find_bridge(view, nic["parent"])
-    return static_address_error(nic, key, network.config_for(member)) if network else ""
+    return static_address_error(guest_addresses.for_host(dict(nic)), key, network.config_for(member)) if network else ""
 
 
 def _unserved(view: View, member: int, nic: Device, key: str) -> str:
     """Return LXD's error if neither a DHCP server nor an IP filter would use a static address, or else ""."""
-    if is_true(nic.get(IP_FILTERS[key])):
+    if is_true(nic.get(IP_FILTERS[key])) or "/" in nic[key]:  # An application configures the latter itself.
         return ""
     if (network := find_bridge(view, nic["parent"])) is None:
         return f"Cannot use manually specified {key} when using unmanaged parent bridge"

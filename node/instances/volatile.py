@@ -8,13 +8,19 @@ from itertools import count
 from lxdnode.drivers.config import interface_name, is_true, mac_address, without_empty
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE, IdMap, Range
+from lxdnode.drivers.oci.config import is_application
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Status
+from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, Status
 from lxdnode.node.projects.addresses import are_separated
 from lxdnode.node.store.tables import CLAIMS, Tx, View
 
 PREFIX = "volatile."
 UUID = "volatile.uuid"
+UNFINISHED_RESTORE = "volatile.unfinished_restore"
+"""The ID of an off-site backup whose restore has replaced only some of an instance's volumes and configuration."""
+GENERATION = "volatile.uuid.generation"
+EXIT_STATUS = "volatile.last_state.exit_status"
+_IS_APPLICATION = "volatile.container.oci"
 MACS = "mac"
 """Claim group that holds all generated MAC addresses."""
 _PROTECTED_PREFIXES = ("volatile.last_state.", "volatile.idmap.")
@@ -29,6 +35,16 @@ def split(config: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
     """Split a container configuration into its regular keys and its `volatile.*` keys."""
     own = {key: value for key, value in config.items() if not key.startswith(PREFIX)}
     return own, {key: value for key, value in config.items() if key.startswith(PREFIX)}
+
+
+def check_restored(instance: Expanded, action: str) -> None:
+    """Raise Invalid if an instance may have both restored and newer data. `action` is a verb, such as "start"."""
+    if backup := instance.status.volatile.get(UNFINISHED_RESTORE):
+        raise Invalid(
+            f'Cannot {action} "{instance.name}": the restore of backup {backup} has not finished, so its volumes may '
+            f'be from different times. Repeat "lxd-node backup restore" with "--replace --backup {backup}", or unset '
+            f"{UNFINISHED_RESTORE} to use them as they are"
+        )
 
 
 def without_disk_idmap(config: Mapping[str, str]) -> dict[str, str]:
@@ -74,14 +90,26 @@ def _foreign_macs(view: View, project: str, volatile: Mapping[str, str]) -> Iter
 def merge_update(old: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
     """Return the volatile keys after a client update, keeping `volatile.last_state.*` and `volatile.idmap.*`.
 
-    LXD lets a client drop these keys, and then shifts the file system twice. The UUID is kept if it is omitted.
+    LXD lets a client drop these keys, and then shifts the file system twice. The UUIDs are kept if omitted.
     """
-    identity = {UUID: old[UUID]} if UUID in old else {}
+    identity = {key: old[key] for key in (UUID, GENERATION) if key in old}
     return (
         identity
         | {k: v for k, v in given.items() if not k.startswith(_PROTECTED_PREFIXES)}
         | {k: v for k, v in old.items() if k.startswith(_PROTECTED_PREFIXES)}
     )
+
+
+def with_kind(volatile: Mapping[str, str], config: Mapping[str, str]) -> dict[str, str]:
+    """Return a container's volatile keys with the one by which clients recognize an application set or removed."""
+    if is_application(config):
+        return {**volatile, _IS_APPLICATION: "true"}
+    return {key: value for key, value in volatile.items() if key not in (_IS_APPLICATION, EXIT_STATUS)}
+
+
+def new_generation() -> dict[str, str]:
+    """Return a new VM generation ID, by which a guest learns that it was copied or restored."""
+    return {GENERATION: str(uuid.uuid4())}
 
 
 def device_keys(volatile: Mapping[str, str], device: str) -> dict[str, str]:

@@ -38,7 +38,7 @@ MAX_MESSAGE_SIZE, MAX_SNAPSHOTS = 512 << 10, 5000
 _FIELDS = {
     "MigrationHeader": "1 fs int32!, 2 criu int32, 3 idmap IDMapType*, 4 snapshotNames string*, 5 snapshots Snapshot*, "
     "7 predump bool, 8 rsyncFeatures RsyncFeatures, 9 refresh bool, 12 btrfsFeatures BtrfsFeatures, "
-    "1001 volumeConfig Config*",
+    "11 volumeSize int64, 1001 volumeConfig Config*, 1002 sparse bool",
     "RsyncFeatures": "1 xattrs bool, 2 delete bool, 3 compress bool, 1001 links bool, 1002 acls bool, "
     "1003 checksum bool, 1004 first_pass_checksum bool, 1005 in_place bool, 1006 xxhash bool",
     "BtrfsFeatures": "1 migration_header bool, 2 header_subvolumes bool",
@@ -90,6 +90,8 @@ class Header:
         btrfs_features: Optional btrfs features.
         refresh: The sink already has the volume, and wants only the listed `snapshots`.
         volume: The `user.*` keys of a container's volume.
+        disk_size: Bytes of a virtual machine's disk, or 0.
+        sparse: A virtual machine's disks are sent without their holes. LXD knows only raw bytes.
     """
 
     fs: int = RSYNC
@@ -100,6 +102,8 @@ class Header:
     btrfs_features: frozenset[str] = frozenset()
     refresh: bool = False
     volume: dict[str, str] = field(default_factory=dict)
+    disk_size: int = 0
+    sparse: bool = False
 
 
 class _Subvolumes(msgspec.Struct):
@@ -119,6 +123,10 @@ def encode_header(header: Header) -> bytes:
     message = _new("MigrationHeader", fs=header.fs, predump=False)
     if header.criu is not None:
         message.criu = header.criu
+    if header.disk_size:
+        message.volumeSize = header.disk_size
+    if header.sparse:
+        message.sparse = True
     if header.refresh:
         message.refresh = True
     message.rsyncFeatures.SetInParent()  # Send it even if empty, to state that there are no features.
@@ -184,6 +192,8 @@ def decode_header(data: bytes) -> Header:
         features=_features(message.rsyncFeatures),
         btrfs_features=_features(message.btrfsFeatures),
         refresh=message.refresh,
+        disk_size=message.volumeSize,
+        sparse=message.sparse,
         volume=_user_keys(message),
     )
 

@@ -102,12 +102,14 @@ class VolumeToSend:
         name: Name shown in progress reports.
         freeze: Context manager factory that freezes the container running on the volume.
         is_repeated: This is the second pass over a running container.
+        is_vm: The volume is a virtual machine's, so its other files precede its disk.
     """
 
     name: str
     path: Path
     freeze: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
     is_repeated: bool = False
+    is_vm: bool = False
 
 
 @dataclass(frozen=True)
@@ -277,6 +279,7 @@ class _Sender:
         self._sink_has_files = sink_header.refresh
         self._btrfs_features = sink_header.btrfs_features
         self._is_block = sink_header.fs == BLOCK
+        self._read_disk = block_volume_files.read_sparse if sink_header.sparse else block_volume_files.read
         self._report = report
 
     async def send_all(self, items: Sequence[VolumeToSend]) -> None:
@@ -318,12 +321,13 @@ class _Sender:
     async def _send(self, item: VolumeToSend, socket: str = FS_SOCKET, idle_timeout: float = math.inf) -> None:
         async with item.freeze():
             files = FilesystemChannel(await self._sockets.get(socket), item.name, self._report, idle_timeout)
-            if self._is_block:
-                await files.send_all(block_volume_files.read(item.path))
-            else:
+            if item.is_vm or not self._is_block:
                 features = _features_of_pass(self._features, item.is_repeated, self._sink_has_files)
                 self._sink_has_files = True
+                features |= {"no_disk"} if item.is_vm else set()
                 await rsync.send(item.path, files, features=features, limit=self._limit)
+            if self._is_block:
+                await files.send_all(self._read_disk(item.path))
 
     @asynccontextmanager
     async def _report_failure(self) -> AsyncIterator[None]:
@@ -408,7 +412,9 @@ class Sink:
         self.has_streams = self.header.fs == _stream_type(native, self.header)
         self._listed = self.header.btrfs_features & BTRFS_FEATURES if self.has_streams else frozenset()
         transport = BLOCK if is_block else self.header.fs if self.has_streams else RSYNC
-        sink_header = Header(transport, taken, features=self._features, btrfs_features=self._listed)
+        sink_header = Header(
+            transport, taken, features=self._features, btrfs_features=self._listed, sparse=self.header.sparse
+        )
         if only is not None:
             lacking = tuple(snapshot for snapshot in self.header.snapshots if snapshot.name in only)
             sink_header = replace(sink_header, refresh=True, snapshots=lacking)
@@ -430,6 +436,17 @@ class Sink:
         await self._run_until_source_fails(
             partial(rsync.receive, path, files, features=features, list_first="links" in features)
         )
+
+    async def receive_disk(self, volume: Path, name: str) -> None:
+        """Receive the disk of a virtual machine's volume, after `receive_files` has brought its other files."""
+        if not await trio.to_thread.run_sync(block_volume_files.is_plain, volume):  # rsync may have put anything there.
+            await fsutil.remove(volume / block_volume_files.FILE)
+        if self.header.sparse:
+            await self.receive_stream(name, partial(block_volume_files.write_sparse, volume))
+        else:
+            await self.receive_stream(
+                name, partial(block_volume_files.write, volume, max_size=block_volume_files.MAX_SIZE)
+            )
 
     async def subvolumes(self) -> list[Subvolume]:
         """Return the send streams that will follow: the snapshots, oldest first, and then the container.

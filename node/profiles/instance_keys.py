@@ -4,30 +4,41 @@ import os
 import re
 import uuid
 from collections.abc import Iterator, Mapping
+from functools import partial
 
 from lxdnode.drivers.config import (
     InvalidKey,
     Key,
     Table,
+    address,
     anything,
     between,
     boolean,
     cpus,
     integer,
     is_true,
+    list_of,
     memory,
     one_of,
     only_for,
     only_off,
+    or_keywords,
     priority,
     size,
     uint32,
 )
+from lxdnode.drivers.devices.disk import is_tmpfs, subpath
 from lxdnode.drivers.linux import seccomp_keys
 from lxdnode.drivers.linux.idmap import parse_raw
 from lxdnode.drivers.linux.limits import HUGE_PAGE_SIZES
+from lxdnode.drivers.network.keys import domain_name
+from lxdnode.drivers.oci.config import is_application
+from lxdnode.drivers.oci.process import check_command, check_directory
 from lxdnode.drivers.storage.keys import check_expiry
-from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, check_pattern, check_schedule
+from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, check_backup_schedule, check_pattern, check_schedule
+from lxdnode.node.profiles import healthcheck_keys
+from lxdnode.node.store.schema_version import Feature, require_schema_version
+from lxdnode.node.store.tables import Tx
 
 UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
 """Daemon environment variable that, if `true`, requires every container to use a user namespace."""
@@ -35,6 +46,7 @@ UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
 FAILOVER, FAILOVER_INTERVAL, FAILOVER_STANDBY = (f"cluster.failover{part}" for part in ("", ".interval", ".standby"))
 PLACEMENT_GROUP = "placement.group"
 DEFAULT_FAILOVER_INTERVAL = 60
+DEFAULT_VM_MEMORY = "1GiB"
 SYSCTL = "linux.sysctl."
 _NAMESPACED_SYSCTLS = """
     net.* fs.mqueue.* kernel.domainname kernel.msgmax kernel.msgmnb kernel.msgmni kernel.sem kernel.shm_rmid_forced
@@ -42,13 +54,19 @@ _NAMESPACED_SYSCTLS = """
 """.split()
 """The sysctls of the network, IPC and UTS namespaces. In a privileged container any other would change the host."""
 _SYSCTL_NAME = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)+")
-_VM_ONLY = """
-    agent.nic_config boot.debug_edk2 limits.memory.hugepages migration.stateful raw.qemu raw.qemu.conf
-    security.agent.metrics security.csm security.secureboot security.sev security.sev.*
-""".split()
+_VM_ONLY = {
+    "agent.nic_config": "whether the agent gives the NICs their configured names and MTUs",
+    "limits.memory.hugepages": "whether its memory is in the host's huge pages",
+    "migration.stateful": "whether its running state can be saved and moved",
+    "raw.qemu": "arguments added to QEMU's",
+    "security.agent.metrics": "whether metrics come from the agent, which is the default",
+    "security.csm": "whether it boots with a legacy BIOS instead of UEFI",
+    "security.secureboot": "whether UEFI requires a signed boot loader, which is the default",
+    **dict.fromkeys(("boot.debug_edk2", "raw.qemu.conf", "security.sev", "security.sev.*"), "not supported"),
+}
 """Keys for virtual machines, which LXD also ignores for containers. They appear in profiles shared with VMs."""
 _LXD_STATE = """
-    volatile.apply_nvram volatile.vsock_id volatile.*.apply_quota volatile.*.ceph_rbd volatile.*.driver volatile.*.uuid
+    volatile.apply_nvram volatile.*.apply_quota volatile.*.ceph_rbd volatile.*.driver volatile.*.uuid
     volatile.*.last_state.created volatile.*.last_state.mtu volatile.*.last_state.vf.id volatile.*.last_state.vf.parent
     volatile.*.last_state.vf.spoofcheck volatile.*.last_state.vf.vlan
 """.split()
@@ -68,6 +86,20 @@ def _one_line(value: str) -> None:
         raise ValueError(f"Invalid sysctl value {value!r}: it must be a single line")
 
 
+_process_key = partial(Key, extension="instance_oci_entrypoint")
+_resolver_key = partial(Key, extension="oci_network_config")
+APPLICATION_KEYS = (
+    _process_key("oci.cwd", check_directory, doc="Working directory of an application, instead of its image's"),
+    _resolver_key("oci.dns.domain", or_keywords(domain_name, ""), doc="Domain in an application's resolv.conf"),
+    _resolver_key("oci.dns.nameservers", list_of(address), doc="Comma-separated first DNS servers of an application"),
+    _resolver_key("oci.dns.search", list_of(domain_name), doc="Comma-separated first search domains of an application"),
+    _process_key("oci.entrypoint", check_command, doc="Whole command of an application, with a shell's quoting"),
+    _process_key("oci.gid", uint32, doc="GID of an application, instead of its user's groups"),
+    _process_key("oci.uid", uint32, doc="UID of an application, instead of its image's user"),
+    Key("updates.discard_data", boolean, "false", live=True, doc="Update even if files in a `VOLUME` are lost"),
+    Key("updates.rollback_volumes", boolean, "false", live=True, doc="A failed update also restores the volumes"),
+    Key("updates.schedule", check_backup_schedule, live=True, doc="When to update a running application's image"),
+)
 CONTAINER_KEYS = Table(
     "Unknown configuration key: {key}",
     [
@@ -75,6 +107,14 @@ CONTAINER_KEYS = Table(
             "boot.autostart",
             boolean,
             doc="Start the container when the daemon starts; if unset, restore its last state",
+        ),
+        Key(
+            "boot.autorestart",
+            boolean,
+            "false",
+            live=True,
+            extension="instance_auto_restart",
+            doc="Start the instance again when it stops by itself, after a delay that grows from 1 to 60 seconds",
         ),
         Key("boot.autostart.delay", integer, "0", doc="Seconds to wait after this container's start"),
         Key("boot.autostart.priority", integer, "0", doc="Containers with a higher value start first"),
@@ -123,6 +163,7 @@ CONTAINER_KEYS = Table(
             doc="The placement group that keeps it apart from or together with other instances",
         ),
         Key("environment.*", live=True, doc="Environment variables for init and for executed commands"),
+        *healthcheck_keys.KEYS,
         Key("image.*", live=True, extension="container_image_properties", doc="Properties of the image"),
         Key("limits.cpu", cpus, live=True, doc="Number of CPUs, or a list of them (`0-1,3`)"),
         Key("limits.cpu.allowance", live=True, default="100%", doc="`50%` as a share, `25ms/100ms` as a hard limit"),
@@ -188,6 +229,7 @@ CONTAINER_KEYS = Table(
         Key("nvidia.require.cuda", extension="nvidia_runtime_config", doc="Required CUDA version, as in `cuda>=12.0`"),
         Key("nvidia.require.driver", extension="nvidia_runtime_config", doc="Required driver, as in `driver>=535`"),
         Key("nvidia.runtime", boolean, "false", extension="nvidia_runtime", doc="Pass NVIDIA's runtime libraries"),
+        *APPLICATION_KEYS,
         Key("raw.apparmor", live=True, doc="Lines added to the AppArmor profile, where the kernel has AppArmor"),
         Key(
             "raw.idmap",
@@ -297,6 +339,21 @@ CONTAINER_KEYS = Table(
             doc="pongo2 template for the names of snapshots; `%d` is the next number",
         ),
         Key(
+            "backups.schedule",
+            check_backup_schedule,
+            live=True,
+            doc="When to make off-site backups, instead of the project's or the server's schedule. `@never` opts out",
+        ),
+        Key("backups.test.command", live=True, doc="Shell command that must succeed in a restored copy"),
+        Key("backups.test.schedule", check_backup_schedule, "@weekly", live=True, doc="When to run the restore test"),
+        Key(
+            "backups.test.timeout",
+            between("timeout", 1, 3600),
+            "300",
+            live=True,
+            doc="Seconds for which the command of a restore test is repeated until it succeeds",
+        ),
+        Key(
             "snapshots.schedule",
             check_schedule,
             live=True,
@@ -316,19 +373,24 @@ CONTAINER_KEYS = Table(
         Key("volatile.apply_template", doc="The template trigger of the next start"),
         Key("volatile.base_image", doc="Fingerprint of the image"),
         Key("volatile.cloud-init.instance-id", doc="cloud-init runs its first-boot steps again when this changes"),
+        Key("volatile.container.oci", boolean, doc="Whether this is an application container"),
         Key("volatile.evacuate.origin", doc="Member from which the container was evacuated, and to which it returns"),
         Key("volatile.idmap.base", doc="First host ID of the ID map for the next start"),
         Key("volatile.idmap.current", extension="id_map_current", doc="ID map of the last start, as JSON"),
         Key("volatile.idmap.next", doc="ID map for the next start, as JSON"),
+        Key("volatile.last_state.exit_status", doc="How the application ended last; 128 + N stands for signal N"),
         Key("volatile.last_state.idmap", doc="ID map by which the root file system is shifted on disk, as JSON"),
         Key("volatile.last_state.power", doc="Last known power state of the container"),
         Key("volatile.last_state.ready", doc="Whether the guest has reported through devlxd that it is ready"),
+        Key("volatile.unfinished_restore", doc="Off-site backup whose restore was interrupted. It prevents a start"),
         Key("volatile.uuid", _uuid, doc="Unique ID of the container. A copy gets a new one"),
+        Key("volatile.uuid.generation", doc="VM generation ID. A copy or a restore gives it a new value"),
+        Key("volatile.vsock_id", doc="The vsock context ID of a virtual machine"),
         Key("volatile.*.host_name", anything, doc="Name of a NIC's interface on the host"),
         Key("volatile.*.hwaddr", anything, doc="Generated MAC address of a NIC"),
         Key("volatile.*.name", anything, doc="Generated name of a NIC inside the container"),
         *(Key(name, doc="State of LXD that may come with a backup or migration; not used") for name in _LXD_STATE),
-        *(Key(name, live=True, doc="For virtual machines only") for name in _VM_ONLY),
+        *(Key(name, doc=f"For a virtual machine: {doc}") for name, doc in _VM_ONLY.items()),
     ],
     ignored=[
         only_off("Interception of bpf", "security.syscalls.intercept.bpf"),
@@ -337,7 +399,6 @@ CONTAINER_KEYS = Table(
         only_off("BPF delegation", "security.delegate_bpf"),
         only_off("Managing volumes through /dev/lxd", "security.devlxd.management.volumes"),
         only_off("Protection from being started", "security.protection.start"),
-        only_off("Restarting after a crash", "boot.autorestart"),
         only_off("Loading modules on demand", "linux.kernel_modules.load", off="boot"),
         only_off("Ubuntu Pro", "ubuntu_pro.guest_attach", off="off"),
         *only_for("the interception of bpf", "security.syscalls.intercept.bpf.devices", kind=boolean),
@@ -347,7 +408,7 @@ CONTAINER_KEYS = Table(
             "security.syscalls.intercept.mount.allowed",
             "security.syscalls.intercept.mount.fuse",
         ),
-        *only_for("virtual machines", "limits.cpu.pin_strategy", "volatile.uuid.generation"),
+        *only_for("pinning each CPU of a virtual machine", "limits.cpu.pin_strategy"),
     ],
 )
 """All configuration keys of a container. A profile accepts the same keys, except `volatile.*` and `image.*`."""
@@ -371,6 +432,16 @@ def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
     _check_raw_lxc(config.get("raw.lxc", ""))
     if os.environ.get(UNPRIVILEGED_ONLY) == "true":
         _check_unprivileged(config)
+
+
+def require_features(tx: Tx, config: Mapping[str, str], devices: Mapping[str, Mapping[str, str]]) -> None:
+    """Raise Invalid if an instance or profile has application or disk settings that some member would misread."""
+    if is_application(config) or any(config.get(key.name) for key in APPLICATION_KEYS):
+        require_schema_version(tx, Feature.APPLICATIONS)
+    if is_true(config.get("boot.autorestart")):
+        require_schema_version(tx, Feature.AUTORESTARTS)
+    if any(is_tmpfs(device) or subpath(device) for device in devices.values()):
+        require_schema_version(tx, Feature.DISK_SOURCES)
 
 
 def _check_sysctls(config: Mapping[str, str]) -> None:

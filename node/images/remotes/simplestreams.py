@@ -3,7 +3,7 @@
 Delta downloads are not supported, since they only save traffic.
 """
 
-from collections.abc import Hashable, Iterable, Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -16,6 +16,7 @@ import trio
 
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.images.architectures import canonical, host_architectures
+from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES, VIRTUAL_MACHINE
 from lxdnode.node import budgets
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client as http_client
@@ -55,6 +56,9 @@ class _Item(msgspec.Struct):
     combined_sha256: str = ""
     combined_rootxz_sha256: str = ""
     combined_squashfs_sha256: str = ""
+    combined_kvm: str = msgspec.field(default="", name="combined_disk-kvm-img_sha256")
+    combined_uefi: str = msgspec.field(default="", name="combined_uefi1-img_sha256")
+    combined_disk: str = msgspec.field(default="", name="combined_disk1-img_sha256")
 
 
 class _Version(msgspec.Struct):
@@ -81,7 +85,7 @@ class Products(msgspec.Struct):
 
 @dataclass(frozen=True)
 class _Listed:
-    """One version of a simplestreams product, which corresponds to one image."""
+    """One version of a simplestreams product, as the image for one instance type."""
 
     product: _Product
     found: FoundImage
@@ -98,14 +102,17 @@ class _Listed:
 
 @dataclass(frozen=True)
 class Listing:
-    """The images on a simplestreams server: images by fingerprint, and fingerprints by alias."""
+    """The images on a simplestreams server: images by fingerprint, and fingerprints by alias for each type."""
 
     images: Mapping[str, FoundImage]
     aliases: Mapping[str, str]
+    vm_aliases: Mapping[str, str]
 
-    def find(self, name: str) -> FoundImage:
+    def find(self, name: str, kind: str = CONTAINER) -> FoundImage:
         """Look up an image by alias or fingerprint prefix. Raise NodeError unless exactly one matches."""
-        wanted = self.aliases.get(name, name)
+        # Clients name no type for an alias that has only a virtual machine's image.
+        aliases = self.vm_aliases if kind == VIRTUAL_MACHINE or name not in self.aliases else self.aliases
+        wanted = aliases.get(name, name)
         matching = [candidate for fingerprint, candidate in self.images.items() if fingerprint.startswith(wanted)]
         if not matching or not wanted:
             raise NodeError("The requested image couldn't be found")
@@ -114,13 +121,19 @@ class Listing:
         return matching[0]
 
 
-def listing(server: str, products: Iterable[Products]) -> Listing:
+def listing(server: str, products: Sequence[Products]) -> Listing:
     """Build the index of a server's images and aliases from its simplestreams product lists.
 
     If several releases have the same alias, the first in sort order gets it. The alias points to that release's newest
     image.
     """
-    listed = [candidate for each in products for candidate in _listed(server, each)]
+    listed = {kind: [one for each in products for one in _listed(server, each, kind)] for kind in INSTANCE_TYPES}
+    aliases = {kind: _aliases(server, listed[kind]) for kind in INSTANCE_TYPES}
+    images = {one.found.fingerprint: one.found for kind in INSTANCE_TYPES for one in listed[kind]}
+    return Listing(images, aliases[CONTAINER], aliases[VIRTUAL_MACHINE])
+
+
+def _aliases(server: str, listed: list[_Listed]) -> dict[str, str]:
     # Truncate the names: they are compared for every version, and the sort holds the GIL.
     listed.sort(
         key=lambda candidate: (candidate.product.os[:100], candidate.product.release[:100], -candidate.created_at)
@@ -133,17 +146,17 @@ def listing(server: str, products: Iterable[Products]) -> Listing:
         for name in candidate.names():
             short = name.removeprefix("ubuntu/") if server.startswith(_UBUNTU) else name
             aliases.setdefault(short, candidate.found.fingerprint)
-    return Listing({candidate.found.fingerprint: candidate.found for candidate in listed}, aliases)
+    return aliases
 
 
-def _listed(server: str, products: Products) -> Iterator[_Listed]:
+def _listed(server: str, products: Products, kind: str) -> Iterator[_Listed]:
     for product in products.products.values():
         try:
             architecture = canonical(product.arch)
         except ValueError:
             continue
         for serial, version in product.versions.items():
-            remote_image = _found(server, version)
+            remote_image = _found(server, version, kind)
             if (
                 remote_image is None
                 or not remote_image.size
@@ -155,7 +168,7 @@ def _listed(server: str, products: Products) -> Iterator[_Listed]:
             yield _Listed(product, replace(remote_image, image=image), created_at)
 
 
-def _found(server: str, version: _Version) -> FoundImage | None:
+def _found(server: str, version: _Version, kind: str) -> FoundImage | None:
     """Return the files of a product version, or None if any are missing.
 
     A split image is preferred to a single file, and squashfs to a tarball. Incus's servers use their own name in the
@@ -163,20 +176,29 @@ def _found(server: str, version: _Version) -> FoundImage | None:
     """
     by_type = {item.ftype: item for item in version.items.values()}
     metadata = by_type.get("lxd.tar.xz") or by_type.get("incus.tar.xz")
-    if metadata and (split := _found_split(server, metadata, by_type)):
+    if metadata and (split := _found_split(server, metadata, by_type, kind)):
         return split
     unified = by_type.get("lxd_combined.tar.gz") or by_type.get("incus_combined.tar.gz")
-    if unified is None or not is_fingerprint(unified.sha256):
+    if kind != CONTAINER or unified is None or not is_fingerprint(unified.sha256):
         return None
     file = RemoteFile(PARTS[0], f"{server}/{unified.path}", unified.sha256)
     return FoundImage(unified.sha256, size=unified.size, files=(file,))
 
 
-def _found_split(server: str, metadata: _Item, by_type: Mapping[str, _Item]) -> FoundImage | None:
-    combined = {"squashfs": metadata.combined_squashfs_sha256, "root.tar.xz": metadata.combined_rootxz_sha256}
-    for kind, own in combined.items():
-        fingerprint = own or metadata.combined_sha256
-        if (root := by_type.get(kind)) is not None and is_fingerprint(fingerprint):
+def _found_split(server: str, metadata: _Item, by_type: Mapping[str, _Item], kind: str) -> FoundImage | None:
+    if kind == VIRTUAL_MACHINE:
+        combined = {
+            "disk-kvm.img": metadata.combined_kvm,
+            "uefi1.img": metadata.combined_uefi,
+            "disk1.img": metadata.combined_disk,
+        }
+    else:
+        combined = {
+            "squashfs": metadata.combined_squashfs_sha256 or metadata.combined_sha256,
+            "root.tar.xz": metadata.combined_rootxz_sha256 or metadata.combined_sha256,
+        }
+    for file_type, fingerprint in combined.items():
+        if (root := by_type.get(file_type)) is not None and is_fingerprint(fingerprint):
             both = zip(PARTS, (metadata, root), strict=True)
             files = tuple(RemoteFile(part, f"{server}/{item.path}", item.sha256) for part, item in both)
             return FoundImage(fingerprint, size=metadata.size + root.size, files=files)
@@ -287,12 +309,13 @@ class SimplestreamsServer:
         if secret:
             raise NodeError("Private images aren't supported by the simplestreams protocol")
         self._server = source.server
+        self._type = source.type
         self._connect_options = options
         self._listings = listings
 
     async def find(self, name: str) -> FoundImage:
         """Look up an image by alias or fingerprint prefix."""
-        return (await self._listings.get(self._server, self._connect_options)).find(name)
+        return (await self._listings.get(self._server, self._connect_options)).find(name, self._type)
 
     async def download(self, remote_image: FoundImage, write: Write) -> None:
         """Download an image's files, verifying the hash of each, and pass them to `write`."""

@@ -86,7 +86,9 @@ def needs_replica(view: View, instance: Expanded) -> bool:
 
 def workload(instance: Expanded) -> placement.Workload:
     """Return what a container needs from the member that it fails over to. Its volumes come along."""
-    return placement.Workload(instance.project, instance.container.architecture, instance.config, id=instance.id)
+    return placement.Workload(
+        instance.project, instance.container.architecture, instance.config, id=instance.id, type=instance.type
+    )
 
 
 def obstacle(view: View, instance: Expanded) -> str:
@@ -110,7 +112,7 @@ def _pool_obstacle(view: View, pool: str) -> str:
 
 def _device_obstacle(view: View, project: str, device: Mapping[str, str]) -> str:
     match device.get("type"):
-        case "none":
+        case "none" | "tpm":
             return ""
         case "disk" if device.get("pool"):
             return _pool_obstacle(view, device["pool"])

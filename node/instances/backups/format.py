@@ -14,6 +14,7 @@ import yaml
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.images.metadata import dump_yaml, load_untrusted_yaml
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import snapshot_db
@@ -62,12 +63,14 @@ class BackupInstance(msgspec.Struct):
     stateful: bool = False
     expires_at: datetime = datetime(1970, 1, 1, tzinfo=UTC)
     overlay_addresses: dict[str, list[str]] = {}
+    type: str = CONTAINER
 
 
 def to_backup_instance(view: View, instance: Expanded) -> BackupInstance:
     """Convert a container or snapshot to its `backup.yaml` entry."""
     return BackupInstance(
         name=instance.name,
+        type=instance.type,
         architecture=instance.container.architecture,
         description=instance.container.description,
         ephemeral=instance.container.ephemeral,
@@ -115,6 +118,7 @@ class Index(msgspec.Struct):
     snapshots: list[str] = []
     optimized: bool = False
     config: BackupConfig | None = None
+    type: str = CONTAINER
 
 
 class _Header(msgspec.Struct):
@@ -192,7 +196,7 @@ async def write(
         **({"snapshots": [snapshot.name for snapshot in snapshots]} if snapshots else {}),
         "optimized": optimized,
         "optimized_header": optimized and pool.driver == "btrfs",
-        "type": "container",
+        "type": instance.type,
         "config": description,  # LXD releases after 5.0.2 fail on an index without it.
     }
     return await compute(lambda: (dump_yaml(index), dump_yaml(description)), abandon_on_cancel=True)
@@ -212,9 +216,11 @@ def _describe(view: View, instance: Expanded, snapshots: list[Snapshot], pool: P
         "container": _container(view, instance, location),
         "snapshots": list(_snapshots(view, instance.id, snapshots)),
         "pool": _pool(pool),
-        "volume": _volume(instance.name, instance.container.volume, instance.container.volume_description, location),
+        "volume": _volume(
+            instance.name, instance.container.volume, instance.container.volume_description, location, instance.type
+        ),
         "volume_snapshots": [
-            _volume(one.name, one.volume or {}, one.volume_description, location) for one in snapshots
+            _volume(one.name, one.volume or {}, one.volume_description, location, instance.type) for one in snapshots
         ],
     }
 
@@ -242,7 +248,7 @@ def _common_fields(instance: Expanded) -> dict[str, Any]:
 
 
 def _container(view: View, instance: Expanded, location: str) -> dict[str, Any]:
-    state = {"status": "Stopped", "status_code": 102, "location": location, "type": "container"}
+    state = {"status": "Stopped", "status_code": 102, "location": location, "type": instance.type}
     if addresses := _overlay_addresses(view, instance):
         state["overlay_addresses"] = addresses
     return {"name": instance.name, **_common_fields(instance), **state}
@@ -276,15 +282,15 @@ def _pool(pool: Pool) -> dict[str, Any]:
     }
 
 
-def _volume(name: str, config: dict[str, str], description: str, location: str) -> dict[str, Any]:
+def _volume(name: str, config: dict[str, str], description: str, location: str, kind: str) -> dict[str, Any]:
     fields = {
         "config": BackupVolume(config=config).user_keys,
         "description": description,
         "name": name,
-        "type": "container",
+        "type": kind,
         "used_by": [],
     }
-    return fields | {"location": location, "content_type": "filesystem"}
+    return fields | {"location": location, "content_type": "filesystem" if kind == CONTAINER else "block"}
 
 
 def _format_time(seconds: float) -> str:

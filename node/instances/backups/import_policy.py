@@ -8,12 +8,12 @@ allowed.
 from collections.abc import Iterable, Iterator, Mapping, Set
 
 from lxdnode.drivers.config import is_false, is_true, parse_integer
-from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.devices.disk import GENERATED_SOURCES, is_root, is_tmpfs
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE
 from lxdnode.drivers.linux.limits import HARMLESS_RLIMITS, default_process_limit
 from lxdnode.drivers.storage.registry import needs_trust
-from lxdnode.drivers.storage.snapshot_keys import max_per_hour
+from lxdnode.drivers.storage.snapshot_keys import is_never, max_per_hour
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.backups.format import BackupInstance, Index
 from lxdnode.node.instances.records import Devices, Expanded
@@ -25,6 +25,7 @@ from lxdnode.node.store.tables import View
 
 _PRIVILEGED_KEYS = (
     *("linux.kernel_modules", "raw.apparmor", "raw.idmap", "raw.lxc", "raw.seccomp", "security.idmap.base"),
+    "raw.qemu",
     *(f"security.syscalls.{name}" for name in ("allow", "deny", "blacklist", "whitelist")),
 )
 """Keys that are privileged with any value. A syscall filter also applies to the daemon's own processes as they enter
@@ -32,7 +33,7 @@ the container, and could make a call that drops host privileges fail or falsely 
 """
 _KERNEL_LIMITS = "limits.kernel."
 _PRIVILEGED_IF_TRUE = (
-    *("nvidia.runtime", "security.devlxd.images", "security.privileged"),
+    *("limits.memory.hugepages", "nvidia.runtime", "security.devlxd.images", "security.privileged"),
     "security.syscalls.intercept.sched_setscheduler",
 )
 """Keys that are privileged when true. The NVIDIA hook runs on the host file system with the container's environment.
@@ -50,6 +51,8 @@ _ROUTES_AND_VLANS = ("ipv4.routes", "ipv6.routes", "vlan.tagged")
 _SUBNETS = ("maas.subnet.ipv4", "maas.subnet.ipv6")
 _SCHEDULE, _MAX_SNAPSHOTS_PER_HOUR = "snapshots.schedule", 4
 """Snapshots use disk space outside the container's quota, and space in the cluster database."""
+_UPDATES = "updates.schedule"
+"""An update would run the backup's command in any private image that the project's logins can pull."""
 _MAX_DEVICES = 64
 """A bridge has 1023 ports for all containers."""
 _ZFS_STREAMS = "ZFS send streams (the kernel trusts their contents)"
@@ -68,6 +71,7 @@ def privileged_settings(config: Mapping[str, str], devices: Devices, bridges: Br
     keys += [_PROCESSES] if _exceeds(config.get(_PROCESSES, ""), default_process_limit()) else []
     keys += [_IDS] if _exceeds(config.get(_IDS, ""), MIN_RANGE_SIZE) else []
     keys += [_SCHEDULE] if max_per_hour(config.get(_SCHEDULE, "")) > _MAX_SNAPSHOTS_PER_HOUR else []
+    keys += [_UPDATES] if config.get(_UPDATES) and not is_never(config[_UPDATES]) else []
     keys += [f"{len(devices)} devices"] if len(devices) > _MAX_DEVICES else []
     return keys + [
         _describe(name, device) for name, device in sorted(devices.items()) if not _is_harmless(device, bridges)
@@ -93,7 +97,8 @@ def _is_harmless(device: Mapping[str, str], bridges: Bridges) -> bool:
     because the container gets an address and a DNS name there. Routes divert the host's traffic.
     """
     if device.get("type") != "nic":
-        return device.get("type") == "none" or is_root(device)
+        is_generated = device.get("type") == "disk" and device.get("source") in GENERATED_SOURCES
+        return device.get("type") in ("none", "tpm") or is_root(device) or is_generated or is_tmpfs(device)
     nic = expand_network(device)
     bridge, vlan = _bridge_and_vlan(nic)
     is_known = (bridge, vlan) in bridges or (bridge, None) in bridges

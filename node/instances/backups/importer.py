@@ -16,9 +16,12 @@ from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.images import disks
 from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.drivers.images.unpack import is_archive
+from lxdnode.drivers.instance_type import INSTANCE_TYPES, VIRTUAL_MACHINE
 from lxdnode.drivers.linux import large_files
-from lxdnode.drivers.storage import archive
+from lxdnode.drivers.storage import archive, vm_archive
 from lxdnode.drivers.storage.registry import STREAM_FORMATS, needs_trust
 from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
@@ -29,7 +32,7 @@ from lxdnode.node.instances.backups import import_policy, signing
 from lxdnode.node.instances.backups.format import BackupConfig, BackupInstance, Index
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import Devices, Snapshot, apply_profiles
-from lxdnode.node.instances.source import BackupSource
+from lxdnode.node.instances.source import BackupSource, DiskSource
 from lxdnode.node.instances.validation import default_profile, find_profiles_for_create, profile_ids
 from lxdnode.node.instances.volatile import UUID
 from lxdnode.node.migration.messages import MAX_SNAPSHOTS
@@ -48,12 +51,16 @@ _HWADDR_KEY = re.compile(r"volatile\..+\.hwaddr")
 
 @dataclass(frozen=True)
 class Tarball:
-    """An uploaded backup tarball on this member, with its parsed index. Call `discard` to remove it."""
+    """An uploaded backup tarball on this member, with its parsed index. Call `discard` to remove it.
+
+    If `disk` is set, the upload is a disk image instead, and the index is empty.
+    """
 
     path: Path
     index: Index
     limit: Decompression | None = None
     upload: Upload | None = None
+    disk: disks.DiskImage | None = None
 
     def discard(self) -> None:
         """Remove the tarball and its decompressed copy."""
@@ -89,21 +96,29 @@ class Tarball:
 
 
 async def receive(
-    directory: Path, chunks: AsyncIterator[bytes], limit: Decompression | None = None, upload: Upload | None = None
+    directory: Path,
+    chunks: AsyncIterator[bytes],
+    limit: Decompression | None = None,
+    upload: Upload | None = None,
+    *,
+    is_iso: bool = False,
 ) -> Tarball:
     """Store an uploaded backup in `directory`, which is created if necessary, and parse its index.
 
     Args:
         limit: The bound on the decompressed tarball, if a restricted client sends it.
         upload: Likewise for the file as it is sent. It counts until the tarball is discarded.
+        is_iso: The client says that it sends an ISO image.
 
     Raises:
-        Invalid: The upload is not a backup.
+        Invalid: The upload is neither a backup nor a usable disk or ISO image.
     """
     await trio.Path(directory).mkdir(mode=0o700, exist_ok=True)
     path = directory / f".import-{uuid.uuid4()}"
     try:
         await _write(path, chunks, upload)
+        if is_iso or (disks.format_of(path) and not is_archive(path)):
+            return Tarball(path, Index(), limit, upload, await disks.inspect(path, disks.ISO if is_iso else ""))
         await archive.convert_squashfs(path, limit.add if limit else None)
         text = await archive.read(path, archive.INDEX)
         if text is None:
@@ -162,32 +177,53 @@ async def restore(
     """
     try:
         view, index = node.store.view(), tarball.index
+        if disk := tarball.disk:
+            if disk.format == disks.ISO:
+                raise Invalid('Cannot create an instance from an ISO image. Use "lxc storage volume import"')
+            uploaded = DiskSource(image=disk, disk_size=disk.size)
+            await containers.create(str(uuid.uuid4()), _spec_for_disk(view, options), uploaded, operation, requestor)
+            return
         inner = await _read_nested_subvolumes(tarball) if index.optimized else ()
         description, saved, snapshots = await _read_metadata(tarball)
         # A single volume is unpacked straight from the upload, unless its decompressed size must be counted first.
-        path = await tarball.decompress() if snapshots or index.optimized or tarball.limit else tarball.path
+        is_vm = saved.type == VIRTUAL_MACHINE
+        path = await tarball.decompress() if is_vm or snapshots or index.optimized or tarball.limit else tarball.path
         if not options.trusted:
             await _check_privileges(view, options.project, tarball, [saved, *snapshots])
         pool = (
             view.get_by_name(POOLS, options.pool)[1].name
             if options.pool
-            else _choose_pool(view, options.project, index.pool)
+            else choose_pool(view, options.project, index.pool)
         )
         container = spec_from_backup(options.project, index.name, saved, pool if pool != index.pool else "")
         if options.name and options.name != index.name:
-            container = _with_new_name(container, options.name)
+            container = with_new_name(container, options.name)
         if options.pool:
-            container = replace(container, devices=_override_root_pool(view, container, pool))
+            container = replace(container, devices=override_root_pool(view, container, pool))
         volume = description.volume_of()
         container = replace(container, volume=volume.user_keys, volume_description=volume.description)
         entries = (_with_volume(snapshot_from_backup(view, options.project, one), description) for one in snapshots)
         records = await compute(lambda: tuple(snapshot_db.within_bounds(view, entry) for entry in entries))
         origin = BackupSource(
-            path=path, snapshots=records, backend=index.backend if index.optimized else "", inner=inner
+            path=path,
+            snapshots=records,
+            backend=index.backend if index.optimized else "",
+            inner=inner,
+            type=saved.type,
+            disk_size=await vm_archive.disk_size(path) if is_vm else 0,
         )
         await containers.create(str(uuid.uuid4()), container, origin, operation, requestor)
     finally:
         tarball.discard()
+
+
+def _spec_for_disk(view: View, options: ImportOptions) -> instance_db.InstanceSpec:
+    """Return the specification of a virtual machine with the default profile, for an uploaded disk image."""
+    if not options.name:
+        raise Invalid('A disk image has no instance name. Give one: "lxc import FILE NAME"')
+    profiles = list(instance_db.DEFAULT_PROFILES)
+    spec = instance_db.InstanceSpec(options.name, project=options.project, type=VIRTUAL_MACHINE, profiles=profiles)
+    return replace(spec, devices=override_root_pool(view, spec, options.pool)) if options.pool else spec
 
 
 async def _check_privileges(view: View, project: str, tarball: Tarball, saved: list[BackupInstance]) -> None:
@@ -237,15 +273,20 @@ async def _read_metadata(tarball: Tarball) -> tuple[BackupConfig, BackupInstance
     Raises:
         Invalid: The backup metadata is missing or invalid.
     """
+    if tarball.index.optimized and tarball.index.type == VIRTUAL_MACHINE:
+        raise Invalid("Cannot import an optimized backup of a virtual machine. Export it without --optimized-storage")
     description = tarball.index.config
     if description is None:
-        text = await archive.read(tarball.path, archive.BACKUP_YAML)
+        member = vm_archive.BACKUP_YAML if tarball.index.type == VIRTUAL_MACHINE else archive.BACKUP_YAML
+        text = await archive.read(tarball.path, member)
         if text is None:
             raise Invalid("Backup is missing backup.yaml")
         description = await compute(backup_format.read_backup_config, text)
     saved = description.container or description.instance
     if saved is None:
         raise Invalid("Backup does not contain a container")
+    if saved.type not in INSTANCE_TYPES or saved.type != tarball.index.type:
+        raise Invalid("Backup has an invalid instance type")
     return description, saved, _listed_snapshots(tarball.index, description)
 
 
@@ -264,7 +305,7 @@ def _listed_snapshots(index: Index, description: BackupConfig) -> list[BackupIns
     return [known[name] for name in index.snapshots]
 
 
-def _choose_pool(view: View, project: str, wanted: str) -> str:
+def choose_pool(view: View, project: str, wanted: str) -> str:
     """Return the pool named in the backup if it exists, otherwise the pool of the default profile's root disk.
 
     Raises:
@@ -289,6 +330,7 @@ def spec_from_backup(project: str, name: str, saved: BackupInstance, pool: str) 
     return instance_db.InstanceSpec(
         name=name,
         project=project,
+        type=saved.type,
         architecture=saved.architecture,
         description=saved.description,
         ephemeral=saved.ephemeral,
@@ -308,7 +350,7 @@ def _with_volume(snapshot: Snapshot, description: BackupConfig) -> Snapshot:
     return msgspec.structs.replace(snapshot, volume=volume.user_keys or None, volume_description=volume.description)
 
 
-def _with_new_name(container: instance_db.InstanceSpec, name: str) -> instance_db.InstanceSpec:
+def with_new_name(container: instance_db.InstanceSpec, name: str) -> instance_db.InstanceSpec:
     """Return a container specification with a new name and without its UUID and generated addresses.
 
     They are dropped because the original container may still exist.
@@ -317,7 +359,7 @@ def _with_new_name(container: instance_db.InstanceSpec, name: str) -> instance_d
     return replace(container, name=name, config=config, overlay_addresses={})
 
 
-def _override_root_pool(view: View, container: instance_db.InstanceSpec, pool: str) -> Devices:
+def override_root_pool(view: View, container: instance_db.InstanceSpec, pool: str) -> Devices:
     """Return a container's devices with the root disk on `pool`, overriding or adding one if necessary."""
     profiles = [
         profile for _, profile in find_profiles_for_create(view, container.project, list(container.profiles or ()))

@@ -12,11 +12,13 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import archive, fsutil
+from lxdnode.drivers.storage import archive, fsutil, vm_archive
+from lxdnode.drivers.storage.archive import Target
 from lxdnode.drivers.storage.base import Freezer
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import NodeError, instance_busy
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.backup_paths import backup_path
 from lxdnode.node.instances.backups import format as backup_format
@@ -32,6 +34,7 @@ from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.state import Node
 from lxdnode.node.storage import backup_db
+from lxdnode.node.storage.direct_backup import check_streamable
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.transfer import temporary_clone
@@ -73,8 +76,7 @@ class Backups:
         Args:
             compressor: Compression algorithm. Defaults to the server's `backups.compression_algorithm`.
         """
-        project = expand(self._node.store.view(), container).project
-        compressor = compressor or self._node.settings.in_project(project, "backups.compression_algorithm")
+        compressor = self._compressor(container, compressor)
         await self._node.wait_until_ready()
         self.directory.mkdir(mode=0o700, exist_ok=True)
         id = str(uuid.uuid4())
@@ -86,29 +88,62 @@ class Backups:
             undo.add("delete the backup record", self._delete_record, container, id)
             undo.add("remove the backup file", large_files.unlink, self.path(id))
             undo.add("remove the staging copy", fsutil.remove, stage)
-            pack = self._pack_optimized if self._is_optimized(container, backup) else self._pack_files
-            with interruptible():
-                await pack(container, id, stage, backup.container_only, compressor)
+            await self._write(container, backup, self.path(id), stage, compressor)
             await fsutil.remove(stage)
             point_of_no_return()
             await self._transact(requestor, "create", lambda tx: _mark_created(tx, container, id), undo)
 
-    def _is_optimized(self, container: str, backup: Backup) -> bool:
-        """Return whether to create an optimized backup. As in LXD, pools without support get a plain backup."""
-        pool = expand(self._node.store.view(), container).container.pool
-        return backup.optimized_storage and self._storage.streams.supports_backup(pool)
+    async def stream(self, container: str, backup: Backup, compressor: str, pipe: int) -> None:
+        """Like `create`, but write the tarball to a pipe, and record nothing."""
+        compressor = self._compressor(container, compressor)
+        check_streamable(compressor)
+        await self._node.wait_until_ready()
+        backup_db.instances.check_allowed(self._node.store.view(), container)
+        # A client that reads slowly could otherwise keep any number of staging copies.
+        if self._node.locks.pinned_by(container) is Action.BACKUP:
+            raise instance_busy(str(Action.BACKUP))
+        self.directory.mkdir(mode=0o700, exist_ok=True)
+        stage = self.directory / f"{_STAGING_PREFIX}{uuid.uuid4()}"
+        with self._node.locks.pin(container, Action.BACKUP):
+            async with Rollback() as undo:
+                undo.add("remove the staging copy", fsutil.remove, stage)
+                await self._write(container, backup, pipe, stage, compressor)
+                await fsutil.remove(stage)
+                point_of_no_return()
+                _check_not_deleted(self._node.store.view(), container)
 
-    async def _pack_files(self, container: str, id: str, stage: Path, container_only: bool, compressor: str) -> None:
+    def _compressor(self, container: str, requested: str) -> str:
+        project = expand(self._node.store.view(), container).project
+        return requested or self._node.settings.in_project(project, "backups.compression_algorithm")
+
+    async def _write(self, container: str, backup: Backup, target: Target, stage: Path, compressor: str) -> None:
+        pack = self._pack_optimized if self._is_optimized(container, backup) else self._pack_files
+        with interruptible():
+            await pack(container, target, stage, backup.container_only, compressor)
+
+    def _is_optimized(self, container: str, backup: Backup) -> bool:
+        """Return whether to create an optimized backup. As in LXD, pools without support get a plain backup.
+
+        So do virtual machines, for which LXD's streams describe another layout of volumes.
+        """
+        record = expand(self._node.store.view(), container).container
+        return (
+            backup.optimized_storage and record.type == CONTAINER and self._storage.streams.supports_backup(record.pool)
+        )
+
+    async def _pack_files(
+        self, container: str, target: Target, stage: Path, container_only: bool, compressor: str
+    ) -> None:
         async with AsyncExitStack() as stack:
             async with self._node.locks.hold(container, Action.BACKUP):
                 readable(self._node, container)
                 instance = expand(self._node.store.view(), container)
                 volume = self._storage.container_path(instance.container.pool, instance.qualified_name)
                 if (live := self._runner.live(container)) is None:
-                    await self._pack(id, instance, volume, container_only, compressor)
+                    await self._pack(target, instance, volume, container_only, compressor)
                     return
                 copy = await self._capture(stack, instance, stage, freezer_for(live))
-            await self._pack(id, instance, copy, container_only, compressor)
+            await self._pack(target, instance, copy, container_only, compressor)
 
     async def _capture(self, stack: AsyncExitStack, instance: Expanded, stage: Path, freezer: Freezer | None) -> Path:
         """Return a consistent copy of a running container: a clone that lasts as long as `stack`, or `stage`."""
@@ -121,17 +156,21 @@ class Backups:
         await fsutil.copy_into_empty(driver.path(volume), stage, freezer=freezer)
         return stage
 
-    async def _pack(self, id: str, instance: Expanded, volume: Path, container_only: bool, compressor: str) -> None:
+    async def _pack(
+        self, target: Target, instance: Expanded, volume: Path, container_only: bool, compressor: str
+    ) -> None:
         snapshots = self._snapshots(instance, container_only)
         index, description = await self._render_metadata(instance, snapshots)
-        texts = {archive.INDEX: index, archive.BACKUP_YAML: description}
+        is_vm = instance.type == VIRTUAL_MACHINE
+        pack = vm_archive.pack if is_vm else archive.pack
+        texts = {archive.INDEX: index, vm_archive.BACKUP_YAML if is_vm else archive.BACKUP_YAML: description}
         names = [snapshot.name for snapshot in snapshots]
         async with self._storage.snapshots.mounted(instance.container.pool, instance.qualified_name, names) as paths:
             key = await signing.ensure_key(self._node.store)
-            await archive.pack(self.path(id), volume, paths, texts, compressor, key)
+            await pack(target, volume, paths, texts, compressor, key)
 
     async def _pack_optimized(
-        self, container: str, id: str, stage: Path, container_only: bool, compressor: str
+        self, container: str, target: Target, stage: Path, container_only: bool, compressor: str
     ) -> None:
         async with AsyncExitStack() as stack:
             async with self._node.locks.hold(container, Action.BACKUP):
@@ -149,9 +188,9 @@ class Backups:
         texts = {archive.INDEX: index}
         if self._storage.driver(pool).capabilities.subvolumes:
             texts[archive.HEADER] = backup_format.write_header(saved)
-        targets = [archive.stream_path(snapshot.snapshot, snapshot.path) for snapshot in saved]
+        streams = [archive.stream_path(snapshot.snapshot, snapshot.path) for snapshot in saved]
         key = await signing.ensure_key(self._node.store)
-        await archive.pack_streams(self.path(id), stage, targets, texts, compressor, key)
+        await archive.pack_streams(target, stage, streams, texts, compressor, key)
 
     def _snapshots(self, instance: Expanded, container_only: bool) -> list[Snapshot]:
         view = self._node.store.view()
@@ -197,9 +236,13 @@ class Backups:
         await self._node.store.transact(rule, requestor=requestor, request=f"{action} backup", undo=undo, waits=True)
 
 
-def _mark_created(tx: Tx, container: str, id: str) -> None:
-    if tx.get(CONTAINERS, container) is None:  # An ephemeral container has stopped.
+def _check_not_deleted(view: View, container: str) -> None:
+    if view.get(CONTAINERS, container) is None:  # An ephemeral container has stopped.
         raise NodeError("Cannot finish the backup: the container was deleted during the backup")
+
+
+def _mark_created(tx: Tx, container: str, id: str) -> None:
+    _check_not_deleted(tx, container)
     backup_db.instances.update(tx, container, id, phase="created")
 
 

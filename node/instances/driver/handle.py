@@ -19,11 +19,12 @@ import trio
 
 from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices import cleanup
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.container_stats import Stats
 from lxdnode.drivers.linux.fsync import sync_directory
 from lxdnode.drivers.linux.usage import Usage
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice, save_attached_devices
-from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec, RunningInstance
+from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec, MainProcess, RunningInstance
 from lxdnode.node.instances.records import Devices, Expanded
 from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.store.tables import DEFAULT_PROJECT
@@ -45,6 +46,17 @@ class InstancePaths:
         """Marker file that exists while a start is in progress."""
         self.attached_devices = self.devices / "plugged"
         self.applied = self.devices / "applied"
+        self.console = self.logs / "console.log"
+        self.wait_status = self.devices / "wait-status"
+        """Exists from the end of an application until the next start."""
+
+    def exit_status(self) -> int | None:
+        """Return how an application has ended since its last start, with 128 + N for signal N, or None."""
+        try:
+            code = os.waitstatus_to_exitcode(int(self.wait_status.read_text()))
+        except (OSError, ValueError):
+            return None
+        return code if code >= 0 else 128 - code
 
     def create_directories(self) -> None:
         """Create the log and device directories for a start. This also clears the `is_autostart_blocked` flag."""
@@ -147,6 +159,26 @@ class AppliedConfig(msgspec.Struct, frozen=True):
     devices: Devices
 
 
+class HealthState(msgspec.Struct, frozen=True):
+    """The result of a running instance's health check.
+
+    Attributes:
+        status: `starting`, `healthy` or `unhealthy`.
+        failures: Consecutive failed probes, without those of the start period.
+        message: Why the last probe has failed, or "".
+        output: The end of the output of a failed command.
+    """
+
+    status: str
+    failures: int = 0
+    message: str = ""
+    output: str = ""
+
+
+ProbeAddresses = dict[str, Callable[[], Awaitable[socket.socket]]]
+"""IP addresses of a guest, each with a function that opens a TCP socket from which it can be reached."""
+
+
 class InstanceHandle(ABC):
     """The state of a running instance, and access to its guest. Each instance driver has a subclass.
 
@@ -156,6 +188,7 @@ class InstanceHandle(ABC):
         ended: Set once the container has exited and been cleaned up.
         target: Whether the container stopped or is rebooting.
         busy: An operation is responsible for handling the container's exit.
+        is_stop_requested: The instance was asked to shut down, so `boot.autorestart` ignores its exit.
         applied: The expanded configuration that is currently applied.
         desired_devices: The configured expanded devices.
         attached_devices: The devices that are actually attached.
@@ -163,6 +196,8 @@ class InstanceHandle(ABC):
         pausing: The container is briefly frozen while its files are copied.
         held: Set for a live-migrated container that stays frozen until the migration commits. Calling it records the
             start.
+        health: None without a health check.
+        report_state: Records the instance's state after its runtime has frozen it. The runner sets this.
     """
 
     def __init__(
@@ -178,8 +213,11 @@ class InstanceHandle(ABC):
         self.lock = trio.Lock()
         self.devlxd_events = DevlxdEvents()
         self.busy = False
+        self.is_stop_requested = False
         self.pausing = False
         self.held: Callable[[], Awaitable[None]] | None = None
+        self.report_state: Callable[[], Awaitable[None]]
+        self.health: HealthState | None = None
         self.ended = trio.Event()
         self.target: Literal["stop", "reboot"] = "stop"
 
@@ -263,6 +301,18 @@ class InstanceHandle(ABC):
     def stats(self, mount_points: Iterable[str]) -> Stats:
         """Return the statistics for the metrics, with the file systems at the given guest paths. This call blocks."""
 
+    def main_process(self) -> MainProcess:
+        """Return the identity of the application, or the defaults of a command for any other instance."""
+        return MainProcess()
+
+    async def complete_usage(self, measured: Usage) -> Usage:
+        """Return the result of `usage` with the figures that only the guest knows, if the host cannot see into it."""
+        return measured
+
+    async def complete_stats(self, measured: Stats) -> Stats:
+        """Return the result of `stats` with the figures that only the guest knows."""
+        return measured
+
     @abstractmethod
     def host_ids(self, user: int, group: int) -> tuple[int, int]:
         """Return the UID and GID with which a guest's user accesses the host's pipes and sockets. This call blocks."""
@@ -272,16 +322,12 @@ class InstanceHandle(ABC):
         """Charge a child process's memory to the instance. Files in a tmpfs are charged to whoever writes them."""
 
     @abstractmethod
-    def open_terminal(self, user: int, group: int) -> tuple[int, int]:
-        """Allocate a terminal for a command of a guest's user, and return (master, slave). This call blocks."""
-
-    @abstractmethod
     async def environment(self, config: Mapping[str, str], requested: Mapping[str, str]) -> dict[str, str]:
         """Return a command's variables: a default PATH, overridden by the configured and then the requested ones."""
 
     @abstractmethod
-    async def exec(self, spec: ExecSpec) -> Command:
-        """Start a command in the guest."""
+    def exec(self, spec: ExecSpec) -> AbstractAsyncContextManager[Command]:
+        """Start a command in the guest, and stay connected to it during the block."""
 
     @abstractmethod
     def attach_console(self) -> AbstractAsyncContextManager[Console]:
@@ -291,6 +337,17 @@ class InstanceHandle(ABC):
     async def resize_console(self, width: int, height: int) -> None:
         """Set the size of the console."""
 
+    async def announce_disk_size(self, size: int) -> None:  # noqa: B027  # A container sees its quota by itself.
+        """Tell the guest that its root disk has grown to `size` bytes."""
 
-DevlxdHandler = Callable[[InstanceHandle, socket.socket], Awaitable[None]]
-"""Serves the devlxd API of a running instance on a listening socket, until cancelled."""
+    async def probe_addresses(self) -> ProbeAddresses:
+        """Return where health checks connect, in order. The guest must not be able to direct them elsewhere."""
+        return {}
+
+    async def connect_display(self, protocol: str) -> trio.abc.Stream:
+        """Open a connection to the guest's screen, with the protocol `spice` or `vnc`. The caller closes it."""
+        raise DriverError("VGA console is only supported by virtual machines")
+
+
+DevlxdHandler = Callable[[InstanceHandle, socket.socket | trio.abc.Stream], Awaitable[None]]
+"""Serves the devlxd API of a running instance on a listening socket, or on one connection from its agent."""

@@ -1,7 +1,7 @@
 """Interfaces to the processes of a running instance, to the commands in it and to its console."""
 
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Literal, Protocol
 
@@ -61,12 +61,16 @@ class RunningInstance(Protocol):
         """Freeze the instance during the block. It stays frozen if the block is cancelled."""
 
 
+Streams = Literal["pipes", "terminal", "null"]
+"""What the standard streams of a command are connected to."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class ExecSpec:
     """A command to run in an instance.
 
     Attributes:
-        streams: Descriptors for stdin, stdout and stderr. The caller closes them.
+        width: Columns of the terminal, or 0. Likewise `height`.
         environment: The complete environment.
         directory: Working directory.
         user: UID inside the instance.
@@ -74,15 +78,50 @@ class ExecSpec:
     """
 
     command: Sequence[str]
-    streams: tuple[int, int, int]
+    streams: Streams
+    width: int
+    height: int
     environment: Mapping[str, str]
     directory: str
     user: int
     group: int
 
 
-class Command(AbstractContextManager["Command", None], Protocol):
-    """A command that runs in an instance. Leaving its context releases its descriptors but does not kill it."""
+@dataclass(frozen=True)
+class MainProcess:
+    """The UID, GID and working directory with which an application was started in its container."""
+
+    uid: int = 0
+    gid: int = 0
+    directory: str = ""
+
+
+class CommandStream(Protocol):
+    """The host's end of a command's pipe or terminal."""
+
+    async def receive_some(self, max_bytes: int = ...) -> bytes:
+        """Read output. Returns b"" at its end, for which the command must be awaited concurrently."""
+
+    async def send_all(self, data: bytes) -> None:
+        """Write input, or raise trio.BrokenResourceError if the command has closed it."""
+
+    async def aclose(self) -> None:
+        """End the input."""
+
+
+class Command(Protocol):
+    """A command that runs in an instance. If its streams are "null", `input` and `outputs` must not be used."""
+
+    @property
+    def input(self) -> CommandStream:
+        """The terminal or stdin."""
+
+    @property
+    def outputs(self) -> Sequence[CommandStream]:
+        """The terminal, or stdout and stderr."""
+
+    async def resize(self, width: int, height: int) -> None:
+        """Set the size of the terminal, if there is one."""
 
     async def wait(self) -> int:
         """Wait for the command and return its exit status as a shell would, or -1 if the exit was not observed."""

@@ -5,8 +5,9 @@ driver for the instance's type does the rest. Only the daemon's entry point name
 enforces. All methods raise DriverError if a host operation fails. Instance names are qualified names.
 """
 
+import socket
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -44,8 +45,47 @@ class StartSpec:
     before_boot: Callable[[], Awaitable[Expanded]]
 
 
+@dataclass(frozen=True)
+class MachineDescription:
+    """What the target of a live migration needs to start an identical machine.
+
+    Attributes:
+        layout: The virtual hardware, in the driver's own format.
+        disks: Sizes in bytes of the writable disks, by device name. The driver transfers their content.
+    """
+
+    layout: str
+    disks: dict[str, int]
+
+
+class LiveMigrationDriver(Protocol[Handle]):
+    """The part of an instance driver that streams a running instance's disks and memory to another member."""
+
+    async def describe(self, live: Handle) -> MachineDescription:
+        """On the source, describe the machine."""
+
+    def expecting(self, id: str, machine: MachineDescription) -> AbstractContextManager[None]:
+        """On the target, make a stateful, held start in the block create a machine that waits for its state."""
+
+    async def send(self, live: Handle, connect: Callable[[str], socket.socket]) -> None:
+        """On the source, send everything, and leave the guest paused. `connect` opens a channel, given its name."""
+
+    async def accept(self, live: Handle, channel: str) -> trio.SocketStream:
+        """On the target, return the other end for a channel that `send` has opened."""
+
+    async def finish(self, live: Handle) -> None:
+        """On the target, after `send` has succeeded, wait until the guest could be resumed."""
+
+    async def resume(self, live: Handle) -> None:
+        """On the source, undo a complete or partial `send` whose channels are closed, and resume the guest."""
+
+
 class CheckpointDriver(Protocol[Handle]):
     """The part of an instance driver that saves the state of running processes. Methods take instance IDs."""
+
+    @property
+    def live_migration(self) -> LiveMigrationDriver[Handle] | None:
+        """The driver's own live migration, or None if a live move transfers a checkpoint with the files."""
 
     def is_available(self) -> bool:
         """Return whether this host can create and restore checkpoints."""
@@ -108,7 +148,7 @@ class InstanceDriver(Protocol[Handle]):
 
     @property
     def version(self) -> str:
-        """The version of the runtime. Empty until `run` has started."""
+        """The version of the runtime. Empty until `run` has started, and if this host cannot use it."""
 
     @property
     def features(self) -> Mapping[str, bool]:

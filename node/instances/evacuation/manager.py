@@ -13,6 +13,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.instances import placement
@@ -97,14 +98,17 @@ class Evacuations:
 
         await self._run(job, "restore", is_due, "boot.autostart.priority", self._restore_container)
 
-    async def move_with_restart(self, job: Job, id: str, target: int, name: str) -> None:
+    async def move_with_restart(self, job: Job, id: str, target: int, name: str, *, stateful: bool = False) -> None:
         """Stop a container of this member, move it to the member `target`, and start it there under `name`.
+
+        Args:
+            stateful: Keep the running state of a virtual machine for which `policy.moves_saved_state` holds.
 
         Raises:
             NodeError: The move or the start failed. The container runs here again, unless the message says otherwise.
         """
         former = self._get(id).name
-        await self._relocate(job, id, target, policy.MIGRATE, name)
+        await self._relocate(job, id, target, policy.LIVE_MIGRATE if stateful else policy.MIGRATE, name)
         await self._start_or_return(job, id, self._node.member, former)
 
     def interrupted_moves(self, leaving: Collection[str]) -> list[str]:
@@ -275,6 +279,8 @@ class Evacuations:
                 "cluster.evacuate=stop"
             )
         if decision.mode == policy.STATEFUL_STOP and instance.status.state != STOPPED and not status.stateful:
+            if instance.type == VIRTUAL_MACHINE:
+                raise NodeError("It was shut down, because its state could not be saved. See the daemon's log")
             raise NodeError("It was shut down, because CRIU is missing or cannot checkpoint it. See the daemon's log")
 
     async def _restore_container(self, job: Job, instance: Expanded) -> None:

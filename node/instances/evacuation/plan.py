@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.instances import placement
 from lxdnode.node.instances.autostart import int_config
 from lxdnode.node.instances.availability.records import REPLICAS
@@ -28,7 +29,7 @@ class Decision:
     Attributes:
         mode: One of `policy.MODES`, or `FAIL` if the instance should move but cannot.
         target: ID of the member that it moves to, or 0.
-        reason: Why it does not move.
+        reason: Why it does not move, or why a virtual machine does not move live.
     """
 
     mode: str
@@ -44,7 +45,7 @@ class PlannedInstance(msgspec.Struct):
             that stays, and `fail` for one that should move but cannot.
         target: The member that it moves to, or "".
         volumes: The custom volumes that move with it, as POOL/NAME.
-        reason: Why it does not move, or "".
+        reason: Why it does not move, or why a virtual machine does not move live, or "".
     """
 
     name: str
@@ -94,11 +95,16 @@ def decide(
             return Decision(policy.STOP, reason=". ".join(reasons))
         return Decision(FAIL, reason=". ".join([*reasons, "To stop the container instead, set cluster.evacuate=stop"]))
     is_live = requested == policy.LIVE_MIGRATE and instance.status.state != STOPPED
-    if is_live and volumes.carried(view, instance, target):
+    live_obstacle = "" if instance.status.state == STOPPED else policy.live_obstacle(instance)
+    if is_live and live_obstacle:
+        return Decision(FAIL, reason=f"{live_obstacle}. To restart it instead, set cluster.evacuate=migrate")
+    if is_live and instance.type == CONTAINER and volumes.carried(view, instance, target):
         return Decision(FAIL, reason=volumes.LIVE_ERROR)
     if reason := policy.backup_obstacle(view, instance.id):
         return Decision(FAIL, reason=reason)
-    return Decision(policy.move_mode(view, instance, override), target)
+    return Decision(
+        policy.move_mode(view, instance, override), target, live_obstacle if requested == policy.AUTO else ""
+    )
 
 
 async def preview(view: View, node: Node, member: int, override: str) -> list[PlannedInstance]:

@@ -131,6 +131,8 @@ class EvacuationSteps:
                 await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=request.member))
             elif live and (instance.status.stopped_for or self._needs_early_stop(id, request)):
                 await stop(live)
+            elif live and request.mode == policy.LIVE_MIGRATE:
+                await self._prepare_live_move(instance, live, request, requestor)
         send = partial(self._moves.send, id, request.target, request.name or instance.name, requestor=requestor)
         if request.mode == policy.LIVE_MIGRATE:
             if self._runner.live(id):
@@ -149,6 +151,18 @@ class EvacuationSteps:
                     raise
                 logger.info("live move failed, restarting instead", container=instance.qualified_name, error=str(error))
         await send(operation=str(uuid.uuid4()), stop=stop)
+
+    async def _prepare_live_move(
+        self, instance: Expanded, live: InstanceHandle, request: Relocation, requestor: str
+    ) -> None:
+        """Check that a virtual machine can move live. On a shared pool, stop it with its state saved."""
+        id = instance.id
+        if reason := policy.live_obstacle(instance):
+            raise NodeError(reason)
+        if policy.moves_saved_state(self._node.store.view(), instance):
+            await self._containers.stop_stateful(id, live, power="RUNNING")
+            # Only now, because the next daemon process would shut down a guest that still runs.
+            await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=request.member))
 
     def _needs_early_stop(self, id: str, request: Relocation) -> bool:
         """Return whether nothing can be copied while a container runs: it is on a shared pool."""

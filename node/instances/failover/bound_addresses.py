@@ -37,7 +37,11 @@ def _of_nic(view: View, instance: Expanded, name: str, nic: Mapping[str, str]) -
     project = instance.project if nic.get("network") else DEFAULT_PROJECT
     id = find_network_id(view, nic.get("network") or nic.get("parent", ""), project) or ""
     network = view.get(NETWORKS, id)
-    static = {version: nic[f"ipv{version}.address"] for version in (4, 6) if is_set(nic, f"ipv{version}.address")}
+    static = {
+        version: nic[f"ipv{version}.address"].partition("/")[0]
+        for version in (4, 6)
+        if is_set(nic, f"ipv{version}.address")
+    }
     addresses = " and ".join(static.values()) or "the address"
     if nic.get("nictype") == "p2p" or (nic.get("nictype") == "routed" and not nic.get("parent")):
         yield f"{addresses} of {name}, which is routed to {name_of(view, instance.container.member)}"

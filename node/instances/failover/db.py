@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
+from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.storage import registry
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
@@ -31,6 +32,7 @@ from lxdnode.node.instances.availability.records import (
 )
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
+from lxdnode.node.instances.volatile import split
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.members.records import Member
@@ -89,8 +91,14 @@ def file_state(view: View, instance: Expanded, volume: VolumeRef) -> dict[str, s
     if volume.kind is Kind.CUSTOM:
         config = volumes_db.locate(view, volume.id)[1].config
         return {key: config[key] for key in IDMAP_KEYS if key in config}
-    keys = _FILE_KEYS if volume.kind is Kind.CONTAINER else ()
+    keys = (*_FILE_KEYS, *_image_keys(instance.local)) if volume.kind is Kind.CONTAINER else ()
     return {key: instance.local[key] for key in keys if key in instance.local}
+
+
+def _image_keys(config: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the keys that an update of an application replaces. Its old files need their own entry point."""
+    keys = (key for key in config if key.startswith(("image.", "volatile.base_image")))
+    return tuple(keys) if is_application(config) else ()
 
 
 def copy_of(replica: Replica, volume: VolumeRef) -> Copy | None:
@@ -410,9 +418,11 @@ def _roll_back_to_replica(tx: Tx, replica: Replica, volume: VolumeRef, snapshots
 
 def _set_file_state(tx: Tx, volume: VolumeRef, state: Mapping[str, str]) -> None:
     if volume.kind is Kind.CONTAINER:
-        status = expand(tx, volume.id).status
-        volatile = _replace_keys(status.volatile, _FILE_KEYS, state)
-        tx.put(STATUS, volume.id, msgspec.structs.replace(status, volatile=volatile))
+        instance = expand(tx, volume.id)
+        config, volatile = split(_replace_keys(instance.local, (*_FILE_KEYS, *_image_keys(instance.local)), state))
+        tx.put(STATUS, volume.id, msgspec.structs.replace(instance.status, volatile=volatile))
+        if config != instance.container.config:
+            tx.put(CONTAINERS, volume.id, msgspec.structs.replace(instance.container, config=config))
     else:
         pool_id = tx.get_by_name(POOLS, volume.pool)[0]
         record = volumes_db.get(tx, pool_id, volume.id)

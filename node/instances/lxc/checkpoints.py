@@ -6,7 +6,7 @@ crash are cleaned up at startup.
 
 import os
 import time
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
@@ -15,6 +15,7 @@ import trio
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.device_parts import Mount, Nic, Part
+from lxdnode.drivers.devices.disk import is_tmpfs
 from lxdnode.drivers.devices.nic import hotplug
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.files import Root
@@ -28,13 +29,11 @@ from lxdnode.drivers.lxc.criu.precopy import PrecopyLimits
 from lxdnode.drivers.lxc.interception import supervisor as interception
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
-from lxdnode.drivers.storage.base import STATE
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.checkpoint_store import CheckpointStore
 from lxdnode.node.instances.intents import CHECKPOINTS, CheckpointIntent
 from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
-from lxdnode.node.instances.records import CONTAINERS, STOPPED, expand
-from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.instances.records import expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 
@@ -48,15 +47,16 @@ _IDMAP_MISMATCH = (
 )
 
 
-class Checkpoints:
+class Checkpoints(CheckpointStore):
     """Creates and removes container checkpoints. Implements `CheckpointDriver`.
 
     Methods take container IDs and raise DriverError with CRIU's output.
     """
 
+    live_migration = None
+
     def __init__(self, node: Node, storage: Storage, runtime: Runtime) -> None:
-        self._node = node
-        self._storage = storage
+        super().__init__(node, storage)
         self._runtime = runtime
 
     def is_available(self) -> bool:
@@ -79,11 +79,6 @@ class Checkpoints:
             raise NodeError(_IDMAP_MISMATCH.format(what, *differ))
         external_mounts.check_mounts(state)
         state.chmod(0o700)
-
-    def checkpoint_path(self, id: str) -> Path:
-        """Return the directory for a container's checkpoint."""
-        container = expand(self._node.store.view(), id).container
-        return self._storage.container_path(container.pool, container.qualified_name) / STATE
 
     async def prepare_restore(
         self, id: str, parts: Iterable[Part], undo: Rollback, held: bool
@@ -111,10 +106,6 @@ class Checkpoints:
         return checkpoint.abort_restore(
             ContainerPaths(self._node.directory, expand(self._node.store.view(), id).qualified_name).logs
         )
-
-    async def delete(self, id: str) -> None:
-        """Delete a container's checkpoint, if it has one."""
-        await fsutil.remove(self.checkpoint_path(id))
 
     async def predump(self, id: str, live: ContainerHandle, config: Mapping[str, str]) -> list[int]:
         """Pre-dump a running container's memory in rounds before its final checkpoint.
@@ -188,41 +179,15 @@ class Checkpoints:
             await fsutil.remove(state)
             await self.clear_intent(id)
 
-    async def clear_intent(self, id: str) -> None:
-        """Delete the crash recovery record of a container's checkpoint."""
-        await self._node.local_state.delete(CHECKPOINTS, id)
-
-    async def recover(self, running: Collection[str]) -> None:
-        """Complete stateful stops that a daemon crash interrupted, and delete partial checkpoints.
-
-        Args:
-            running: IDs of the running containers.
-        """
-        for id, intent in list(self._node.local_state.all(CHECKPOINTS)):
-            with log_recovery_errors(container=id):
-                await self._recover_intent(id, intent, id in running)
-                await self.clear_intent(id)
-
-    async def _recover_intent(self, id: str, intent: CheckpointIntent, runs: bool) -> None:
-        if intent.folder:
-            await fsutil.remove(Path(intent.folder))
-        container = self._node.store.view().get(CONTAINERS, id)
-        # Finalizing the move deletes the data of a container that has left.
-        if container is None or container.member != self._node.member:
-            return
-        if runs or not intent.ends:
-            await self.delete(id)
-            return
-        await self._node.store.transact(
-            lambda tx: instance_db.transition(tx, id, STOPPED, stateful=True, last_state__power="STOPPED"),
-            requestor=f"member:{self._node.member}",
-            request="record stateful stop",
-        )
-
 
 def _subject(live: ContainerHandle) -> DumpTarget:
     if not live.running.alive:  # The process that stands in for its init may be a hook on the host.
         raise DriverError(f"Container {live.running.name} is not running")
+    if live.paths.application.exists() or any(is_tmpfs(device.entry) for device in live.attached_devices.values()):
+        raise DriverError(
+            f"Cannot checkpoint container {live.running.name}: the state of applications and of tmpfs disks cannot be "
+            "saved. Use a stateless operation"
+        )
     mounts = [
         part.path for plugged in live.attached_devices.values() for part in plugged.parts if isinstance(part, Mount)
     ]

@@ -4,9 +4,9 @@ This module compares the attached devices with the configured ones and orders th
 types is in the device drivers.
 """
 
-import struct
+import shutil
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,8 +22,8 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic import hotplug
 from lxdnode.drivers.devices.proxy import supervisor
 from lxdnode.drivers.devices.proxy.forkproxy import Forward
-from lxdnode.drivers.devices.registry import DEVICE_TYPES, DEVLXD, RESERVED, check_not_nat_target, with_nat_targets
-from lxdnode.drivers.errors import DriverError, InvalidSetting
+from lxdnode.drivers.devices.registry import DEVICE_TYPES, DEVLXD, RESERVED, with_nat_targets
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.idmap import has_map, supports_idmapped_mount
 from lxdnode.drivers.linux.procfs import idmap_of
@@ -31,15 +31,13 @@ from lxdnode.drivers.lxc import checkpoint, mounts, staging_mount
 from lxdnode.drivers.lxc.containers import Runtime
 from lxdnode.drivers.lxc.interception import supervisor as interception
 from lxdnode.drivers.storage.base import POOLS
-from lxdnode.node.errors import NotFound, error_message
-from lxdnode.node.instances.driver.attached_devices import AttachedDevice, load_attached_devices
+from lxdnode.node.errors import NotFound
+from lxdnode.node.instances import applicability
+from lxdnode.node.instances.device_setup import as_device_error, device_context, log_detach_failure, remove_from_host
+from lxdnode.node.instances.driver.attached_devices import AttachedDevice
+from lxdnode.node.instances.idmap_shift import VolumeShifter
 from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
-from lxdnode.node.instances.lxc.idmap_shift import VolumeShifter
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.instances.volatile import device_keys
-from lxdnode.node.networks.records import OVERLAY, find_bridge, is_on_overlay
-from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import get_project
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 
@@ -61,7 +59,7 @@ class DeviceManager:
         """
         self._shifter = shifter
         self._directory = node.directory
-        self._store = node.store
+        self._node = node
         self._storage = storage
         self._runtime = runtime
         self._nursery = nursery
@@ -131,7 +129,7 @@ class DeviceManager:
                 _check_not_ended(live)
                 if name not in live.attached_devices:
                     # Use the current ID map. An update may have changed the one for the next start.
-                    with _as_device_error(name):
+                    with as_device_error(name):
                         idmap = await run_blocking(pid, idmap_of, live.running.init) if context.path else ()
                     async with self._shifter.shifted_for(instance.id, [context.entry], idmap):
                         await self._attach(instance, live, context)
@@ -147,7 +145,7 @@ class DeviceManager:
         """After a failed update, detach the devices that are no longer configured, as far as possible."""
         live.desired_devices = {name: entry for name, entry in live.desired_devices.items() if name in instance.devices}
         with suppress(DriverError):  # The failed update already reports an error.
-            await self._detach_obsolete(instance, live, with_nat_targets(instance.devices))
+            await self._detach_obsolete(instance, live, with_nat_targets(instance.effective_devices))
         live.save_attached_devices()
 
     async def post_stop(self, live: ContainerHandle) -> None:
@@ -167,7 +165,7 @@ class DeviceManager:
         for device in live.attached_devices.values():
             for part in (part for part in device.parts if isinstance(part, Nic)):
                 if namespace or (part.type == "veth" and "host_name" in device.entry):
-                    with _log_detach_failure(live.running.name):
+                    with log_detach_failure(live.running.name):
                         await trio.to_thread.run_sync(hotplug.detach, part, namespace)
         live.release_network_namespace()
         await trio.to_thread.run_sync(self.clean, live.running.name)
@@ -176,19 +174,8 @@ class DeviceManager:
         """Remove the host-side device resources of a stopped container. This call blocks."""
         paths = ContainerPaths(self._directory, name)
         staging_mount.clear(paths.stage)
-        attached = load_attached_devices(paths.attached_devices).values()
-        for entry, part in (
-            (device.entry, part) for device in attached for part in device.parts if isinstance(part, Nic)
-        ):
-            # Delete the veth before its filter: liblxc deletes only those it created. A configured name may have been
-            # reused.
-            if part.type == "veth" and not entry.get("host_name") and hotplug.exists(part.host_name):
-                with suppress(DriverError):  # It has just disappeared with its network namespace.
-                    hotplug.remove(part.host_name)
-            with _log_detach_failure(name):
-                hotplug.restore(part)
-        cleanup.remove(paths.devices)
-        paths.remove_runtime_state()
+        shutil.rmtree(paths.application, ignore_errors=True)
+        remove_from_host(paths)
 
     def clean_all(self, running: Collection[str]) -> set[str]:
         """Remove device resources left by a daemon crash, for all containers not named in `running`. This call blocks.
@@ -321,7 +308,7 @@ class DeviceManager:
 
     async def _add(self, live: ContainerHandle, name: str, part: Part) -> None:
         init = live.running.init
-        with _as_device_error(name):
+        with as_device_error(name):
             init.check()
             if isinstance(part, Mount):
                 await mounts.attach(self._runtime.spawner, init, part)
@@ -337,7 +324,7 @@ class DeviceManager:
         init = live.running.init
         # A device node. Revoking its cgroup rule has already cut off access.
         if isinstance(part, Mount) and part.owns_target and name != DEVLXD:
-            with _log_detach_failure(live.running.name, "a device node"):
+            with log_detach_failure(live.running.name, "a device node"):
                 await mounts.detach(init, part)
         elif isinstance(part, Mount):
             await mounts.detach(init, part)
@@ -404,9 +391,12 @@ class DeviceManager:
         Of several device nodes with the same path, only the first is used: stacked mounts could not be removed
         individually.
         """
-        paths, pools, nodes = self._paths(instance), self._directory / POOLS, set[str]()
-        idmap, project = instance.idmap if is_mapped else (), get_project(self._store.view(), instance.project)
+        pools = self._directory / POOLS
+        nodes = set[str]()
+        idmap = instance.idmap if is_mapped else ()
         for name, entry in sorted(with_nat_targets(instance.effective_devices).items(), key=_order):
+            if not applicability.applies(instance.type, entry):
+                continue
             if entry["type"] == "none" or is_root(entry) or not DEVICE_TYPES[entry["type"]].is_present(entry, pools):
                 continue
             if entry["type"] in ("unix-char", "unix-block"):
@@ -414,30 +404,9 @@ class DeviceManager:
                     continue
                 nodes.add(node)
             volume, shifted = self._volume(instance.project, name, entry, is_mapped)
-            kept, nvidia = device_keys(instance.status.volatile, name), is_true(instance.config.get("nvidia.runtime"))
-            beneath = restrictions.allowed_disk_path(project, entry.get("source", ""))
-            network = instance.networks.get(
-                name, {} if find_bridge(self._store.view(), entry.get("parent", "")) else None
-            )
-            if network and network.get("nictype") == OVERLAY:  # The overlay may be newer than the profile.
-                with _as_device_error(name):
-                    check_not_nat_target(instance.effective_devices, name)
-            yield DeviceContext(
-                name,
-                entry,
-                kept,
-                paths.devices,
-                idmap,
-                volume,
-                shifted,
-                nvidia,
-                pools,
-                beneath,
-                network=network,
-                has_overlay_parent=is_on_overlay(
-                    self._store.view(), {"network": entry.get("parent", "")}, instance.project
-                ),
-            )
+            context = device_context(self._node, instance, name, entry)
+            nvidia = is_true(instance.config.get("nvidia.runtime"))
+            yield replace(context, idmap=idmap, path=volume, shifted=shifted, nvidia=nvidia)
 
     def _volume(self, project: str, name: str, entry: Mapping[str, str], is_mapped: bool) -> tuple[Path | None, bool]:
         """Return the path of a disk device's custom volume and whether to use an ID-mapped mount.
@@ -462,31 +431,8 @@ def _check_not_ended(live: ContainerHandle) -> None:
         raise DriverError(f"Container {live.running.name} stopped while its devices were being updated")
 
 
-@contextmanager
-def _log_detach_failure(container: str, what: str = "an interface") -> Iterator[None]:
-    """Log and suppress a failure to detach a NIC or device node, which container root can cause."""
-    try:
-        yield
-    except (DriverError, OSError) as error:
-        logger.warning(f"failed to detach {what}", container=container, error=str(error))
-
-
-@contextmanager
-def _as_device_error(name: str) -> Iterator[None]:
-    """Convert OS errors and out-of-range values into a DriverError that names the device.
-
-    Any value that LXD lets a client set must fail as an error of that device, not as an internal error.
-    """
-    try:
-        yield
-    except (OSError, ValueError, OverflowError, struct.error) as error:
-        message = error_message(error) if isinstance(error, OSError) else error
-        kind = DriverError if isinstance(error, OSError) else InvalidSetting
-        raise kind(f"Device '{name}' cannot be added: {message}") from error
-
-
 def _start(context: DeviceContext) -> list[Part]:
-    with _as_device_error(context.name):
+    with as_device_error(context.name):
         return DEVICE_TYPES[context.entry["type"]].start(context)
 
 

@@ -9,16 +9,16 @@ from pathlib import Path
 import structlog
 import trio
 
+from lxdnode.drivers import console_log
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.devices.nic import start_barrier
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux import cgroup, kernel_modules, scm_rights
+from lxdnode.drivers.linux import cgroup, idmap, kernel_modules, scm_rights
 from lxdnode.drivers.linux.apparmor import AppArmor
 from lxdnode.drivers.linux.blocking_io import close, open_files, run_blocking
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.procfs import idmap_of, root_of
-from lxdnode.drivers.lxc import console
 from lxdnode.drivers.lxc.config_file import Configuration, cgroup_names
 from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
@@ -36,13 +36,13 @@ from lxdnode.node.instances.driver.interface import (
     StartSpec,
     Supervise,
 )
-from lxdnode.node.instances.lxc import start_settings
+from lxdnode.node.instances.idmap_shift import RootfsShifter, VolumeShifter, rootfs_idmap
+from lxdnode.node.instances.lxc import application, start_settings
 from lxdnode.node.instances.lxc.checkpoints import Checkpoints
 from lxdnode.node.instances.lxc.config import build_lxc_config
 from lxdnode.node.instances.lxc.devices import DeviceManager, lxc_parts
 from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths, listen
 from lxdnode.node.instances.lxc.host_watch import DeviceNodeWatcher
-from lxdnode.node.instances.lxc.idmap_shift import RootfsShifter, VolumeShifter, rootfs_idmap
 from lxdnode.node.instances.lxc.limits import CgroupLimits, ignored_limits, ignored_rates
 from lxdnode.node.instances.lxc.lxcfs_watch import LxcfsWatcher
 from lxdnode.node.instances.lxc.start_settings import cgroup_name, confinement
@@ -64,7 +64,7 @@ class LxcDriver:
 
     raw_key = "raw.lxc"
 
-    def __init__(self, node: Node, storage: Storage) -> None:
+    def __init__(self, node: Node, storage: Storage, shifter: VolumeShifter) -> None:
         self._node = node
         self._storage = storage
         self._runtime = Runtime(ForkServer(), cgroup.detect(), node.directory / "containers")
@@ -74,7 +74,8 @@ class LxcDriver:
         self._limits = CgroupLimits(storage, self._runtime.layout, self._live, node.directory / POOLS)
         self._device_watcher = DeviceNodeWatcher(self._live, node.directory / POOLS)
         self._rootfs_shifter = RootfsShifter(node, storage)
-        self._volume_shifter = VolumeShifter(node, storage, self._live)
+        self._volume_shifter = shifter
+        shifter.track(self._live)
         self.version = ""
         self.features: dict[str, bool] = {}
         self.checkpoints = Checkpoints(node, storage, self._runtime)
@@ -140,14 +141,20 @@ class LxcDriver:
             queue = f"templates of {instance.project} in {instance.container.pool}"  # A pool may hang.
             await compute(start_settings.apply_templates, await spec.before_boot(), rootfs, disk_map, queue=queue)
         cpus = self._limits.balance({id: instance.config.get("limits.cpu", "")})
-        async with self._volume_shifter.shifted_for(id, instance.devices.values(), instance.idmap), Rollback() as undo:
-            live = await self._launch(instance, spec, undo, idmapped, cpus.pop(id, ""))
+        async with (
+            self._volume_shifter.shifted_for(id, instance.devices.values(), instance.idmap),
+            application.starting(instance, self._paths(instance.qualified_name), rootfs, idmap.decode(disk_map)) as app,
+            Rollback() as undo,
+        ):
+            live = await self._launch(instance, spec, undo, idmapped, cpus.pop(id, ""), app)
             live.pausing = spec.held
             undo.add(f"kill {instance.qualified_name}", live.abort)
             self._watch(live)
             supervise(live)
             async with live.lock:  # A concurrent update would not yet find the proxy processes that it must stop.
                 await self._devices.post_start(instance, live)
+                if app:
+                    await app.finish(self._node.store.view(), self._storage, live)
                 if spec.stateful:
                     await run_blocking(id, self._limits.reapply, live, rootfs)
                     self._limits.write_cpus(self._limits.balance({}))
@@ -172,7 +179,13 @@ class LxcDriver:
             )
 
     async def _launch(
-        self, instance: Expanded, spec: StartSpec, undo: Rollback, idmapped: bool, cpus: str
+        self,
+        instance: Expanded,
+        spec: StartSpec,
+        undo: Rollback,
+        idmapped: bool,
+        cpus: str,
+        app: application.ApplicationStart | None,
     ) -> ContainerHandle:
         """Set up a container's devices, AppArmor profile and devlxd socket, and start its processes.
 
@@ -205,6 +218,8 @@ class LxcDriver:
             parts=lxc_parts(attached),
             apparmor=self._apparmor,
         )
+        if app:
+            configuration = await run_blocking(instance.id, app.prepare, configuration)
         running = await self._start_processes(instance, replace(configuration, permit=spec.permit), spec, undo)
         live = ContainerHandle(self._runtime, running, instance, paths, attached)
         live.devlxd_socket = listening
@@ -215,6 +230,8 @@ class LxcDriver:
     ) -> RunningContainer:
         paths = self._paths(instance.qualified_name)
         state = None
+        if spec.stateful and configuration.application:
+            raise DriverError(f"Cannot restore the state of application {instance.name}. Start it with --stateless")
         if spec.stateful and configuration.seccomp_proxy:
             raise DriverError(
                 f"Cannot restore the state of container {instance.name}: CRIU cannot restore system call interception. "
@@ -269,6 +286,7 @@ class LxcDriver:
 
     async def update_devices(self, instance: Expanded, live: ContainerHandle) -> None:
         await self._devices.reconcile(instance, live)
+        await application.update_network(self._node.store.view(), instance, live)
 
     async def detach_unconfigured(self, instance: Expanded, live: ContainerHandle) -> None:
         await self._devices.detach_unconfigured(instance, live)
@@ -348,10 +366,10 @@ class LxcDriver:
             yield stream
 
     async def read_console_log(self, name: str) -> bytes:
-        return await trio.to_thread.run_sync(console.read_log, self._paths(name).console)
+        return await trio.to_thread.run_sync(console_log.read, self._paths(name).console)
 
     async def clear_console_log(self, name: str) -> None:
-        await trio.to_thread.run_sync(console.clear_log, self._paths(name).console)
+        await trio.to_thread.run_sync(console_log.clear, self._paths(name).console)
 
     async def _scan(self) -> dict[str, int]:
         return await trio.to_thread.run_sync(lambda: dict(self._runtime.scan()))

@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from pathlib import Path
 
+import msgspec
 import structlog
 import trio
 
@@ -15,22 +16,23 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import container_stats, scm_rights, usage
 from lxdnode.drivers.linux.blocking_io import open_files, run_blocking
 from lxdnode.drivers.linux.idmap import to_host
+from lxdnode.drivers.linux.netlink import network_namespace
 from lxdnode.drivers.linux.process import Process
-from lxdnode.drivers.linux.procfs import idmap_of, open_namespace
-from lxdnode.drivers.linux.terminal import open_terminal
+from lxdnode.drivers.linux.procfs import idmap_of, namespace_of, open_namespace
 from lxdnode.drivers.lxc import attach, console
-from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
+from lxdnode.drivers.lxc.containers import STOP_SIGNAL_FILE, RunningContainer, Runtime
 from lxdnode.drivers.lxc.interception import supervisor as interception
+from lxdnode.drivers.oci.process import DEFAULT_PATH, image_environment
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
-from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle, InstancePaths
-from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec
+from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle, InstancePaths, ProbeAddresses
+from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec, MainProcess
+from lxdnode.node.instances.lxc import commands
 from lxdnode.node.instances.lxc.device_cgroup import DeviceCgroup
 from lxdnode.node.instances.lxc.start_settings import environment
 from lxdnode.node.instances.records import Devices, Expanded
 
 logger = structlog.get_logger(__name__)
 _BACKLOG = 16
-_DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 class ContainerPaths(InstancePaths):
@@ -41,9 +43,14 @@ class ContainerPaths(InstancePaths):
         self.stage = directory / "starts" / name
         self.lxc_log = self.logs / "lxc.log"
         self.configuration = self.logs / "lxc.conf"
-        self.console = self.logs / "console.log"
         self.stopped = self.devices / "stopped"
         self.devlxd = self.devices / "devlxd"
+        self.stop_signal = self.devices / STOP_SIGNAL_FILE
+        self.application = self.stop_signal.parent
+        """Exists while the container runs an application. Only `tools` is visible inside."""
+        self.tools = self.application / "tools"
+        self.interfaces = self.application / "interfaces"
+        self.main_process = self.application / "main-process"
 
 
 class ContainerHandle(InstanceHandle):
@@ -82,6 +89,11 @@ class ContainerHandle(InstanceHandle):
     def stats(self, mount_points: Iterable[str]) -> container_stats.Stats:
         return container_stats.read(self.running.init, self.running.groups, self._runtime.layout, mount_points)
 
+    def main_process(self) -> MainProcess:
+        with suppress(FileNotFoundError):
+            return msgspec.json.decode(self.paths.main_process.read_bytes(), type=MainProcess)
+        return MainProcess()
+
     def host_ids(self, user: int, group: int) -> tuple[int, int]:
         return to_host(idmap_of(self.running.init), user, group)
 
@@ -93,23 +105,23 @@ class ContainerHandle(InstanceHandle):
         if process := Process.open(pid):
             await run_blocking(self.id, self.running.groups.charge_memory, process)
 
-    def open_terminal(self, user: int, group: int) -> tuple[int, int]:
-        return open_terminal(self.running.init, *self.host_ids(user, group))
-
     async def environment(self, config: Mapping[str, str], requested: Mapping[str, str]) -> dict[str, str]:
-        variables = environment(config) | dict(requested)
+        variables = image_environment(config) | environment(config) | dict(requested)
         if "PATH" in variables:
             return variables
         has_snaps = await run_blocking(self.id, os.path.lexists, f"/proc/{self.running.pid}/root/snap")
-        return {"PATH": _DEFAULT_PATH + (":/snap/bin" if has_snaps else "")} | variables
+        return {"PATH": DEFAULT_PATH + (":/snap/bin" if has_snaps else "")} | variables
 
-    async def exec(self, spec: ExecSpec) -> Command:
+    def exec(self, spec: ExecSpec) -> AbstractAsyncContextManager[Command]:
+        return commands.run(self.id, self.running.init, spec, partial(self._attach, spec))
+
+    async def _attach(self, spec: ExecSpec, streams: commands.Descriptors) -> attach.Command:
         return await attach.attach(
             self._runtime.spawner,
             self._runtime.directory,
             self.running.name,
             spec.command,
-            spec.streams,
+            streams,
             init=self.running.init,
             groups=self.running.groups,
             configuration=self.paths.configuration,
@@ -119,6 +131,14 @@ class ContainerHandle(InstanceHandle):
             group=spec.group,
             has_interception=interception.pid_file(self.paths.devices).exists(),
         )
+
+    async def probe_addresses(self) -> ProbeAddresses:
+        def open_socket(family: int) -> socket.socket:
+            with namespace_of(self.running.init, "net") as netns, network_namespace(f"/proc/self/fd/{netns}"):
+                return socket.socket(family)
+
+        loopback = {"127.0.0.1": socket.AF_INET, "::1": socket.AF_INET6}
+        return {address: partial(run_blocking, self.id, open_socket, family) for address, family in loopback.items()}
 
     def attach_console(self) -> AbstractAsyncContextManager[Console]:
         return console.attach(self._runtime.spawner, self._runtime.directory, self.running, self.id)

@@ -93,7 +93,7 @@ class CgroupLimits:
         by_device: dict[str, list[Rates]] = {}
         for entry in _disks(devices).values():
             rates = parse_rates(*(entry.get(f"limits.{direction}", "") for direction in ("read", "write", "max")))
-            if rates == Rates():
+            if rates == Rates() or not entry.get("path"):  # A profile's drive is for virtual machines.
                 continue
             if is_root(entry):
                 source = rootfs

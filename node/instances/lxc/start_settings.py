@@ -10,6 +10,7 @@ from lxdnode.drivers.linux.apparmor import Confinement
 from lxdnode.drivers.linux.cgroup import detect
 from lxdnode.drivers.linux.files import Root
 from lxdnode.node.errors import NodeError
+from lxdnode.node.instances import templates
 from lxdnode.node.instances.records import Expanded
 
 
@@ -22,19 +23,8 @@ def apply_templates(instance: Expanded, rootfs: Path, disk_map: str) -> None:
     Raises:
         DriverError: A template could not be rendered.
     """
-    pending = instance.status.volatile.get("volatile.apply_template")
-    container = {
-        "name": instance.name,
-        "type": "container",
-        "architecture": instance.container.architecture,
-        "privileged": str(is_true(instance.config.get("security.privileged"))).lower(),
-        "ephemeral": str(instance.container.ephemeral).lower(),
-    }
     with Root(rootfs, idmap.decode(disk_map)) as root:
-        triggers = [*([pending] if pending else []), "start"]
-        metadata.render_templates(
-            rootfs.parent, root, triggers, metadata.Context(container, instance.config, instance.devices)
-        )
+        metadata.render_templates(rootfs.parent, root, templates.triggers(instance), templates.context(instance))
 
 
 def environment(config: Mapping[str, str]) -> dict[str, str]:

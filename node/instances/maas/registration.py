@@ -24,6 +24,7 @@ from lxdnode.node.instances.maas.devices import (
     sync_device,
 )
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand, find_qualified
+from lxdnode.node.offsite.records import is_paused
 from lxdnode.node.state import Node
 
 logger = structlog.get_logger(__name__)
@@ -57,7 +58,11 @@ def device_spec(instance: Expanded | None) -> DeviceSpec:
     """
     interfaces = []
     for name, nic in _maas_nics(instance).items() if instance else ():
-        subnets = {nic[key]: nic.get(address, "").replace("none", "") for key, address in _KEYS.items() if nic.get(key)}
+        subnets = {
+            nic[key]: nic.get(address, "").replace("none", "").partition("/")[0]
+            for key, address in _KEYS.items()
+            if nic.get(key)
+        }
         if subnets and nic.get("hwaddr"):
             interfaces.append(Interface(nic.get("name", name), nic["hwaddr"].lower(), subnets))
     return DeviceSpec(_hostname(instance), tuple(interfaces)) if instance and interfaces else DeviceSpec()
@@ -182,7 +187,7 @@ class Registration:
         url, key = self._node.settings.get("maas.api.url"), self._node.settings.get("maas.api.key")
         return (
             Client(url, key, ConnectionOptions(proxies=Proxies.from_settings(self._node.settings.get)))
-            if url and key
+            if url and key and not is_paused(self._node.store.view())  # The devices are still the old cluster's.
             else None
         )
 

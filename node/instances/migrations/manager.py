@@ -14,8 +14,9 @@ from typing import Literal
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import number
-from lxdnode.drivers.instance_type import CONTAINER
+from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
 from lxdnode.drivers.linux import idmap
+from lxdnode.drivers.storage import block_volume_files
 from lxdnode.drivers.storage.base import Freezer
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances import db as instance_db
@@ -26,6 +27,7 @@ from lxdnode.node.instances.migration_sink import FINAL, InstanceSink
 from lxdnode.node.instances.moves.live_cutover import live_cutover
 from lxdnode.node.instances.records import STOPPED, Snapshot, expand
 from lxdnode.node.instances.refresh import Refreshes
+from lxdnode.node.instances.root_volume import root_volume
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.source import MigrationSource
@@ -50,12 +52,14 @@ from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import POOLS
+from lxdnode.node.storage.transfer import temporary_clone
 from lxdnode.node.store.tables import View
 
 _POWER = "volatile.last_state.power"
 _STOPPED = "The container was force-stopped while its files were being transferred"
 _NO_POOLS = "This LXD instance does not have any storage pools configured."
 _NO_POOL = "Can't find a storage pool for the container to use"
+NO_LIVE_VM = "A virtual machine moves live only within its cluster. Use --stateless, or stop it first"
 _NO_CRIU = (
     "Unable to perform container live migration. CRIU isn't installed on the {} server. "
     "Copy it with --stateless, or stop it first"
@@ -91,6 +95,8 @@ class Migrations:
         """
         if not wanted or self._containers.runner.live(id) is None:
             return False
+        if expand(self._node.store.view(), id).type == VIRTUAL_MACHINE:
+            raise Invalid(NO_LIVE_VM)
         self.require_criu("source")
         return True
 
@@ -117,7 +123,7 @@ class Migrations:
         sink = InstanceSink(
             self._node,
             self._storage,
-            self._containers.runner.checkpoints(CONTAINER),
+            self._containers.runner.checkpoints(wanted.type),
             id,
             sockets,
             report,
@@ -152,7 +158,7 @@ class Migrations:
             with_checkpoints: Accept the checkpoints of stateful snapshots.
         """
         await self._node.wait_until_ready()
-        checkpoints = self._containers.runner.checkpoints(CONTAINER)
+        checkpoints = self._containers.runner.checkpoints(expand(self._node.store.view(), id).type)
         sink = InstanceSink(
             self._node, self._storage, checkpoints, id, sockets, report, lambda: None, False, with_checkpoints
         )
@@ -211,6 +217,10 @@ class Migrations:
                     native = (
                         None if snapshot or departure else self._optimized_transfer(view, id, container_only, freeze)
                     )
+                    if items[-1].is_vm:
+                        size = await block_volume_files.current_size(items[-1].path)
+                        header = replace(header, fs=messages.BLOCK, criu=None, disk_size=size, sparse=True)
+                        native = None
                     await send(sockets, header, items, report, departure, native)
                     self._containers.transfers.delivered.add(id)
             if scope.cancelled_caught:
@@ -258,10 +268,15 @@ class Migrations:
         pool, name = container.pool, container.qualified_name
         names = [snapshot] if snapshot else [snapshot.name for snapshot in _snapshots(view, id, "", container_only)]
         async with storage.snapshots.mounted(pool, name, names) as paths:
-            sent = [VolumeToSend(f"{name}/{item}", path) for item, path in paths.items()]
+            is_vm = container.type == VIRTUAL_MACHINE
+            sent = [VolumeToSend(f"{name}/{item}", path, is_vm=is_vm) for item, path in paths.items()]
+            if is_vm and freeze and not snapshot:  # A disk has no second pass, and the guest cannot wait for the first.
+                async with temporary_clone(storage.driver(pool), root_volume(container), freeze) as clone:
+                    yield [*sent, VolumeToSend(name, clone, is_vm=True)]
+                return
             if not snapshot:
                 paused = partial(_freeze_with_timeout, freeze) if freeze else nullcontext
-                sent.append(VolumeToSend(name, storage.container_path(pool, name), paused))
+                sent.append(VolumeToSend(name, storage.container_path(pool, name), paused, is_vm=is_vm))
             yield sent
 
 

@@ -6,6 +6,7 @@ them can succeed.
 
 import msgspec
 
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.keys import known_volume_keys
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.instances import cloud_init, name_reservations, snapshot_db, validation, volatile
@@ -99,7 +100,8 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
     _check_moving(container, operation)
     member_db.check_not_witness(tx, host.member)
     kept = dict(instance.status.volatile)
-    volatile.change_member(tx, id, container.member, host.member, host.range, instance.config, kept)
+    if container.type == CONTAINER:
+        volatile.change_member(tx, id, container.member, host.member, host.range, instance.config, kept)
     before, after = (volatile.get("volatile.idmap.next", "[]") for volatile in (instance.status.volatile, kept))
     if live and before != after:
         raise NodeError(_IDMAP_MISMATCH.format(container.name, before, after))

@@ -21,19 +21,20 @@ logger = structlog.get_logger(__name__)
 _FEATURES = frozenset({"xattrs", "delete", "links", "acls"})
 
 
-async def send(volume: Path, socket: Socket, *, is_last: bool, in_place: bool = False) -> None:
+async def send(volume: Path, socket: Socket, *, is_last: bool, in_place: bool = False, no_disk: bool = False) -> None:
     """Send one rsync pass of a volume to the target member.
 
     Args:
         is_last: No further pass corrects this one, so every file is compared by checksum.
         in_place: The target overwrites changed files in place.
+        no_disk: Leave out the disk image, which a running virtual machine sends itself.
 
     Raises:
         DriverError: rsync failed. The target sees only a broken connection.
         NodeError: The connection failed.
     """
     try:
-        await rsync.send(volume, FilesystemChannel(socket), features=features(is_last, in_place))
+        await rsync.send(volume, FilesystemChannel(socket), features=features(is_last, in_place, no_disk))
     except DriverError as error:
         logger.warning("failed to send files for a live move", volume=str(volume), error=str(error))
         raise
@@ -49,6 +50,7 @@ async def receive(
     snapshot: str = "",
     custom: str = "",
     in_place: bool = False,
+    no_disk: bool = False,
     basis: Path | None = None,
 ) -> None:
     """Receive one rsync pass of a container's volume, or of its named snapshot, from another member.
@@ -62,14 +64,16 @@ async def receive(
     """
     compares = is_last and basis is None
     query = f"last={int(compares)}&snapshot={quote(snapshot, safe='')}&in_place={int(in_place)}&custom={custom}"
-    path = f"/internal/containers/{quote(id, safe='')}/files?{query}"
+    path = f"/internal/containers/{quote(id, safe='')}/files?{query}&no_disk={int(no_disk)}"
     async with peers.connected(member) as stream, open_member_websocket(stream, path) as socket:
         target = rsync.Destination(volume, basis=basis)
-        await rsync.receive(target, FilesystemChannel(socket), features=features(compares, in_place), list_first=True)
+        agreed = features(compares, in_place, no_disk)
+        await rsync.receive(target, FilesystemChannel(socket), features=agreed, list_first=True)
     if not is_last:
         await fsutil.prepare_for_rsync(volume)  # Do it now, while the container is still running.
 
 
-def features(is_last: bool, in_place: bool = False) -> frozenset[str]:
+def features(is_last: bool, in_place: bool = False, no_disk: bool = False) -> frozenset[str]:
     """Return the rsync features that both members use for a pass."""
-    return _FEATURES.union(["checksum"] if is_last else [], ["in_place"] if in_place else [])
+    optional = {"checksum": is_last, "in_place": in_place, "no_disk": no_disk}
+    return _FEATURES.union(name for name, is_used in optional.items() if is_used)

@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import fsutil, tar_transfer
+from lxdnode.drivers.storage import block_volume_files, fsutil, tar_transfer
 from lxdnode.drivers.storage.base import Volume
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.connection import ConnectionBroken
@@ -19,10 +19,11 @@ from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.instances.availability import policy
 from lxdnode.node.instances.availability.records import REPLICAS
 from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.driver.interface import LiveMigrationDriver
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_no_pending_shift
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves import db as move_db
-from lxdnode.node.instances.moves import live_sync, volumes
+from lxdnode.node.instances.moves import live_machine, live_sync, volumes
 from lxdnode.node.instances.moves.live_cutover import CheckpointFailed, check_not_frozen, live_cutover
 from lxdnode.node.instances.moves.recovery import MoveRecovery, get_instance, transact
 from lxdnode.node.instances.moves.target import HandoverRequest
@@ -88,6 +89,7 @@ class MoveSource:
                 # Its processes would keep the volume busy, and the target needs it.
                 raise NodeError(move_db.RUNNING_ERROR)
             is_live = live is not None and live_migration
+            migration = self._containers.runner.checkpoints(live.type).live_migration if live and is_live else None
             handover = HandoverRequest(
                 self._node.member,
                 name,
@@ -95,11 +97,14 @@ class MoveSource:
                 live=is_live,
                 requestor=lifecycle_events.requestor_of(requestor),
                 streams=live is not None and stop is not None,
-                volumes=await self._lock_volumes(id, target, locks, is_live=is_live),
+                volumes=await self._lock_volumes(id, target, locks, is_live=is_live and not migration),
             )
             self._node.store.dry_run(partial(_begin, id=id, handover=handover))
             handover.incremental = not await self._needs_tar(id, is_running=live is not None)
             handover.is_replicated = self._uses_replica(id, handover)
+            if live and migration:
+                await self._send_machine(live, migration, target, handover, requestor)
+                return
             if live is not None:
                 await self._send_running(id, live, target, handover, requestor, stop)
                 return
@@ -172,7 +177,7 @@ class MoveSource:
 
     async def _send_pass(self, id: str, target: int, handover: HandoverRequest) -> None:
         """Bring the target's copy of all volumes up to date. Unless the pass is `ahead`, the target then commits."""
-        if handover.is_replicated:
+        if handover.is_replicated and (handover.ahead or not handover.machine):
             ids = {id, *(part.id for part in handover.parts)}
             taken_at = await self._recovery.replicator.send(id, target, handover.operation, ids)
             handover = msgspec.structs.replace(handover, replica_taken_at=taken_at)
@@ -193,17 +198,19 @@ class MoveSource:
             except ConnectionBroken:
                 response = None
             if response is None:
-                name = name_of(self._node.store.view(), target)
-                raise Unavailable(
-                    f"Lost contact with target member {name}. Start it or fix its network connection, then "
-                    "retry the move"
-                )
+                raise self._lost_contact(target)
             try:
                 response.metadata()
             except NodeError as error:
                 if cause := await sender.failure():
                     raise NodeError(f"On the source member: {cause}\nOn the target member: {error}") from None
                 raise
+
+    def _lost_contact(self, target: int) -> Unavailable:
+        name = name_of(self._node.store.view(), target)
+        return Unavailable(
+            f"Lost contact with target member {name}. Start it or fix its network connection, then retry the move"
+        )
 
     async def _send_running(
         self,
@@ -270,6 +277,67 @@ class MoveSource:
             return False
         return True
 
+    async def _send_machine(
+        self,
+        live: InstanceHandle,
+        migration: LiveMigrationDriver[InstanceHandle],
+        target: int,
+        handover: HandoverRequest,
+        requestor: str,
+    ) -> None:
+        """Move a running virtual machine to another member, as `live_machine` describes."""
+        id = live.id
+        check_not_frozen(live)
+        async with live.lock:  # Both machines must have the same devices.
+            handover.machine = await migration.describe(live)
+            view = self._node.store.view()
+            instance = expand(view, id)
+            handover.mirrored = live_machine.mirrored_volumes(view, instance, handover.machine, handover.volumes)
+            handover.is_replicated = policy.is_eligible(view, id)  # So that it has a replica at all times.
+            try:
+                await self._begin(id, target, handover, requestor)
+                await self._node.watermark.advance()  # A daemon that did not know of the move would resume the guest.
+                await self._precopy(id, target, handover)
+                await self._switch_over(live, migration, target, handover)
+            except (DriverError, NodeError, OSError):
+                await self._recovery.roll_back_until_committed(id)
+                raise
+        await live.abort()
+        await self._recovery.finalize_or_defer(id)
+
+    async def _switch_over(
+        self,
+        live: InstanceHandle,
+        migration: LiveMigrationDriver[InstanceHandle],
+        target: int,
+        handover: HandoverRequest,
+    ) -> None:
+        """Send a machine's disks and memory, and have the target commit. If that fails, the guest runs here."""
+        id = live.id
+        peers = self._node.peers
+
+        async def fail_when_offline() -> None:
+            await peers.wait_offline(target)
+            raise self._lost_contact(target)
+
+        may_have_left = False
+        try:
+            async with live_machine.channels(peers, target, id, handover.operation) as connect:
+                send = partial(run_until, partial(migration.send, live, connect), fail_when_offline)
+                await self._until_aborted(id, handover, send)
+                point_of_no_return()
+                may_have_left = True
+                try:
+                    await self._final_pass(id, target, handover)
+                except NodeError:
+                    may_have_left = False  # The rollback is committed.
+                    raise
+                live.busy = True
+        finally:
+            if not may_have_left:
+                with trio.CancelScope(shield=True):
+                    await migration.resume(live)
+
     async def _needs_tar(self, id: str, *, is_running: bool) -> bool:
         """Return whether rsync would spend more time on the holes of sparse files than it saves on snapshots."""
         container = get_instance(self._node, id)
@@ -297,33 +365,38 @@ class MoveSource:
         return container is None or container.operation != handover.operation
 
     async def _precopy(self, id: str, target: int, handover: HandoverRequest) -> float:
-        """Copy a running container's data to the target before the final pass, and return the seconds that it took.
+        """Copy a running container's data to the target before the final pass, and return the seconds taken."""
+        started = trio.current_time()
+        send = partial(self._send_pass, id, target, msgspec.structs.replace(handover, ahead=True))
+        await self._until_aborted(id, handover, send)
+        return trio.current_time() - started
+
+    async def _until_aborted(self, id: str, handover: HandoverRequest, send: Callable[[], Awaitable[None]]) -> None:
+        """Run a copy of a running instance's data, or raise NodeError if it is aborted.
 
         A forced stop aborts the copy, because container root can stall it. So does a rollback by another member.
         """
         is_aborted = partial(self._has_ended, id, handover)
-        started = trio.current_time()
-        send = partial(self._send_pass, id, target, msgspec.structs.replace(handover, ahead=True))
         with self._containers.transfers.outgoing(id) as scope, interruptible():
             await run_until(send, partial(self._node.log.wait_until, is_aborted))
         if scope.cancelled_caught:
             raise NodeError("The container was force-stopped while its files were being transferred")
         if is_aborted():
             raise move_db.MoveAborted(handover.name)
-        return trio.current_time() - started
 
-    def stream_volume(self, id: str, snapshot: str, custom: str) -> AsyncIterator[bytes]:
-        """Return a tar stream of a moving container's volume or snapshot. See `live_sync.receive` for the arguments."""
-        return self._report_failure(id, _stream(self._outgoing_files(id, snapshot, custom)))
+    def stream_volume(self, id: str, snapshot: str, custom: str, *, disk: bool) -> AsyncIterator[bytes]:
+        """Stream a moving volume or snapshot with tar, or only its `disk`. See `live_sync.receive` for the rest."""
+        read = block_volume_files.read_sparse if disk else tar_transfer.send
+        return self._report_failure(id, _stream(self._outgoing_files(id, snapshot, custom), read))
 
     async def send_files(
-        self, id: str, socket: Socket, snapshot: str, custom: str, *, is_last: bool, in_place: bool
+        self, id: str, socket: Socket, snapshot: str, custom: str, *, is_last: bool, in_place: bool, no_disk: bool
     ) -> None:
         """Send one rsync pass of a moving container's volume or snapshot. See `live_sync` for the arguments."""
         files = self._outgoing_files(id, snapshot, custom)
         with self._containers.transfers.sending(id):
             async with files as volume:
-                await live_sync.send(volume, socket, is_last=is_last, in_place=in_place)
+                await live_sync.send(volume, socket, is_last=is_last, in_place=in_place, no_disk=no_disk)
 
     def _outgoing_files(self, id: str, snapshot: str, custom: str) -> AbstractAsyncContextManager[Path]:
         container = self._get_outgoing(id)
@@ -404,7 +477,9 @@ def _begin(tx: Tx, id: str, handover: HandoverRequest) -> None:
     move_db.begin(tx, id, handover.name, handover.operation, live=handover.live, restarts=handover.streams)
 
 
-async def _stream(files: AbstractAsyncContextManager[Path]) -> AsyncGenerator[bytes, None]:
-    async with files as volume, aclosing(tar_transfer.send(volume)) as blocks:
+async def _stream(
+    files: AbstractAsyncContextManager[Path], read: Callable[[Path], AsyncGenerator[bytes, None]]
+) -> AsyncGenerator[bytes, None]:
+    async with files as volume, aclosing(read(volume)) as blocks:
         async for block in blocks:
             yield block

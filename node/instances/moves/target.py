@@ -13,14 +13,17 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import fsutil, tar_transfer
+from lxdnode.drivers.storage import block_volume_files, fsutil, tar_transfer
 from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances.availability import policy
 from lxdnode.node.instances.availability.records import VolumeRef
+from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.driver.interface import LiveMigrationDriver, MachineDescription
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_name_unused
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.maas.registration import Registration
@@ -54,7 +57,7 @@ class HandoverRequest(msgspec.Struct):
 
     Attributes:
         name: The container's new name within its project.
-        live: This is a live move, and the data includes a CRIU checkpoint.
+        live: This is a live move, and the data includes a CRIU checkpoint unless there is a `machine`.
         ahead: This is a pre-copy pass. The container keeps running and more data follows.
         requestor: The client that asked for the move, for the lifecycle events.
         streams: The container may be stopped after two or more pre-copy passes, so the first may use send streams.
@@ -62,6 +65,8 @@ class HandoverRequest(msgspec.Struct):
         volumes: The custom volumes that move along.
         is_replicated: Those volumes, including the root volume, whose pools can replicate are in the target's replica.
         replica_taken_at: That of the replica that belongs to this pass.
+        machine: The virtual machine of a live move. Its pre-copy pass is the only one with files.
+        mirrored: The volumes whose disks that machine sends itself (see `live_machine.mirrored_volumes`).
     """
 
     member: int
@@ -75,6 +80,8 @@ class HandoverRequest(msgspec.Struct):
     volumes: Carried = []
     is_replicated: bool = False
     replica_taken_at: float = 0.0
+    machine: MachineDescription | None = None
+    mirrored: dict[str, int] = {}
 
     @property
     def parts(self) -> list[VolumeRef]:
@@ -188,13 +195,43 @@ class MoveTarget:
             if instance.container.phase != "moving" or instance.container.operation != request.operation:
                 raise move_db.MoveAborted(instance.name)
             undo.add("finalize the move", self._recovery.finalize_in_background, id)
-            await self._fetch_pass(instance, request)
+            if request.machine is None:
+                await self._fetch_pass(instance, request)
+            elif request.ahead:
+                await self._fetch_pass(instance, msgspec.structs.replace(request, ahead=False))
+                await self._start_machine(id, request.machine)
             if request.ahead:
                 self._recovery.finalize_in_background(id)  # Cleans up if the remaining passes never arrive.
                 return
             await self._commit_and_resume(instance, request)
         await self._recovery.clear_intent(id)
         self._maas.schedule_sync(instance)
+        if request.machine and self._containers.runner.live(id) is None:  # QEMU has exited during the commit.
+            await self._containers.runner.reattacher.report_stopped()
+
+    async def _start_machine(self, id: str, machine: MachineDescription) -> None:
+        """Start a virtual machine that waits for the disks and memory of a live move."""
+        runner = self._containers.runner
+        with self._live_migration(id).expecting(id, machine):
+            await runner.start(id, event="", stateful=True, held=True)
+        if live := runner.live(id):
+            live.busy = True  # If it exits, the instance has not stopped.
+
+    async def open_channel(self, id: str, move: str, channel: str) -> trio.SocketStream:
+        """Return a channel to the virtual machine that waits for the live move with the operation ID `move`."""
+        return await self._live_migration(id).accept(self._waiting_machine(id, move), channel)
+
+    def _waiting_machine(self, id: str, move: str) -> InstanceHandle:
+        live = self._containers.runner.live(id)
+        if live is None or not live.held or self._recovery.first_pass_received.get(id) != move:
+            raise NodeError("The daemon or QEMU on the target member exited during the move. Retry the move")
+        return live
+
+    def _live_migration(self, id: str) -> LiveMigrationDriver[InstanceHandle]:
+        instance = get_instance(self._node, id)
+        if (migration := self._containers.runner.checkpoints(instance.type).live_migration) is None:
+            raise NodeError(f'Instance "{instance.name}" is not a virtual machine')
+        return migration
 
     async def _fetch_pass(self, instance: Expanded, request: HandoverRequest) -> None:
         """Fetch a container's data from the source: everything on the first pass, and the differences afterwards."""
@@ -248,6 +285,9 @@ class MoveTarget:
         if is_first:
             await self._fetch(id, request, pool, snapshots)
             await self._root_volumes.set_quota(renamed, root_size(instance))
+        elif instance.type == VIRTUAL_MACHINE:
+            source = _MemberSource(self._node.peers, id, request, snapshots, self._storage.driver(pool))
+            await source.fetch_with_disk("", Destination(self._storage.container_path(pool, name)))
         else:
             async with self._storage.mounted(pool, name) as volume:
                 await live_sync.receive(self._node.peers, request.member, id, volume, is_last=not request.ahead)
@@ -272,13 +312,16 @@ class MoveTarget:
         view = self._node.store.view()
         pool, record = volumes_db.locate(view, custom)
         driver = self._storage.driver(pool)
+        snapshots = snapshots_db.list_snapshots(view, custom)
+        source = _MemberSource(self._node.peers, id, request, list(snapshots), driver, custom, record.is_block)
         if is_first:
-            snapshots = snapshots_db.list_snapshots(view, custom)
             parts = dict(zip(snapshots, driver_snapshots(snapshots, record).values(), strict=True))
-            source = _MemberSource(self._node.peers, id, request, list(snapshots), driver, custom)
             await Receiver(driver, source).receive(parts | {"": to_driver_volume(record)})
             return
         async with driver.mounted(to_driver_volume(record)) as path:
+            if record.is_block:
+                await source.fetch_with_disk("", Destination(path))
+                return
             receive = partial(live_sync.receive, self._node.peers, request.member, id, path, custom=custom)
             await receive(is_last=not request.ahead, in_place=updates_in_place(driver))
 
@@ -286,7 +329,9 @@ class MoveTarget:
         """Commit the move of a container whose data is on disk, and resume its processes if the move is live."""
         id = instance.id
         runner = self._containers.runner
-        if request.live:
+        if request.machine:
+            await self._live_migration(id).finish(self._waiting_machine(id, request.operation))
+        elif request.live:
             await runner.start(id, event="", stateful=True, held=True)
         with trio.CancelScope(shield=True):
             await self._commit_move(id, request)
@@ -344,11 +389,12 @@ class MoveTarget:
         storage = self._storage
         name = self._new_volume_name(id, request)
         size = root_size(expand(self._node.store.view(), id))
-        has_streams = storage.streams.supports_move(pool)
+        has_streams = storage.streams.supports_move(pool) and not request.machine
         if request.ahead:  # Streams keep the data that snapshots share, but rsync passes must be able to follow.
             has_streams = request.streams and storage.driver(pool).capabilities.subvolumes
         if not has_streams:
-            source = _MemberSource(self._node.peers, id, request, snapshots, storage.driver(pool))
+            is_vm = get_instance(self._node, id).type == VIRTUAL_MACHINE
+            source = _MemberSource(self._node.peers, id, request, snapshots, storage.driver(pool), has_disk=is_vm)
             await storage.receive_container(pool, name, snapshots, size, source, validate_trusted)
             return
         await self._fetch_streams(id, request, pool, snapshots, size)
@@ -391,15 +437,51 @@ class _MemberSource:
     snapshots: list[str]
     driver: Driver
     custom: str = ""
+    has_disk: bool = False
 
     @property
     def is_incremental(self) -> bool:
-        return self.request.incremental and not has_fixed_sizes(self.driver)
+        return self.has_disk or (self.request.incremental and not has_fixed_sizes(self.driver))
 
     async def transfer(self, stage: Stage, snapshot: str) -> None:
-        await stage.update(partial(self._fetch, snapshot))
+        is_mirrored = not snapshot and self.custom in self.request.mirrored
+        await stage.update(self._fetch_with_empty_disk if is_mirrored else partial(self._fetch, snapshot))
+
+    async def _fetch_with_empty_disk(self, destination: Destination) -> None:
+        volume = destination.volume
+        member = self.request.member
+        await live_sync.receive(self.peers, member, self.id, volume, custom=self.custom, is_last=True, no_disk=True)
+        await fsutil.remove(volume / block_volume_files.FILE)  # That of the latest snapshot.
+        await block_volume_files.grow(volume, self.request.mirrored[self.custom])
+
+    async def fetch_with_disk(self, snapshot: str, destination: Destination) -> None:
+        """Update a volume that has a disk image. rsync would send its holes, and need room for two versions."""
+        volume = destination.volume
+        member = self.request.member
+        await live_sync.receive(
+            self.peers,
+            member,
+            self.id,
+            volume,
+            snapshot=snapshot,
+            custom=self.custom,
+            is_last=True,
+            no_disk=True,
+            in_place=True,
+        )
+        if self.request.ahead and not snapshot:  # Each pass would send all of the data, so only the last one does.
+            await block_volume_files.grow(volume, 1)
+            return
+        async with _download(self.peers, member, f"{self._url(snapshot)}&disk=1") as chunks:
+            await block_volume_files.write_sparse(volume, chunks)
+
+    def _url(self, snapshot: str) -> str:
+        return f"/internal/containers/{self.id}/volume?snapshot={quote(snapshot, safe='')}&custom={self.custom}"
 
     async def _fetch(self, snapshot: str, destination: Destination) -> None:
+        if self.has_disk:
+            await self.fetch_with_disk(snapshot, destination)
+            return
         is_running = self.request.ahead and not snapshot
         is_update = self.request.incremental and snapshot != next(iter(self.snapshots), "")
         if is_running or is_update:
@@ -409,7 +491,7 @@ class _MemberSource:
             in_place = is_update and self.is_incremental and updates_in_place(self.driver)
             await receive(is_last=not is_running, snapshot=snapshot, in_place=in_place, basis=destination.basis)
             return
-        url = f"/internal/containers/{self.id}/volume?snapshot={quote(snapshot, safe='')}&custom={self.custom}"
+        url = self._url(snapshot)
         async with _download(self.peers, self.request.member, url) as chunks:  # tar fills an empty volume faster.
             await tar_transfer.receive(chunks, destination.volume)
 

@@ -58,7 +58,7 @@ def carried(view: View, instance: Expanded, target: int, *, needs_all: bool = Fa
         if others:
             names = {user.name if user.project == instance.project else "another project" for user in others}
             raise Invalid(f"The {label} cannot move: it is also attached to {', '.join(sorted(names))}. Detach it")
-        volumes_db.check_mountable(volume)
+        volumes_db.check_not_reserved(volume)
         if common_schema_version(view) < Feature.PLANNED_MOVES.level:
             raise Invalid(f"The {label} cannot move until all cluster members are upgraded")
         snapshots = (VolumeRef(one, pool, Kind.CUSTOM_SNAPSHOT, one) for one in snapshots_db.list_snapshots(view, id))

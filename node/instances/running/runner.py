@@ -25,12 +25,12 @@ from lxdnode.node.errors import NodeError, Unavailable, error_message, first_exc
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import ports, unsupported_keys, volatile
 from lxdnode.node.instances.availability.lease import LeaseHolder
-from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle, InstancePaths
+from lxdnode.node.instances.driver.handle import DevlxdHandler, HealthState, InstanceHandle, InstancePaths
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import CheckpointDriver, Drivers, InstanceDriver, StartSpec
 from lxdnode.node.instances.logs import LogBudget
 from lxdnode.node.instances.maas.registration import Registration
-from lxdnode.node.instances.records import FROZEN, RUNNING, STOPPED, Expanded, expand
+from lxdnode.node.instances.records import FROZEN, HEALTH, RUNNING, STOPPED, Expanded, expand
 from lxdnode.node.instances.running.address_conflicts import AddressGuard
 from lxdnode.node.instances.running.reattach import Reattacher
 from lxdnode.node.instances.running.status_writer import StatusWriter
@@ -143,6 +143,8 @@ class Runner:
         self.range = idmap.host_range()
         self.before_start: Callable[[Expanded], Awaitable[None]] | None = None
         """Hook that takes the `@startup` snapshot. It is injected because the snapshot code depends on the runner."""
+        self.on_configured: Callable[[InstanceHandle], None] = lambda _live: None
+        """Hook for the health checks, called when an instance has been started, reattached or updated."""
         self.addresses = AddressGuard(node, networks, self._reports, self._live)
         networks.held_addresses = self.addresses.held
         self.reattacher = Reattacher(node, self, self._reports, drivers)
@@ -282,6 +284,7 @@ class Runner:
             DriverError: The start failed. No processes are left, and the checkpoint is kept.
         """
         unsupported_keys.check_start(instance := expand(self._node.store.view(), id))
+        volatile.check_restored(instance, "start")
         self.driver(instance.type).check_host(instance)
         async with self._lease.permit(instance, is_arriving=held) as permit:
             await self._fill_volatile(id)
@@ -316,6 +319,7 @@ class Runner:
             live.held = report
         else:
             await report()
+        self.on_configured(live)
         live.paths.starting.unlink(missing_ok=True)  # The container may have exited already.
 
     def _apply_missed_changes(self, started: Expanded) -> None:
@@ -391,12 +395,15 @@ class Runner:
         The caller must be inside `update_lock`.
         """
         live = self._live.get(id)  # Read before any await: `update_lock` has not locked a container that starts later.
+        if live and live.held and live.busy:  # It is receiving its state, and must remain identical to its source.
+            return
         instance = await self._complete_nics(id) if live and live.running.alive else None
         await self._node.watermark.advance()  # Do this after reading the database, which can advance during the write.
         if live is None or instance is None or not live.running.alive:
             return
         live.restrict_devices(expand(self._node.store.view(), id).devices)
         await self.driver(live.type).update(instance, live)
+        self.on_configured(live)
         await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
         with self.addresses.changing(instance, live):
             await self._networks.prepare_nics(instance)  # Before a new NIC asks for its address.
@@ -425,6 +432,7 @@ class Runner:
 
     def _supervise(self, live: InstanceHandle) -> None:
         self._live[live.id] = live
+        live.report_state = lambda: self._reports.report(live.id, self.state(live.id))
         self.reattacher.mark_running(live.id)
         if live.bridged:
             self._networks.repairs.request_port_check()
@@ -490,9 +498,13 @@ class Runner:
         if live is None:
             await self.reattach(id)
         elif live.held:
+            was_receiving = live.busy
+            live.busy = False
             await live.running.freeze(False)
             report, live.held, live.pausing = live.held, None, False
             await report()
+            if was_receiving and self._live.get(id) is live:
+                self.update(id)  # `apply_locked` has skipped any change of its profiles.
         elif live.is_frozen and expand(self._node.store.view(), id).status.state != FROZEN:
             await live.running.freeze(False)
 
@@ -502,6 +514,9 @@ class Runner:
         If its start was interrupted, the container is incomplete and no client is waiting for it, so it is killed.
         """
         live = await self.driver(instance.type).reattach(instance, running, self._supervise)
+        self.on_configured(live)
+        if live.health and (recorded := self._node.store.view().get(HEALTH, live.id)):
+            live.health = HealthState(recorded.status, message=recorded.message)
         if running.is_start_incomplete:
             try:
                 await live.abort()

@@ -260,6 +260,9 @@ class StatusWriter:
         return InstancePaths(self._node.directory, self.name(id))
 
     async def _commit(self, id: str, report: StatusReport) -> None:
+        if report.state == STOPPED and (status := self._paths(id).exit_status()) is not None:
+            report = msgspec.structs.replace(report, changed=report.changed | {"last_state__exit_status": str(status)})
+
         def write(tx: Tx) -> None:
             container = tx.get(CONTAINERS, id)
             if container and container.phase == "created" and container.member != self._node.member:

@@ -1,10 +1,13 @@
 """Attach a client to a container's console over websockets, and access the console log (API extension `console`)."""
 
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import trio
 
+from lxdnode.drivers import console_log
 from lxdnode.drivers.errors import with_remedy
+from lxdnode.drivers.instance_type import CONTAINER
+from lxdnode.drivers.linux.inotify import DirectoryWatch
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.operation_websockets import (
     CONTROL,
@@ -18,20 +21,19 @@ from lxdnode.node.http.operation_websockets import (
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.sessions.display import PROTOCOLS, DisplaySession
 from lxdnode.node.operations.operations import Operation
+
+_OUTPUT_TIMEOUT = 10.0
+"""Seconds that a request waits for output. The next request finds an instance that has moved."""
 
 
 class ConsoleSession:
     """One client's console session with a container on this member."""
 
-    def __init__(self, runner: Runner, instance: Expanded, width: int, height: int) -> None:
+    def __init__(self, live: InstanceHandle, width: int, height: int) -> None:
         self._size = width, height
-        live = runner.live(instance.id)
-        if live is None or not live.running.alive:
-            raise Invalid("Instance is not running")
-        if live.is_frozen:
-            raise Invalid(with_remedy("Instance is frozen", 'Resume it with "lxc start" first'))
-        self._live: InstanceHandle = live
+        self._live = live
         self.sockets = OperationWebsockets(("0", CONTROL))
 
     async def run(self, _operation: Operation) -> None:
@@ -78,6 +80,22 @@ class ConsoleSession:
         await self._live.resize_console(width, height)
 
 
+def new_session(
+    runner: Runner, instance: Expanded, console_type: str, width: int, height: int
+) -> ConsoleSession | DisplaySession:
+    """Return a session with a running instance's text console or screen, or raise Invalid."""
+    if console_type not in ("", "console", *PROTOCOLS):
+        raise Invalid(f'Unknown console type "{console_type}"')
+    if console_type in PROTOCOLS and instance.type == CONTAINER:
+        raise Invalid("VGA console is only supported by virtual machines")
+    live = runner.live(instance.id)
+    if live is None or not live.running.alive:
+        raise Invalid("Instance is not running")
+    if live.is_frozen:
+        raise Invalid(with_remedy("Instance is frozen", 'Resume it with "lxc start" first'))
+    return DisplaySession(live, console_type) if console_type in PROTOCOLS else ConsoleSession(live, width, height)
+
+
 async def read_log(runner: Runner, instance: Expanded) -> bytes:
     """Return the last 128 KiB of a container's console log. The container does not need to be running.
 
@@ -88,6 +106,32 @@ async def read_log(runner: Runner, instance: Expanded) -> bytes:
         return await runner.driver(instance.type).read_console_log(instance.qualified_name)
     except FileNotFoundError:
         raise NodeError(f"{instance.qualified_name} has no console log: it never ran") from None
+
+
+async def read_output(runner: Runner, instance: Expanded, cursor: str, *, wait: bool) -> tuple[str, str]:
+    """Return the next text of the console log and its cursor (see `console_log.read_after`).
+
+    Args:
+        wait: If there is no text yet, wait for it for some seconds.
+    """
+    file = runner.paths(instance.qualified_name).console
+    text, cursor = await trio.to_thread.run_sync(console_log.read_after, file, cursor)
+    if text or not wait:
+        return text, cursor
+    watching = ExitStack()
+    try:
+        watch = watching.enter_context(DirectoryWatch(writes=True))
+        with trio.move_on_after(_OUTPUT_TIMEOUT):
+            while True:
+                watch.add([file])
+                text, cursor = await trio.to_thread.run_sync(console_log.read_after, file, cursor)
+                if text:
+                    break
+                await watch.wait()
+    finally:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(watching.close)  # The kernel takes milliseconds for this.
+    return text, cursor
 
 
 async def clear_log(runner: Runner, instance: Expanded) -> None:

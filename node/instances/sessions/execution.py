@@ -1,25 +1,22 @@
-"""Execute commands in containers (`lxc exec`), with I/O over websockets, recorded to log files or discarded.
+"""Execute commands in instances (`lxc exec`), with I/O over websockets, recorded to log files or discarded.
 
 This module handles the command's streams, environment and exit status.
 """
 
+import math
 import os
 import signal
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from io import FileIO
 from pathlib import Path
 from typing import Any
 
 import trio
 
 from lxdnode.drivers.errors import with_remedy
-from lxdnode.drivers.linux.blocking_io import close, open_files, run_blocking
-from lxdnode.drivers.linux.bulk_pipes import BULK_SIZE, enlarge
-from lxdnode.drivers.linux.pipes import HostEnd
-from lxdnode.drivers.linux.terminal import resize
+from lxdnode.drivers.linux.bulk_pipes import BULK_SIZE
 from lxdnode.node.budgets import LOGS, current_account
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.operation_websockets import (
@@ -32,7 +29,7 @@ from lxdnode.node.http.operation_websockets import (
     receive_into,
     send_from,
 )
-from lxdnode.node.instances.driver.instance import Command, ExecSpec
+from lxdnode.node.instances.driver.instance import Command, CommandStream, ExecSpec, Streams
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.operations.operations import Operation
@@ -42,6 +39,7 @@ _INVALID_ID = 2**32 - 1
 """The UID/GID value that the kernel reserves to mean "no ID"."""
 _MAX_RECORDED_BYTES = 64 * 2**20
 """Maximum number of bytes recorded per output stream."""
+_MAX_CAPTURED_BYTES = 4096
 _DRAIN_TIMEOUT = 0.5
 """Seconds to wait for a client to close stderr, which shows that it has read all of it."""
 _ERROR_BY_STATUS = {126: "Command not executable", 127: "Command not found"}
@@ -95,7 +93,6 @@ class ExecSession:
         if live.is_frozen:
             raise Invalid(with_remedy("Instance is frozen", 'Resume it with "lxc start" first'))
         self._live = live
-        self._threads = f"commands of {instance.id}"  # Separate from the threads that may block on its files.
 
     def sockets(self) -> OperationWebsockets:
         """Return the websockets that the client must connect to."""
@@ -118,23 +115,45 @@ class ExecSession:
         if status in _ERROR_BY_STATUS:
             raise NodeError(_ERROR_BY_STATUS[status])
 
+    async def run_and_capture(self, limit: float = math.inf) -> tuple[int, str]:
+        """Run the command without input. Return its exit status, and the end of its output and its errors.
+
+        It is killed if the caller is cancelled, or with NodeError if it writes more than `limit` bytes to a stream.
+        """
+        kept = bytearray()
+
+        async def keep(output: CommandStream) -> None:
+            total = 0
+            while data := await output.receive_some():
+                total += len(data)
+                if total > limit:
+                    raise NodeError(f"The command has written more than {limit} bytes")
+                kept.extend(data)
+                del kept[:-_MAX_CAPTURED_BYTES]
+
+        return await self._run_with_readers(keep, keep, kill=True), kept.decode(errors="replace")
+
+    async def _run_with_readers(self, *readers: Callable[[CommandStream], Awaitable[None]], kill: bool = False) -> int:
+        """Run the command without input, with readers for stdout and stderr. `kill` ends it if this is cancelled."""
+        async with self._live.exec(await self._spec("pipes")) as command, trio.open_nursery() as streams:
+            streams.start_soon(command.input.aclose)
+            for read, output in zip(readers, command.outputs, strict=True):
+                streams.start_soon(read, output)
+            try:
+                return await command.wait()
+            except BaseException:
+                if kill:
+                    command.signal(signal.SIGKILL)
+                raise
+
     async def _run_with_pipes(self, sockets: OperationWebsockets) -> int:
         connected = await sockets.join("0", "1", "2")
-        inside, ours = _pipes(await self._stream_owner())
-        stdin, out, err = (HostEnd(self._threads, descriptor) for descriptor in ours)
-        async with stdin, out, err:
-            with await self._attach(inside) as command:
-                async with trio.open_nursery() as helpers:
-                    helpers.start_soon(_forward_input, connected[0], stdin)
-                    helpers.start_soon(_handle_control, sockets, command, None)
-                    helpers.start_soon(_kill_on_broken_output, sockets, connected[1:], command)
-                    async with trio.open_nursery() as streams:
-                        streams.start_soon(_forward_output, out, connected[1])
-                        streams.start_soon(_forward_output, err, connected[2])
-                        status = await command.wait()
-                        out.finish()
-                        err.finish()
-                    helpers.cancel_scope.cancel()
+        async with self._live.exec(await self._spec("pipes")) as command, trio.open_nursery() as helpers:
+            helpers.start_soon(_forward_input, connected[0], command.input)
+            helpers.start_soon(_handle_control, sockets, command)
+            helpers.start_soon(_kill_on_broken_output, sockets, connected[1:], command)
+            status = await _forward_outputs(command, connected[1:])
+            helpers.cancel_scope.cancel()
         if status in _ERROR_BY_STATUS:
             # Newer lxc clients exit as soon as the operation fails, and would drop the explanation on stderr.
             with trio.move_on_after(_DRAIN_TIMEOUT):
@@ -143,78 +162,44 @@ class ExecSession:
 
     async def _run_in_terminal(self, sockets: OperationWebsockets) -> int:
         (socket,) = await sockets.join("0")
-        master, slave = await open_files(self._threads, self._open_terminal, list)
-        async with HostEnd(self._threads, master) as terminal:
-            with await self._attach((slave, slave, slave)) as command:
-                async with trio.open_nursery() as helpers:
-                    helpers.start_soon(receive_into, socket, terminal.send_all)
-                    helpers.start_soon(_handle_control, sockets, command, terminal)
-                    helpers.start_soon(_kill_on_disconnect, socket, command)
-                    async with trio.open_nursery() as streams:
-                        streams.start_soon(_forward_output, terminal, socket)
-                        status = await command.wait()
-                        terminal.finish()
-                    helpers.cancel_scope.cancel()
+        async with self._live.exec(await self._spec("terminal")) as command, trio.open_nursery() as helpers:
+            helpers.start_soon(receive_into, socket, command.input.send_all)
+            helpers.start_soon(_handle_control, sockets, command)
+            helpers.start_soon(_kill_on_disconnect, socket, command)
+            status = await _forward_outputs(command, [socket])
+            helpers.cancel_scope.cancel()
         with suppress(trio.BrokenResourceError):
             await socket.close()
         return status
 
-    async def _stream_owner(self) -> tuple[int, int]:
-        """Return the host UID and GID of the command, which must own its streams to reopen them as /dev/stdout."""
-        return await run_blocking(self._threads, self._live.host_ids, self._request.user, self._request.group)
-
-    def _open_terminal(self) -> tuple[int, int]:
-        """Open a PTY of the requested size in the container, and return (master, slave)."""
-        master, slave = self._live.open_terminal(self._request.user, self._request.group)
-        resize(master, self._request.width, self._request.height)
-        return master, slave
-
     async def _run_without_websockets(self, operation: str) -> tuple[int, dict[str, Any]]:
         """Run the command without websockets. Return its exit status and the URLs of any recorded output."""
         if not self._request.record:
-            # Unlike a pipe, /dev/null can be closed without a thread.
-            with FileIO(os.devnull, "r+") as devnull, await self._start((devnull.fileno(),) * 3) as command:
+            async with self._live.exec(await self._spec("null")) as command:
                 return await command.wait(), {}
         logs = self._runner.paths(self._instance.qualified_name).logs
         names = [f"exec_{operation}.{stream}" for stream in ("stdout", "stderr")]
         admit = partial(self._runner.log_budget.admit, self._instance.project)
         await admit(len(names) * LOGS.overhead, measure=True)
-        inside, (stdin, *outputs) = _pipes(await self._stream_owner())
-        os.close(stdin)
-        out, err = (HostEnd(self._threads, descriptor) for descriptor in outputs)
-        async with out, err:
-            with await self._attach(inside) as command:
-                async with trio.open_nursery() as streams:
-                    for output, name in zip((out, err), names, strict=True):
-                        streams.start_soon(_record, output, logs / name, admit)
-                    status = await command.wait()
-                    out.finish()
-                    err.finish()
+        status = await self._run_with_readers(*(partial(_record, path=logs / name, admit=admit) for name in names))
         urls = (
             with_project(f"{self._request.url_prefix}/{self._instance.name}/logs/{name}", self._instance.project)
             for name in names
         )
         return status, {"output": {str(number): url for number, url in enumerate(urls, 1)}}
 
-    async def _attach(self, streams: tuple[int, ...]) -> Command:
-        """Start the command with the given stdin, stdout and stderr descriptors, and close them in the daemon."""
-        try:
-            return await self._start(streams)
-        finally:
-            await close(self._threads, *set(streams))
-
-    async def _start(self, streams: tuple[int, ...]) -> Command:
-        stdin, stdout, stderr = streams
+    async def _spec(self, streams: Streams) -> ExecSpec:
         variables = await self._environment()
-        spec = ExecSpec(
+        return ExecSpec(
             command=self._request.command,
-            streams=(stdin, stdout, stderr),
+            streams=streams,
+            width=self._request.width,
+            height=self._request.height,
             environment=variables,
             directory=self._request.directory or variables.get("HOME", "/"),
             user=self._request.user,
             group=self._request.group,
         )
-        return await self._live.exec(spec)
 
     async def _environment(self) -> dict[str, str]:
         """Return the command's environment: defaults, overridden by the container's variables and then the request's.
@@ -226,29 +211,20 @@ class ExecSession:
         return {"LANG": "C.UTF-8"} | of_root | given
 
 
-def _pipes(owner: tuple[int, int]) -> tuple[tuple[int, int, int], tuple[int, int, int]]:
-    """Create a command's stdin, stdout and stderr pipes, owned by the host UID and GID in `owner`.
-
-    Returns:
-        The command's three ends, and the daemon's three ends.
-    """
-    stdin, ours = os.pipe()
-    read_out, stdout = os.pipe()
-    read_error, stderr = os.pipe()
-    for descriptor in (stdin, stdout, stderr):
-        os.fchown(descriptor, *owner)
-    if not current_account():  # The budgets of restricted clients allow for small buffers only.
-        enlarge(stdin, BULK_SIZE)
-        enlarge(stdout, BULK_SIZE)
-    return (stdin, stdout, stderr), (ours, read_out, read_error)
-
-
-async def _forward_input(socket: Socket, stdin: HostEnd) -> None:
+async def _forward_input(socket: Socket, stdin: CommandStream) -> None:
     await receive_into(socket, stdin.send_all)
     await stdin.aclose()
 
 
-async def _forward_output(output: HostEnd, socket: Socket) -> None:
+async def _forward_outputs(command: Command, sockets: Sequence[Socket]) -> int:
+    """Forward all output of a command, and return its exit status."""
+    async with trio.open_nursery() as streams:
+        for output, socket in zip(command.outputs, sockets, strict=True):
+            streams.start_soon(_forward_output, output, socket)
+        return await command.wait()
+
+
+async def _forward_output(output: CommandStream, socket: Socket) -> None:
     """Forward a command's output to a websocket. After the client disconnects, the output is discarded."""
     try:
         await send_from(output.receive_some, socket, CHUNK if current_account() else BULK_SIZE)
@@ -257,7 +233,7 @@ async def _forward_output(output: HostEnd, socket: Socket) -> None:
             continue
 
 
-async def _record(output: HostEnd, path: Path, admit: Callable[[int], Awaitable[None]]) -> None:
+async def _record(output: CommandStream, path: Path, admit: Callable[[int], Awaitable[None]]) -> None:
     """Copy a command's output to a log file.
 
     The command never gets the file descriptor, because container root could keep it and fill the host's disk.
@@ -281,7 +257,7 @@ def _append(path: Path, data: bytes) -> None:
         file.write(data)
 
 
-async def _handle_control(sockets: OperationWebsockets, command: Command, terminal: HostEnd | None) -> None:
+async def _handle_control(sockets: OperationWebsockets, command: Command) -> None:
     """Handle signal and window resize messages on the control websocket, ignoring malformed ones.
 
     The command is killed if the connection breaks, but not if the client closes it cleanly.
@@ -290,7 +266,7 @@ async def _handle_control(sockets: OperationWebsockets, command: Command, termin
     with suppress(trio.EndOfChannel):
         while True:
             with suppress(*MALFORMED_MESSAGE_ERRORS):
-                await _handle_control_message(parse_control_message(await control.receive()), command, terminal)
+                await _handle_control_message(parse_control_message(await control.receive()), command)
     if control.is_broken:
         command.signal(signal.SIGKILL)
 
@@ -309,8 +285,8 @@ async def _kill_on_disconnect(terminal: Socket, command: Command) -> None:
     command.signal(signal.SIGKILL)
 
 
-async def _handle_control_message(message: Any, command: Command, terminal: HostEnd | None) -> None:
+async def _handle_control_message(message: Any, command: Command) -> None:
     if message["command"] == "signal":
         command.signal(int(message["signal"]))
-    elif message["command"] == "window-resize" and terminal is not None:
-        await terminal.resize(int(message["args"]["width"]), int(message["args"]["height"]))
+    elif message["command"] == "window-resize":
+        await command.resize(int(message["args"]["width"]), int(message["args"]["height"]))

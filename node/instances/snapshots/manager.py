@@ -239,6 +239,10 @@ class Snapshots:
             await self._clear_intent(id)
         await self._containers.held_allocations.release(container)
 
+    async def restore_stopped(self, container: str, name: str, requestor: str) -> None:
+        """Restore a stopped container. The caller holds its lock, and must repeat this after a crash."""
+        await self._restore_volume_and_records(container, self._find(container, name), requestor, False)
+
     def _snapshots_destroyed_by_restore(self, container: str, owner: Instance, id: str) -> dict[str, str]:
         """Return the names, by ID, of the newer snapshots that restoring a snapshot would destroy.
 

@@ -166,13 +166,17 @@ class VolumeShifter:
     Methods raise DriverError or NodeError.
     """
 
-    def __init__(self, node: Node, pools: Pools, live: Mapping[str, InstanceHandle]) -> None:
+    def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
         self._pools = pools
         self._shifts = Shifter(node, volume_snapshots.SHIFTS, volumes_db.set_disk_idmap)
-        self._live = live
+        self._live: list[Mapping[str, InstanceHandle]] = []
         self._starting: list[tuple[str, str]] = []
         """(container ID, volume ID) for each volume that a container is about to use."""
+
+    def track(self, live: Mapping[str, InstanceHandle]) -> None:
+        """Count the instances in a driver's table of handles as users of their volumes."""
+        self._live.append(live)
 
     @asynccontextmanager
     async def shifted_for(
@@ -189,7 +193,7 @@ class VolumeShifter:
             for id in sorted(self._volumes(expand(self._node.store.view(), container).project, disks)):
                 async with self._node.locks.hold_named(f"owners:{id}", "use"):
                     volume, path = self._find(id)
-                    volumes_db.check_mountable(volume)
+                    volumes_db.check_not_reserved(volume)
                     is_mapped = (
                         idmap and volume.is_mapped and await trio.to_thread.run_sync(supports_idmapped_mount, path)
                     )
@@ -213,7 +217,7 @@ class VolumeShifter:
             instance_id: view.get(CONTAINERS, instance_id) for instance_id, volume in self._starting if volume == id
         }
         names = {instance_id: record.qualified_name for instance_id, record in starting.items() if record}
-        for live in self._live.values():
+        for live in (live for handles in self._live for live in handles.values()):
             disks = (device.entry for device in live.attached_devices.values())
             if id in self._volumes(split_qualified(live.running.name)[0], disks):
                 names[live.id] = live.running.name
@@ -244,7 +248,7 @@ class VolumeShifter:
         is_shared = self._pools.driver(volumes_db.locate(self._node.store.view(), id)[0]).is_shared
         if holder is Action.MOVE_TO_POOL or (holder is Action.MOVE and not is_shared):  # Writes could miss the copy.
             raise DriverError(f'Storage volume "{volume.name}" is being moved: try again when the move has finished')
-        if is_true(volume.config.get(UNMAPPED)):
+        if volume.is_block or is_true(volume.config.get(UNMAPPED)):
             return
         if is_same(_volume_idmap(volume), wanted) and id not in self._shifts.unfinished_ids():
             return

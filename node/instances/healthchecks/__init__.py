@@ -1,0 +1,1 @@
+"""Health checks of running instances, by command, TCP or HTTP."""

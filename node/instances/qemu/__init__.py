@@ -1,0 +1,1 @@
+"""The instance driver for virtual machines."""

@@ -1,0 +1,123 @@
+"""The runtime state of a virtual machine on this member."""
+
+from collections.abc import Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.config import is_false
+from lxdnode.drivers.device_parts import Nic
+from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.container_stats import Stats
+from lxdnode.drivers.linux.usage import Usage
+from lxdnode.drivers.qemu import console, hardware
+from lxdnode.drivers.qemu.machine import Machine
+from lxdnode.drivers.qemu.usage import read_disks, read_stats, read_usage
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances.driver.attached_devices import AttachedDevice
+from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths, ProbeAddresses
+from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec
+from lxdnode.node.instances.qemu import settings
+from lxdnode.node.instances.qemu.guest import addresses, commands, reports
+from lxdnode.node.instances.qemu.guest.guest import Guest
+from lxdnode.node.instances.records import Devices, Expanded
+
+
+class VmPaths(InstancePaths):
+    """The logs and runtime files of a virtual machine."""
+
+    def __init__(self, directory: Path, name: str) -> None:
+        super().__init__(directory, name)
+        self.machine = self.devices / "qemu"
+        self.qemu_log = self.logs / "qemu.log"
+
+
+class VmHandle(InstanceHandle):
+    """A running virtual machine. `InstanceHandle` documents the methods.
+
+    Attributes:
+        tasks: Cancels the tasks that serve the guest.
+    """
+
+    def __init__(
+        self, machine: Machine, guest: Guest, instance: Expanded, paths: VmPaths, attached: dict[str, AttachedDevice]
+    ) -> None:
+        super().__init__(machine, instance, paths, attached)
+        self.machine = machine
+        self.layout = machine.layout
+        self.guest = guest
+        guest.monitor = machine.monitor
+        self.console = console.SerialConsole(machine, paths.console)
+        self.tasks = trio.CancelScope()
+
+    @property
+    def disks(self) -> dict[str, str]:
+        """The block nodes of the writable disks, by device name."""
+        return {name: hardware.device_id(name) for name in self.layout.writable}
+
+    def restrict_devices(self, devices: Devices) -> None:
+        """Do nothing, because QEMU can open no device by itself."""
+
+    @property
+    def _nics(self) -> dict[str, Nic]:
+        devices = self.attached_devices.copy()  # Worker threads call this.
+        return {name: part for name, device in devices.items() for part in device.parts if isinstance(part, Nic)}
+
+    def usage(self) -> Usage:
+        return read_usage(self.machine.process, self._nics)
+
+    async def complete_usage(self, measured: Usage) -> Usage:
+        if not self.machine.frozen:
+            with suppress(NodeError, DriverError):
+                return await reports.usage(self.guest.agent, measured)
+        for interface in measured.interfaces:
+            if nic := self._nics.get(interface.name):
+                interface.addresses = await addresses.leased(self.guest.node, self.id, interface.name, nic)
+        return measured
+
+    def stats(self, mount_points: Iterable[str]) -> Stats:
+        return read_stats(self.machine.process, self._nics, settings.memory(self.applied))
+
+    async def complete_stats(self, measured: Stats) -> Stats:
+        if not self.machine.frozen and not is_false(self.applied.get("security.agent.metrics")):
+            with suppress(NodeError, DriverError):
+                return await reports.stats(self.guest.agent)
+        return replace(measured, disks=await read_disks(self.machine.monitor, self.attached_devices))
+
+    def host_ids(self, user: int, group: int) -> tuple[int, int]:
+        raise DriverError("The users of a virtual machine have no IDs on the host")
+
+    async def charge_memory(self, pid: int) -> None:
+        raise DriverError("No process of the host can use a virtual machine's memory")
+
+    async def environment(self, config: Mapping[str, str], requested: Mapping[str, str]) -> dict[str, str]:
+        prefix = "environment."
+        configured = {key.removeprefix(prefix): value for key, value in config.items() if key.startswith(prefix)}
+        return configured | dict(requested)  # The agent adds PATH.
+
+    def exec(self, spec: ExecSpec) -> AbstractAsyncContextManager[Command]:
+        return commands.run(self.guest.agent, spec)
+
+    async def probe_addresses(self) -> ProbeAddresses:
+        return {
+            leased.address: partial(addresses.open_socket, nic, leased)
+            for name, nic in self._nics.items()
+            for leased in await addresses.leased(self.guest.node, self.id, name, nic)
+        }
+
+    def attach_console(self) -> AbstractAsyncContextManager[Console]:
+        return self.console.attach()
+
+    async def resize_console(self, width: int, height: int) -> None:
+        """Do nothing, because a serial port has no size."""
+
+    async def announce_disk_size(self, size: int) -> None:
+        for name in [name for name, device in self.attached_devices.items() if is_root(device.entry)]:
+            await hardware.grow_disk(self.machine, name, size)
+
+    async def connect_display(self, protocol: str) -> trio.abc.Stream:
+        return await console.connect_display(self.machine, protocol)

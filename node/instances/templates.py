@@ -1,0 +1,23 @@
+"""The inputs of an instance's image templates."""
+
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.images import metadata
+from lxdnode.node.instances.records import Expanded
+
+
+def triggers(instance: Expanded) -> list[str]:
+    """Return the triggers of the next start: any in `volatile.apply_template`, and `start`."""
+    pending = instance.status.volatile.get("volatile.apply_template")
+    return [*([pending] if pending else []), "start"]
+
+
+def context(instance: Expanded) -> metadata.Context:
+    """Return the data that templates can use."""
+    properties = {
+        "name": instance.name,
+        "type": instance.type,
+        "architecture": instance.container.architecture,
+        "privileged": str(is_true(instance.config.get("security.privileged"))).lower(),
+        "ephemeral": str(instance.container.ephemeral).lower(),
+    }
+    return metadata.Context(properties, instance.config, instance.devices)

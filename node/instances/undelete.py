@@ -1,0 +1,264 @@
+"""Restore instances and custom volumes from the trash. `projects/trash.py` says why that survives a crash."""
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from functools import partial
+
+import msgspec
+
+from lxdnode.drivers.devices.disk import renamed_source, volume_name
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NotFound
+from lxdnode.node.instances import db, snapshot_db, validation
+from lxdnode.node.instances.intents import check_name_unused
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.maas.registration import Registration
+from lxdnode.node.instances.records import KIND, READY_KEY, SNAPSHOTS, STATUS, Devices, Status, apply_profiles, expand
+from lxdnode.node.locks import Action
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.projects import restrictions, trash
+from lxdnode.node.projects.records import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
+from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.store.tables import Tx, View
+
+_DROPPED_KEYS = ("volatile.last_state.power", READY_KEY)
+
+
+@dataclass(frozen=True)
+class Request:
+    """What to restore.
+
+    Attributes:
+        id: ID of the trash entry.
+        name: The new name, or "" for the old one.
+        may_edit: Returns whether the client may restore the attached volumes that are in a project's trash.
+        without_config: The instance's own keys that are left out, like its devices and profiles in the next two.
+    """
+
+    project: str
+    id: str
+    name: str
+    requestor: str
+    may_edit: Callable[[str], bool]
+    without_config: Collection[str] = ()
+    without_devices: Collection[str] = ()
+    without_profiles: Collection[str] = ()
+
+
+@dataclass
+class Result:
+    """What a restore does.
+
+    Attributes:
+        name: The name of the restored object.
+        volumes: The names of the attached volumes that are restored with an instance, by ID.
+        warnings: What the user should know before starting an instance.
+    """
+
+    name: str
+    volumes: dict[str, str] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
+
+
+class Undelete:
+    """Restores trash entries on this member. Methods raise NodeError, or DriverError if a host operation fails."""
+
+    def __init__(self, node: Node, storage: Storage, lifecycle: Lifecycle, maas: Registration) -> None:
+        self._node = node
+        self._storage = storage
+        self._lifecycle = lifecycle
+        self._maas = maas
+
+    async def check(self, request: Request) -> Result:
+        """Try a restore on the database without committing it, and return what it would do."""
+        await self._node.wait_until_ready()
+        results: list[Result] = []
+        await self._node.store.dry_run_pure(lambda tx: results.append(self._plan(tx, request)))
+        return results[-1]
+
+    async def restore(self, request: Request, operation: str) -> Result:
+        """Restore an entry. The deleted volumes of an instance come first, and stay restored if the instance fails."""
+        result = await self.check(request)
+        view = self._node.store.view()
+        restore_volume = self._storage.volumes.restore_from_trash
+        if trash.get(view, request.project, request.id)[0].type == "volume":
+            await restore_volume(request.project, request.id, request.name, request.requestor)
+            return result
+        for id in result.volumes:
+            await restore_volume(effective_project(view, request.project, VOLUMES_FEATURE), id, "", request.requestor)
+        await self._restore_instance(request, operation)
+        return result
+
+    def _plan(self, tx: Tx, request: Request) -> Result:
+        """Write all pending records of a restore."""
+        entry, contents = trash.get(tx, request.project, request.id)
+        result = Result(request.name or entry.name)
+        try:
+            if entry.type == "instance":
+                self._plan_volumes(tx, request, contents, result)
+                self._reserve(tx, request, "")
+            elif request.without_config or request.without_devices or request.without_profiles:
+                raise Invalid("Keys, devices and profiles can be left out only when an instance is restored")
+            else:
+                self._storage.volumes.reserve_from_trash(tx, request.project, request.id, request.name)
+        except AlreadyExists as error:
+            if entry.type == "instance" and tx.peek.find(KIND, result.name, request.project) is None:
+                raise
+            raise AlreadyExists(
+                f'Cannot restore {entry.type} "{entry.name}": the name "{result.name}" is in use. Choose another name'
+            ) from error
+        return result
+
+    def _plan_volumes(self, tx: Tx, request: Request, contents: trash.Contents, result: Result) -> None:
+        """Reserve the volumes that were deleted after an instance, where their names are still free."""
+        project = effective_project(tx, request.project, VOLUMES_FEATURE)
+        for device, id in contents.volumes.items():
+            if device in request.without_devices or id in result.volumes or _volume_name(tx, id, project):
+                continue
+            try:
+                entry = trash.get(tx, project, id)[0]
+            except NotFound:
+                result.warnings.append(f'The volume that device "{device}" attached no longer exists')
+                continue
+            pool = trash.pool_name(tx, entry)
+            is_shared = self._storage.shared.is_shared(pool)
+            namesakes = volumes_db.ids_by_member(tx.peek, entry.pool, project, entry.name)
+            subject = f'The volume that device "{device}" attached is still in the trash'
+            if not request.may_edit(project) or not (is_shared or entry.member == self._node.member):
+                result.warnings.append(f'{subject} of project "{project}"')
+            elif namesakes and (is_shared or self._node.member in namesakes):
+                result.warnings.append(f'{subject}, and the device now attaches another volume named "{entry.name}"')
+            else:
+                self._storage.volumes.reserve_from_trash(tx, project, id, "")
+                result.volumes[id] = entry.name
+
+    def _reserve(self, tx: Tx, request: Request, operation: str) -> trash.Entry:
+        """Write the pending record of an instance, with all the checks of a new one."""
+        project, id = request.project, request.id
+        entry, contents = trash.begin_restore(tx, project, id, self._node.member)
+        saved, status = contents.instance, contents.status or Status()
+        assert saved is not None, "the entry is that of an instance"
+        _check_known("key", request.without_config, saved.config)
+        _check_known("device", request.without_devices, saved.devices)
+        _check_known("profile", request.without_profiles, contents.profiles)
+        if reason := restrictions.outside_groups(tx, project, self._node.member):
+            raise Forbidden(f'Cannot restore instance "{entry.name}": its cluster member {reason}')
+        if tx.peek.raw_records(SNAPSHOTS.name, id):
+            restrictions.check_action(tx, project, restrictions.SNAPSHOTS)
+        profiles = _profiles(tx, request, saved.profiles, contents.profiles)
+        records = [profile for _id, profile in validation.find_profiles_for_create(tx, project, profiles)]
+        devices = {name: device for name, device in saved.devices.items() if name not in request.without_devices}
+        devices = _with_current_volumes(tx, project, devices, contents)
+        devices = snapshot_db.with_root_pool(devices, apply_profiles(records, {}, devices)[1], saved.pool)
+        dropped = {*request.without_config, *_DROPPED_KEYS}
+        config = {key: value for key, value in (saved.config | status.volatile).items() if key not in dropped}
+        name = request.name or saved.name
+        spec = db.InstanceSpec(
+            name=name,
+            project=project,
+            type=saved.type,
+            architecture=saved.architecture,
+            description=saved.description,
+            config=config,
+            devices=devices,
+            profiles=profiles,
+            volume=saved.volume,
+            volume_description=saved.volume_description,
+            trigger=config.get("volatile.apply_template", "" if name == saved.name else "rename"),
+            created_at=saved.created_at,
+            source_config=(config, saved.devices),
+            is_adopted=True,
+            is_restored=True,
+            overlay_addresses=contents.overlay_addresses,
+        )
+        db.reserve(tx, id, spec, self._lifecycle.host, operation)
+        kept = {"last_used_at": status.last_used_at, "stateful": status.stateful}
+        tx.put(STATUS, id, msgspec.structs.replace(expand(tx, id).status, **kept))
+        return entry
+
+    async def _restore_instance(self, request: Request, operation: str) -> None:
+        node, id = self._node, request.id
+        root_volumes = self._lifecycle.root_volumes
+        async with node.locks.hold(id, Action.CREATE), Rollback() as undo:
+            entry = trash.get(node.store.view(), request.project, id)[0]
+            await self._storage.volumes.trash.check_exists(id, entry)
+            description = f"restore container {entry.name} from the trash"
+            commit = partial(node.store.transact, requestor=request.requestor, request=description, pure=True)
+            entry = await commit(partial(self._reserve, request=request, operation=operation), waits=True)
+            instance = expand(node.store.view(), id)
+            pool, name = instance.container.pool, instance.qualified_name
+
+            async def roll_back() -> None:  # If this fails, the name stays reserved for the data that may have it.
+                await root_volumes.remove_all(id, instance.container)
+                await self._lifecycle.delete_records(id)
+
+            def confirm(tx: Tx) -> None:
+                db.mark_created(tx, id)
+                trash.finish_restore(tx, id, instance.name)
+
+            undo.add("move the container back to the trash", roll_back)
+            async with self._maas.changing(None, instance):
+                self._storage.disk_limit(pool, request.project).check_pool()
+                check_name_unused(node.local_state, id, pool, name)
+                await root_volumes.remove_stale_logs(name)
+                await self._storage.volumes.trash.move_out(id, entry, name)
+                self._storage.link_all(pool, name)
+                await root_volumes.resize(id)  # Its profiles may give it another size now.
+                ids = {snapshot.name: key for key, snapshot in node.store.view().all(SNAPSHOTS, id)}
+                for batch in snapshot_db.batches_to_add(one for _key, one in node.store.view().all(SNAPSHOTS, id)):
+                    if batch:
+                        await commit(partial(_register_snapshots, id=id, keys=[ids[one.name] for one in batch]))
+                await commit(confirm, undo=undo)
+        await node.watermark.advance()
+
+
+def _register_snapshots(tx: Tx, id: str, keys: list[str]) -> None:
+    for key in keys:
+        snapshot_db.add(tx, id, snapshot_db.get(tx, id, key), key)
+
+
+def _check_known(noun: str, given: Collection[str], known: Collection[str]) -> None:
+    if unknown := sorted(set(given).difference(known)):
+        raise Invalid(f'Cannot leave out the {noun} "{unknown[0]}": the instance had no such {noun} of its own')
+
+
+def _profiles(view: View, request: Request, ids: list[str], names: list[str]) -> list[str]:
+    """Return the current names of an instance's profiles. A deleted one is replaced by a new one with its name."""
+    owner = effective_project(view, request.project, PROFILES_FEATURE)
+    current = []
+    for id, name in zip(ids, names, strict=False):
+        profile = view.get(PROFILES, id)
+        if name in request.without_profiles:
+            continue
+        if profile and profile.project == owner:
+            current.append(profile.name)
+        elif validation.profile_ids(view, request.project, [name]):
+            current.append(name)
+        else:
+            raise Invalid(
+                f'Cannot restore the instance: its profile "{name}" has been deleted. Create it again, or leave it out '
+                f"with --without-profile {name}"
+            )
+    return list(dict.fromkeys(current))
+
+
+def _volume_name(view: View, id: str, project: str) -> str:
+    """Return the name that a volume has now in a project, or "" if it is not there."""
+    try:
+        volume = volumes_db.locate(view, id)[1]
+    except NotFound:
+        return ""
+    return volume.name if volume.project == project and volume.phase != "deleting" else ""
+
+
+def _with_current_volumes(view: View, project: str, devices: Devices, contents: trash.Contents) -> Devices:
+    """Return an instance's devices with the current names of their volumes, which may have been renamed."""
+    owner = effective_project(view, project, VOLUMES_FEATURE)
+    names = {device: _volume_name(view, id, owner) for device, id in contents.volumes.items() if device in devices}
+    return devices | {
+        device: devices[device] | {"source": renamed_source(devices[device], name)}
+        for device, name in names.items()
+        if name and name != volume_name(devices[device])
+    }

@@ -1,0 +1,1 @@
+"""Updates of application containers to the current image of their tag."""

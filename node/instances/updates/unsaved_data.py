@@ -1,0 +1,48 @@
+"""Find data that an application keeps in its root file system, below one of its image's `VOLUME` paths."""
+
+from collections.abc import Iterable
+from pathlib import Path, PurePosixPath
+
+from lxdnode.drivers.config import is_false, is_true
+from lxdnode.drivers.linux.files import Root
+from lxdnode.node.instances.records import Devices
+
+_MAX_DIRECTORIES = 10_000
+"""A tree with more directories counts as data."""
+
+
+def first_unsaved(root: Root, volumes: Iterable[str], devices: Devices) -> str:
+    """Return the first of `volumes` with a file that is on no disk device, or "". Blocks, and may raise OSError.
+
+    Args:
+        root: The root file system without the container's mounts.
+    """
+    disks = (device for device in devices.values() if device.get("type") == "disk")
+    certain = (disk for disk in disks if not is_false(disk.get("required")) and not is_true(disk.get("optional")))
+    safe = {_resolve(root, disk.get("path", "/")) for disk in certain} - {PurePosixPath("/")}
+    for volume in sorted(volumes):
+        path = _resolve(root, volume)
+        if path and safe.isdisjoint(path.parents) and _has_files(root, path, safe):
+            return volume
+        safe.add(path)  # An image can list one large tree under thousands of names.
+    return ""
+
+
+def _resolve(root: Root, path: str) -> PurePosixPath | None:
+    """Return a path without symlinks, or None if it does not exist."""
+    try:
+        with root.open_path("/") as top, root.open_path(path) as target:
+            on_host = PurePosixPath(Path(f"/proc/self/fd/{target}").readlink())
+            return "/" / on_host.relative_to(Path(f"/proc/self/fd/{top}").readlink())
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+
+
+def _has_files(root: Root, top: PurePosixPath, safe: set[PurePosixPath | None]) -> bool:
+    paths = [top]
+    for path in paths:
+        if path not in safe:
+            if len(paths) > _MAX_DIRECTORIES or root.status(str(path)).type != "directory":
+                return True
+            paths.extend(path / name for name in root.list(str(path)))
+    return False
