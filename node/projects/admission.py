@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 
 from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.errors import Forbidden, Invalid
 from lxdnode.node.images.records import IMAGES
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Config, Devices, Expanded, apply_profiles, expand
@@ -21,6 +22,7 @@ from lxdnode.node.projects import (
     network_restrictions,
     record_budget,
     restrictions,
+    trash,
 )
 from lxdnode.node.projects.records import (
     ALLOCATION_LOCKS,
@@ -37,6 +39,7 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
 
 _LIMIT_ERRORS = {
     "limits.containers": 'Reached maximum number of instances of type "container"',
+    "limits.virtual-machines": 'Reached maximum number of instances of type "virtual-machine"',
     "limits.instances": "Reached maximum number of instances",
     "limits.networks": "Reached maximum number of networks",
 }
@@ -50,11 +53,12 @@ def check_transaction(tx: Tx) -> None:
         Forbidden: A written object violates a restriction, or makes its project exceed a limit.
         Invalid: A project's new limits or restrictions conflict with its contents.
     """
-    _Admission(tx).check()
+    grown = _Admission(tx).check()
     if not tx.is_mandatory:
         addresses.check_transaction(tx)
         external_addresses.check_transaction(tx)
-        record_budget.check_transaction(tx)
+        grown += record_budget.check_transaction(tx)
+    trash.make_room(tx, grown)
 
 
 def has_policy(view: View, name: str) -> bool:
@@ -94,7 +98,8 @@ class _Admission:
         """The change of the allocated amounts, by project and limit."""
         self._new_image_bytes = Counter[str]()
 
-    def check(self) -> None:
+    def check(self) -> list[str]:
+        """Check the transaction, and return the projects whose allocations grow."""
         written: dict[str, list[tuple[str, str]]] = defaultdict(list)
         for table_name, group, id in self._tx.written_keys:
             written[table_name].append((group, id))
@@ -115,6 +120,7 @@ class _Admission:
                 check(group, id)
         for name in sorted({*self._requests, *self._new_image_bytes}):
             self._check_totals(name)
+        return [name for name, amounts in self._requests.items() if +amounts]
 
     def _governed(self, name: str) -> Project | None:
         """Return the project with this name if it has limits or restrictions."""
@@ -148,7 +154,7 @@ class _Admission:
         if old and _settings(old) == _settings(new) and old.container.pool == record.pool:
             return
         restrictions.check_pool(project, f'container "{new.name}"', record.pool)
-        self._restrict_container(project, f'container "{new.name}"', *_settings(new))
+        self._restrict_container(project, f'container "{new.name}"', record.type, *_settings(new))
         self._allocate_container(project, id, limits.of_container(old) if old else [], limits.of_container(new))
 
     def _check_snapshot(self, container: str, id: str) -> None:
@@ -161,7 +167,7 @@ class _Admission:
             return
         profiles = [profile for profile_id in snapshot.profiles if (profile := self._tx.get(PROFILES, profile_id))]
         config, devices = apply_profiles(profiles, _without_volatile(snapshot.config), snapshot.devices)
-        self._restrict_container(project, f'snapshot "{owner.name}/{snapshot.name}"', config, devices)
+        self._restrict_container(project, f'snapshot "{owner.name}/{snapshot.name}"', owner.type, config, devices)
         if snapshot.phase != "pending":  # It may be the stage of a refresh. Others are checked when they are reserved.
             restrictions.check_action(self._tx, project.name, restrictions.SNAPSHOTS)
 
@@ -174,6 +180,8 @@ class _Admission:
             self._restrict_volume(
                 project, f'custom volume "{new.name}"', pool_id, old.config if old else {}, new.config
             )
+            if old is None or old.config != new.config:
+                restrictions.check_volume_schedule(project, new.name, new.config)
             pool = record.name if (record := self._tx.get(POOLS, pool_id)) else ""
             if old is None:
                 restrictions.check_pool(project, f'custom volume "{new.name}"', pool)
@@ -222,10 +230,13 @@ class _Admission:
         for _id, profile in view.in_project(PROFILES, project.name):
             self._restrict_profile(project, profile)
         for id, container in view.in_project(CONTAINERS, project.name):
-            self._restrict_container(project, f'container "{container.name}"', *_settings(expand(view, id)))
+            self._restrict_container(
+                project, f'container "{container.name}"', container.type, *_settings(expand(view, id))
+            )
             restrictions.check_pool(project, f'container "{container.name}"', container.pool)
         for pool, volume in custom_volumes(view, project.name):
             restrictions.check_pool(project, f'custom volume "{volume.name}"', pool.name)
+            restrictions.check_volume_schedule(project, volume.name, volume.config)
         for _id, network in view.in_project(NETWORKS, project.name):
             network_restrictions.check_network(view, project, network)
         for allocation in limits.of_project(view, project.name):
@@ -244,10 +255,11 @@ class _Admission:
             for root in filter(is_root, profile.devices.values()):
                 restrictions.check_pool(project, subject, root.get("pool", ""))
 
-    def _restrict_container(self, project: Project, subject: str, config: Config, devices: Devices) -> None:
+    def _restrict_container(self, project: Project, subject: str, type: str, config: Config, devices: Devices) -> None:
         if restrictions.is_restricted(project):
             restrictions.check_config(project, subject, config)
-            restrictions.check_isolation(project, subject, config)
+            if type == CONTAINER:
+                restrictions.check_isolation(project, subject, config)
             restrictions.check_devices(self._tx, project, subject, devices)
 
     def _restrict_volume(self, project: Project, subject: str, pool_id: str, old: Config, new: Config) -> None:

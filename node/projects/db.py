@@ -11,7 +11,7 @@ from lxdnode.drivers.config import InvalidKey, split_list, without_empty
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.node import budgets
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, error_context
-from lxdnode.node.images.records import IMAGES, image_group
+from lxdnode.node.images.records import IMAGES, REGISTRIES, image_group
 from lxdnode.node.instances.records import CONTAINERS, PLACEMENT_GROUPS
 from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP
 from lxdnode.node.networks.records import ACLS, NETWORKS
@@ -32,6 +32,7 @@ from lxdnode.node.projects.records import (
     project_id,
     with_project,
 )
+from lxdnode.node.settings.keys import TRASH_RETENTION
 from lxdnode.node.storage.records import POOLS, custom_volume_url, custom_volumes
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.schema_version import Feature, require_schema_version
@@ -151,7 +152,7 @@ def used_by(view: View, name: str) -> list[str]:
     paths += [f"/1.0/profiles/{quote(profile, safe='')}" for profile in _names(view, PROFILES.kind, name)]
     paths += [f"/1.0/placement-groups/{group}" for group in _names(view, PLACEMENT_GROUPS.kind, name)]
     paths += [f"/1.0/images/{id}" for id, image in view.all(IMAGES, image_group(name)) if image.phase == "created"]
-    for collection, kind in (("networks", NETWORKS.kind), ("network-acls", ACLS.kind)):
+    for collection, kind in (("networks", NETWORKS.kind), ("network-acls", ACLS.kind), ("registries", REGISTRIES.kind)):
         paths += [f"/1.0/{collection}/{quote(one, safe='')}" for one in _names(view, kind, name)]
     volumes = sorted(custom_volume_url(view, pool, volume) for pool, volume in custom_volumes(view, name))
     return [with_project(path, name) for path in paths] + volumes
@@ -183,6 +184,8 @@ def _check_schema_version(tx: Tx, project: Project) -> None:
         require_schema_version(tx, Feature.PROJECT_NETWORKS)
     if restrictions.SPOOFING in project.config:
         require_schema_version(tx, Feature.REQUIRED_FILTERS)
+    if TRASH_RETENTION in project.config:
+        require_schema_version(tx, Feature.TRASH)
 
 
 def _check_cluster_groups(tx: Tx, project: Project) -> None:

@@ -8,7 +8,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 from lxdnode.drivers.config import Key, Table, boolean, one_of, only_for, size, split_list, uint32
 from lxdnode.node.budgets import LOGS, RECORDS
 from lxdnode.node.projects.records import IMAGES_FEATURE, NETWORKS_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
-from lxdnode.node.settings.keys import SERVER_KEYS
+from lxdnode.node.settings.keys import SERVER_KEYS, TRASH_RETENTION
 
 FEATURES = (IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE)
 """The `features.*` keys that are enabled in a new project, unless the request sets them."""
@@ -18,11 +18,13 @@ RESTRICTED_NETWORKS = 10
 
 _SERVER_OVERRIDES = {
     "backups.compression_algorithm": "projects_compression",
+    "backups.schedule": "",
     "images.auto_update_cached": "projects_images_auto_update",
     "images.auto_update_interval": "projects_images_auto_update",
     "images.compression_algorithm": "projects_compression",
     "images.default_architecture": "images_default_architecture",
     "images.remote_cache_expiry": "projects_images_remote_cache_expiry",
+    TRASH_RETENTION: "",
 }
 """The server keys that a project can override, and the API extensions that introduced this."""
 
@@ -135,9 +137,13 @@ PROJECT_KEYS = Table(
             extension="projects_limits",
             doc="Maximum sum of the containers' `limits.processes`",
         ),
-        Key("limits.virtual-machines", uint32, extension="projects_limits", doc="For virtual machines only"),
+        Key("limits.virtual-machines", uint32, extension="projects_limits", doc="Maximum number of virtual machines"),
         Key("restricted", boolean, "false", extension="projects_restrictions", doc="Enforce the `restricted.*` keys"),
-        _restriction("backups", "Exports of containers", extension="projects_restricted_backups_and_snapshots"),
+        _restriction(
+            "backups",
+            "Exports, and starting or scheduling off-site backups",
+            extension="projects_restricted_backups_and_snapshots",
+        ),
         Key(
             "restricted.cluster.groups",
             extension="clustering_groups",
@@ -196,7 +202,7 @@ PROJECT_KEYS = Table(
             extension="projects_restricted_storage_pool_access",
             doc="Comma-separated storage pools that the project can see and use; if unset, all",
         ),
-        _restriction("virtual-machines.lowlevel", "Keys such as `raw.qemu`, which have no effect on containers"),
+        _restriction("virtual-machines.lowlevel", "`raw.qemu` and `limits.memory.hugepages`"),
         Key("user.*", doc="Free-form user data"),
     ],
     invalid='Invalid project configuration key "{key}" value: {error}',

@@ -5,10 +5,12 @@ Limits apply to configured values, not to consumption. Objects count while they 
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from lxdnode.drivers.config import format_size, parse_integer, parse_size
 from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances.records import CONTAINERS, Config, Expanded, expand
@@ -92,13 +94,19 @@ def format_amount(limit: str, amount: int) -> str:
 
 def of_container(instance: Expanded) -> list[Allocation]:
     """Return what a container allocates from each limit."""
-    owner = f'container "{instance.name}"'
+    is_vm = instance.type == VIRTUAL_MACHINE
+    owner = f'{"virtual machine" if is_vm else "container"} "{instance.name}"'
     root = next(filter(is_root, instance.devices.values()), {})
+    size = root.get("size", "")
+    with suppress(ValueError):
+        if is_vm and parse_size(size):
+            size = str(parse_size(size) + parse_size(root.get("size.state", "")))
+    skipped = (DISK, "limits.processes") if is_vm else (DISK,)
     return [
-        Allocation(owner, "limits.containers"),
+        Allocation(owner, "limits.virtual-machines" if is_vm else "limits.containers"),
         Allocation(owner, "limits.instances"),
-        *_of_disk(owner, instance.container.pool, 'root disk "size"', root.get("size", "")),
-        *(_of_key(owner, limit, instance.config) for limit in _SUMS if limit != DISK),
+        *_of_disk(owner, instance.container.pool, 'root disk "size"', size),
+        *(_of_key(owner, limit, instance.config) for limit in _SUMS if limit not in skipped),
     ]
 
 
@@ -153,7 +161,9 @@ def usage(view: View, project: str) -> dict[str, int]:
     alike: dict[object, list[str]] = {}
     for id, container in view.in_project(CONTAINERS, project):
         own = tuple(container.config.get(key) for key in (*_SUMS, _ENFORCE))
-        alike.setdefault((own, repr(container.devices), id in held and id, *container.profiles), []).append(id)
+        alike.setdefault(
+            (container.type, own, repr(container.devices), id in held and id, *container.profiles), []
+        ).append(id)
     for ids in alike.values():  # Each creation in a project with limits comes here, and expanding is the costly part.
         for allocation in with_held(of_container(expand(view, ids[0])), held.get(ids[0], {})):
             totals[allocation.limit] += len(ids) * (allocation.amount or 0)

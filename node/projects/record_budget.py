@@ -7,7 +7,7 @@ from typing import Any
 from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.node.budgets import RECORDS, Budget
 from lxdnode.node.errors import Forbidden
-from lxdnode.node.images.records import ALIASES, IMAGES, image_group
+from lxdnode.node.images.records import ALIASES, IMAGES, REGISTRIES, image_group
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, PLACEMENT_GROUPS, SNAPSHOTS, STATUS
 from lxdnode.node.networks.external.records import LOAD_BALANCERS
 from lxdnode.node.networks.records import ACLS, FORWARDS, NETWORKS
@@ -22,7 +22,7 @@ _COUNTED: tuple[Table[Any], ...] = (
     *(NETWORKS, ACLS, FORWARDS, LOAD_BALANCERS),
     *(CONTAINERS, SNAPSHOTS, BACKUPS, PLACEMENT_GROUPS),
     *(VOLUMES, VOLUME_SNAPSHOTS, VOLUME_BACKUPS),
-    *(PROFILES, IMAGES, ALIASES),
+    *(PROFILES, IMAGES, ALIASES, REGISTRIES),
 )
 _TABLES = {table.name: table for table in _COUNTED}
 _UNLOCKED_GROWTH = 16 << 10
@@ -47,16 +47,17 @@ def exceeded(name: str, budget: Budget, limit: int, needed: int) -> Forbidden:
 
 def usage(view: View, project: str) -> int:
     """Return the bytes that a project's records count."""
-    return sum(map(_cost, _records(view, project)))
+    return sum(map(cost, _records(view, project)))
 
 
-def _cost(record: RawRecord | None) -> int:
+def cost(record: RawRecord | None) -> int:
+    """Return the bytes that one record counts."""
     return 0 if record is None else (len(record.value) // RECORDS.overhead + 1) * RECORDS.overhead
 
 
 def _records(view: View, project: str) -> Iterator[RawRecord | None]:
     yield from view.raw_records(IMAGES.name, image_group(project)).values()
-    for table in (NETWORKS, ACLS, PROFILES, ALIASES, PLACEMENT_GROUPS, CONTAINERS):
+    for table in (NETWORKS, ACLS, PROFILES, ALIASES, REGISTRIES, PLACEMENT_GROUPS, CONTAINERS):
         for _name, entry in view.all(NAMES, names_group(table.kind, project)):
             yield view.raw_record(table.name, "", entry.id)
             if table is CONTAINERS:
@@ -74,18 +75,23 @@ def _children(view: View, id: str, *tables: Table[Any]) -> Iterator[RawRecord]:
     return (record for table in tables for record in view.raw_records(table.name, id).values())
 
 
-def check_transaction(tx: Tx) -> None:
+def check_transaction(tx: Tx) -> list[str]:
     """Raise Forbidden if a transaction enlarges a project's records beyond its limit.
 
     Deletions, state changes, moves and failovers always pass.
+
+    Returns:
+        The projects whose records grow.
     """
-    for project, growth in _growth(tx).items():
-        if growth <= 0 or (limit := limit_of(tx.peek, project, RECORDS)) is None:
+    grown = +_growth(tx)
+    for project, growth in grown.items():
+        if (limit := limit_of(tx.peek, project, RECORDS)) is None:
             continue
         if (needed := usage(tx.peek, project) + growth) > limit:
             raise exceeded(project, RECORDS, limit, needed)
         if growth > _UNLOCKED_GROWTH:
             tx.put(ALLOCATION_LOCKS, str(project_id(tx, project)), Marker())
+    return list(grown)
 
 
 def _growth(tx: Tx) -> Counter[str]:
@@ -100,7 +106,7 @@ def _growth(tx: Tx) -> Counter[str]:
         new = after.get(table, id, group)
         if table is CONTAINERS and old and new:
             if old.project != new.project:
-                growth[new.project] += sum(map(_cost, _children(before, id, SNAPSHOTS, BACKUPS)))
+                growth[new.project] += sum(map(cost, _children(before, id, SNAPSHOTS, BACKUPS)))
             elif old.member != new.member or "moving" in (old.phase, new.phase):
                 return Counter()
         if (
@@ -116,7 +122,7 @@ def _growth(tx: Tx) -> Counter[str]:
         for view, record, sign in ((before, old, -1), (after, new, 1)):
             if record and (project := _owner(after, table, group, record)):
                 parts = (name, STATUS.name) if table is CONTAINERS else (name,)
-                growth[project] += sign * sum(_cost(view.raw_record(part, group, id)) for part in parts)
+                growth[project] += sign * sum(cost(view.raw_record(part, group, id)) for part in parts)
     return growth
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lxdnode.drivers.config import Key, Table, is_false, is_true, parse_integer, split_list
-from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.devices.disk import GENERATED_SOURCES, is_root, is_tmpfs
 from lxdnode.drivers.devices.nic.keys import ACL_KEYS, expand_network
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
@@ -17,6 +17,7 @@ from lxdnode.drivers.linux.idmap import parse_raw
 from lxdnode.drivers.linux.limits import HARMLESS_RLIMITS
 from lxdnode.drivers.network import acl
 from lxdnode.drivers.storage.keys import without_unsafe_options
+from lxdnode.drivers.storage.snapshot_keys import is_never
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.members.records import settings_of
@@ -35,11 +36,13 @@ _PRIVILEGE, _INTERCEPTION = "restricted.containers.privilege", "restricted.conta
 _NIC, _NETWORKS = "restricted.devices.nic", "restricted.networks.access"
 _DISK, _DISK_PATHS = "restricted.devices.disk", "restricted.devices.disk.paths"
 MOUNT_OPTIONS = "block.mount_options"
+BACKUP_SCHEDULE = "backups.schedule"
 _ISOLATED = "security.idmap.isolated"
 SPOOFING = "restricted.devices.nic.spoofing"
 POOL_ACCESS = "restricted.storage-pools.access"
 CLUSTER_GROUPS = "restricted.cluster.groups"
 BACKUPS, SNAPSHOTS, TARGET = "restricted.backups", "restricted.snapshots", "restricted.cluster.target"
+_MIN_PROBE_INTERVAL = 5
 _MIN_REPLICATION_INTERVAL = 60
 _MAX_AUTOSTART_DELAY = 30
 """Seconds for which a container may delay the autostart of other projects' containers. A slow start can do the same."""
@@ -151,6 +154,14 @@ def _is_short_interval(project: Project, value: str) -> bool:
     return not value.isdecimal() or int(value) < _MIN_REPLICATION_INTERVAL
 
 
+def _probes_too_often(project: Project, value: str) -> bool:
+    return value.isdecimal() and int(value) < _MIN_PROBE_INTERVAL
+
+
+def _is_scheduled(project: Project, value: str) -> bool:
+    return bool(value) and not is_never(value)
+
+
 def _maps_other_ids(project: Project, value: str) -> bool:
     """Return whether `raw.idmap` maps host IDs outside `restricted.idmap.uid` and `restricted.idmap.gid`."""
     try:
@@ -182,6 +193,7 @@ KEY_RULES = {
         limits.cpu limits.cpu.allowance limits.cpu.priority limits.disk.priority limits.memory limits.memory.enforce
         limits.memory.swap limits.memory.swap.priority limits.network.priority limits.processes
         limits.hugepages.64KB limits.hugepages.1MB limits.hugepages.2MB limits.hugepages.1GB
+        boot.autorestart oci.cwd oci.dns.domain oci.dns.nameservers oci.dns.search oci.entrypoint oci.gid oci.uid
         nvidia.driver.capabilities nvidia.require.cuda nvidia.require.driver
         linux.sysctl.net.* linux.sysctl.fs.mqueue.* linux.sysctl.kernel.domainname linux.sysctl.kernel.msgmax
         linux.sysctl.kernel.msgmnb linux.sysctl.kernel.msgmni linux.sysctl.kernel.sem
@@ -190,6 +202,9 @@ KEY_RULES = {
         migration.incremental.memory migration.incremental.memory.goal migration.incremental.memory.iterations
         security.devlxd security.idmap.isolated security.protection.delete security.protection.shift
         security.syscalls.deny_compat security.syscalls.blacklist_compat
+        healthcheck healthcheck.command healthcheck.http healthcheck.tcp healthcheck.failure_count
+        healthcheck.start_period healthcheck.timeout updates.discard_data updates.rollback_volumes
+        backups.test.command backups.test.schedule backups.test.timeout
         snapshots.expiry snapshots.pattern snapshots.schedule snapshots.schedule.stopped
         agent.nic_config boot.debug_edk2 migration.stateful security.agent.metrics security.csm security.secureboot
         security.sev security.sev.*
@@ -200,11 +215,12 @@ KEY_RULES = {
         _KeyRule(),
         """
         volatile.apply_quota volatile.apply_template volatile.base_image volatile.cloud-init.instance-id
-        volatile.evacuate.origin volatile.idmap.current
+        volatile.evacuate.origin volatile.idmap.current volatile.uuid.generation volatile.unfinished_restore
         volatile.apply_nvram volatile.vsock_id volatile.*.apply_quota volatile.*.ceph_rbd volatile.*.driver
         volatile.*.uuid volatile.*.last_state.created volatile.*.last_state.mtu volatile.*.last_state.vf.id
         volatile.*.last_state.vf.parent volatile.*.last_state.vf.spoofcheck volatile.*.last_state.vf.vlan
         volatile.idmap.base volatile.idmap.next volatile.last_state.idmap volatile.last_state.power
+        volatile.container.oci volatile.last_state.exit_status
         volatile.last_state.ready volatile.uuid volatile.*.host_name volatile.*.hwaddr volatile.*.name
         """,
     ),
@@ -234,11 +250,12 @@ KEY_RULES = {
     **_declare(
         _KeyRule(LOWLEVEL, _if_true),
         """
-        boot.autorestart security.delegate_bpf security.devlxd.management.volumes security.protection.start
+        security.delegate_bpf security.devlxd.management.volumes security.protection.start
         security.syscalls.intercept.mount.shift security.syscalls.intercept.sysinfo
         """,
     ),
     **_declare(_KeyRule(), "limits.cpu.pin_strategy ubuntu_pro.guest_attach"),
+    BACKUP_SCHEDULE: _KeyRule(BACKUPS, _is_scheduled, "Scheduling backups is forbidden"),
     "boot.autostart.delay": _KeyRule(
         LOWLEVEL, _is_long_delay, f"Delays of more than {_MAX_AUTOSTART_DELAY} seconds are forbidden"
     ),
@@ -246,6 +263,10 @@ KEY_RULES = {
         LOWLEVEL, _is_short_interval, f"Intervals of less than {_MIN_REPLICATION_INTERVAL} seconds are forbidden"
     ),
     "cluster.failover.standby": _KeyRule(TARGET, reason="Choosing cluster members is forbidden"),
+    "healthcheck.interval": _KeyRule(
+        LOWLEVEL, _probes_too_often, f"Intervals of less than {_MIN_PROBE_INTERVAL} seconds are forbidden"
+    ),
+    "updates.schedule": _KeyRule(SNAPSHOTS, _is_scheduled, "Updates take snapshots, which are forbidden"),
     "raw.idmap": _KeyRule(LOWLEVEL, _maps_other_ids),
     "security.nesting": _KeyRule("restricted.containers.nesting", _if_true, "Container nesting is forbidden"),
     "security.privileged": _KeyRule(_PRIVILEGE, _if_true, "Privileged containers are forbidden"),
@@ -282,6 +303,12 @@ def check_isolation(project: Project, subject: str, expanded_config: Mapping[str
             f'Non-isolated containers are forbidden {_cite(project, _PRIVILEGE)}: set "{_ISOLATED}" to true on '
             f'{subject} of project "{project.name}", or in its profile'
         )
+
+
+def check_volume_schedule(project: Project, name: str, config: Mapping[str, str]) -> None:
+    """Raise Forbidden if a restricted project may not use the `backups.schedule` of the custom volume `name`."""
+    if is_restricted(project):
+        check_config(project, f'custom volume "{name}"', {BACKUP_SCHEDULE: config.get(BACKUP_SCHEDULE, "")})
 
 
 def check_mount_options(project: Project, subject: str, options: str) -> None:
@@ -364,13 +391,15 @@ def _check_nic(view: View, project: Project, device: Device) -> None:
 
 def _check_disk(view: View, project: Project, disk: Device) -> None:
     mode = _setting(project, _DISK)
-    if is_root(disk):
+    if is_root(disk) or disk.get("source") in GENERATED_SOURCES:
         return
     if mode == "block":
         raise _Violation("Disk devices are forbidden", _DISK)
     if disk.get("pool"):
         if not allows_pool(project, disk["pool"]):
             raise _Violation("Storage pool not allowed in project", POOL_ACCESS)
+        return
+    if is_tmpfs(disk):  # Container root could mount one too.
         return
     if mode == "managed":
         raise _Violation("Attaching disks not backed by a pool is forbidden", _DISK)
@@ -408,18 +437,20 @@ def _all_or_nothing(device_type: str, label: str) -> _DeviceRule:
 _NIC_KEYS = """
     boot.priority hwaddr ipv4.address ipv6.address limits.egress limits.ingress limits.max mtu name network nictype
     parent security.ipv4_filtering security.ipv6_filtering security.mac_filtering security.port_isolation
+    ipv4.gateway ipv6.gateway
 """
 _NIC_HOST_KEYS = """
     host_name maas.subnet.ipv4 maas.subnet.ipv6 mode vlan vlan.tagged
-    ipv4.gateway ipv4.host_address ipv4.host_table ipv4.neighbor_probe ipv4.routes
-    ipv6.gateway ipv6.host_address ipv6.host_table ipv6.neighbor_probe ipv6.routes
+    ipv4.host_address ipv4.host_table ipv4.neighbor_probe ipv4.routes
+    ipv6.host_address ipv6.host_table ipv6.neighbor_probe ipv6.routes
 """
 _DISK_KEYS = """
     boot.priority io.bus io.cache limits.max limits.read limits.write optional path pool propagation readonly recursive
-    required size size.state source
+    required size size.state source initial.gid initial.mode initial.uid
 """
 DEVICE_RULES = {
     "none": None,
+    "tpm": None,
     "disk": _DeviceRule(_DISK, _check_disk, frozenset(_DISK_KEYS.split()), frozenset({"raw.mount.options", "shift"})),
     # Firewalls trust interfaces by name, routes divert the host's traffic, and a VLAN or a MAAS subnet is outside the
     # managed network.

@@ -68,9 +68,13 @@ class BackupRecords(Generic[B]):
         if self.has(view, owner, name):
             raise self.name_in_use(f"{record.name}/{name}")
 
+    def check_allowed(self, view: View, owner: str) -> None:
+        """Raise NodeError unless an owner can be backed up now, and its project allows backups."""
+        restrictions.check_action(view, self.get_owner(view, owner).project, restrictions.BACKUPS)
+
     def reserve(self, tx: Tx, owner: str, id: str, backup: B) -> None:
         """Insert a backup record in the `pending` phase, if the owner's project allows backups."""
-        restrictions.check_action(tx, self.get_owner(tx, owner).project, restrictions.BACKUPS)
+        self.check_allowed(tx, owner)
         self.check_name_available(tx, owner, backup.name)
         tx.put(self.table, id, msgspec.structs.replace(backup, phase="pending"), owner)
 

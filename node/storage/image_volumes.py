@@ -3,8 +3,10 @@
 from collections.abc import Iterable
 from functools import partial
 
+from lxdnode.drivers.images import vm_images
 from lxdnode.drivers.images.unpack import unpack
 from lxdnode.drivers.storage.base import ImageContent, Kind, Volume
+from lxdnode.drivers.storage.block_volume_files import capacity_for
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES
@@ -35,6 +37,10 @@ class ImageVolumes:
         The image is first fetched from another member if necessary.
         """
         files = await self._images.ensure_local(fingerprint)
+        if size := image_db.find_in_any_project(self._node.store.view(), fingerprint).disk_size:
+            return ImageContent(
+                fingerprint, partial(vm_images.unpack, files.image, rootfs=files.rootfs), capacity_for(size)
+            )
         return ImageContent(fingerprint, partial(unpack, files.image, rootfs=files.rootfs))
 
     async def ensure(self, pool: str, fingerprint: str) -> Volume:

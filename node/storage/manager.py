@@ -20,7 +20,7 @@ from lxdnode.node.instances.records import Instance
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import name_of
 from lxdnode.node.migration.session import Sink
-from lxdnode.node.projects import limits
+from lxdnode.node.projects import limits, trash
 from lxdnode.node.projects.records import qualify, split_qualified
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
@@ -193,6 +193,8 @@ class Storage(Pools):
         for id, volume in view.all(VOLUMES, pool_id):
             if is_shared or volume.member == local_member:
                 known.update(volumes_db.with_snapshots(view, id, volume))
+        async for trashed in Sliced(trash.volumes_in_pool(view, pool_id, None if is_shared else local_member)):
+            known.add(trashed)
         return known
 
     async def orphan_paths(self, view: View) -> list[str]:

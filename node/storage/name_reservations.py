@@ -10,6 +10,7 @@ import msgspec
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import AlreadyExists, NodeError
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.projects import trash
 from lxdnode.node.storage.records import VOLUMES, Pool, Volume, name_index
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Tx, View, names_group
 
@@ -29,6 +30,8 @@ def register(tx: Tx, pool: tuple[str, Pool], id: str, volume: Volume, conflict_m
     is_shared = volume.kind == "custom" and registry.find(record.driver).is_shared
     members = {volume.member, *(map(int, tx.raw_records(MEMBERS.name, "")) if is_shared else ())}
     path = volume.prefix + volume.name
+    if trash.is_stored_name(tx, path):
+        raise AlreadyExists(conflict_message)
     project, alike = (DEFAULT_PROJECT, path) if volume.prefix else volume.name.partition("_")[::2]
     for member in sorted(members):
         kind = name_index(pool_id, msgspec.structs.replace(volume, member=member))

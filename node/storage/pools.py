@@ -4,8 +4,8 @@ Also maintains the symlinks from the state directory to container volumes, and h
 that all kinds of volumes share.
 """
 
-from collections.abc import Iterable
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from lxdnode.drivers.storage.registry import find
 from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.db import check_not_witness
+from lxdnode.node.projects import trash
 from lxdnode.node.state import Node
 from lxdnode.node.storage import recovery_files
 from lxdnode.node.storage.disk_limits import DiskLimit
@@ -42,6 +43,8 @@ class Pools(ResourceReconciler[Pool]):
         """Cached drivers by pool name. One container creation needs the driver several times, and its paths are slow to
         build.
         """
+        self._users: dict[trio.CancelScope, tuple[str, trio.Event]] = {}
+        """For each block in `using`, the pool's name and an event that is set at its end."""
 
     async def ensure_on_host(self, record: Pool) -> dict[str, str]:
         member = self._node.member
@@ -63,7 +66,30 @@ class Pools(ResourceReconciler[Pool]):
             await trio.to_thread.run_sync(recovery_files.convert_lxd_layout, pool.mount_point, record)
         return NOUN.keys.member_keys(config)
 
+    @contextmanager
+    def using(self, name: str, work: str) -> Iterator[None]:
+        """Have a pool's deletion interrupt and await the block, which uses temporary volumes that have no record.
+
+        Args:
+            work: Begins the error message, such as "The backup".
+
+        Raises:
+            NodeError: The pool is being deleted.
+        """
+        with trio.CancelScope() as scope:
+            self._users[scope] = (name, trio.Event())
+            try:
+                yield
+            finally:
+                self._users.pop(scope)[1].set()
+        if scope.cancelled_caught:
+            raise NodeError(f'{work} was interrupted by the deletion of storage pool "{name}"')
+
     async def remove_from_host(self, record: Pool) -> None:
+        for scope, (name, ended) in list(self._users.items()):
+            if name == record.name:
+                scope.cancel()
+                await ended.wait()
         # Keep the data under a pool that was never created. A shared pool is deleted only once, for the whole cluster.
         pool = self.driver_of(record)
         async with self.mount_lock(record.name):
@@ -75,7 +101,7 @@ class Pools(ResourceReconciler[Pool]):
         self._drivers.pop(record.name, None)
 
     async def _has_orphans(self, record: Pool) -> bool:
-        """Return whether a pool that is being deleted still has volumes on disk, so its data must be kept."""
+        """Empty the trash in a pool that is being deleted, and return whether volumes remain, which must be kept."""
         pool = self.driver_of(record)
         # No record has ever vouched for the contents of a recovered pool, and some volumes may have failed to mount.
         is_recovered = is_true(pool.config.get(RECOVER))
@@ -89,12 +115,20 @@ class Pools(ResourceReconciler[Pool]):
                 logger.warning(
                     "deleting storage pool without checking for orphaned volumes", pool=record.name, error=str(error)
                 )
+        if pool.is_mounted:
+            await self._delete_trash(record, pool)
         volumes = await pool.list_local_volumes() or (await pool.volumes() if is_recovered else [])
         if orphans := [str(volume) for volume in volumes]:
             logger.warning(
                 "keeping storage pool data on disk: it has orphaned volumes", pool=record.name, volumes=orphans
             )
         return bool(orphans)
+
+    async def _delete_trash(self, record: Pool, driver: Driver) -> None:
+        """Delete this member's trashed volumes from a mounted pool. A new pool may already have its name."""
+        view = self._node.store.view()
+        for id in (id for id, pool in view.all(POOLS) if (pool.name, pool.phase) == (record.name, record.phase)):
+            await driver.delete_volumes(list(trash.volumes_in_pool(view, id, self._node.member)))
 
     def mount_lock(self, name: str) -> AbstractAsyncContextManager[None]:
         """Prevent a pool from being mounted or unmounted during the block.

@@ -9,6 +9,7 @@ from typing import Literal
 from urllib.parse import quote, urlencode
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.storage import keys, registry
 from lxdnode.drivers.storage.base import ContentType, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
@@ -18,7 +19,7 @@ from lxdnode.node.projects.records import qualify
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Record, Table, View, names_group
 
 VolumeKind = Literal["custom", "image", "container"]
-"""Volume type as named in the API."""
+"""Volume type. `container` stands for the root volume of any instance: see `Volume.api_type`."""
 VolumePhase = Literal["pending", "created", "deleting"]
 
 
@@ -57,8 +58,13 @@ class Volume(Record, frozen=True):
 
     @property
     def is_block(self) -> bool:
-        """Whether this is a block volume."""
-        return self.content_type == "block"
+        """Whether this is a block or ISO volume."""
+        return self.content_type != "filesystem"
+
+    @property
+    def api_type(self) -> str:
+        """The volume's type as named in the API."""
+        return VIRTUAL_MACHINE if self.kind == "container" and self.is_block else self.kind
 
     def keys_of(self, driver: str) -> str:
         """Return which set of configuration keys applies to this volume.

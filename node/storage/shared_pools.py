@@ -4,7 +4,7 @@ One member creates and deletes the backing store. Each member activates only the
 it, and the driver ensures that no other member has them active.
 """
 
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -92,13 +92,17 @@ class SharedPools:
         if await self._is_unused(pool.name, config):
             await find(pool.driver)(self._node.directory, pool.name, config).delete()
 
-    async def remove(self, pool: Pool) -> None:
+    async def remove(self, pool: Pool, trashed: Sequence[HostVolume]) -> None:
         """Delete a shared pool's backing store after all members have released the pool.
 
         It is kept if another pool now has the same name or backing store. A partitioned member can learn late that its
         deletion was committed.
+
+        Args:
+            trashed: The volumes that the trash had in the pool, which are deleted first.
         """
         if find(pool.driver).is_shared and await self._is_unused(pool.name, pool.config):
+            await self._pools.driver_of(pool).delete_volumes(trashed)
             await self._pools.driver_of(pool).delete()
 
     async def _is_unused(self, name: str, config: Mapping[str, str]) -> bool:

@@ -112,7 +112,7 @@ class Receiver:
         if self.source.is_incremental:
             await self.run_pass(stage, snapshot)
             return
-        async with _scratch_volume(driver, volume) as scratch:
+        async with scratch_volume(driver, volume) as scratch:
             await self._set_quota(scratch, snapshot)
             await self.source.transfer(_EmptyStage(driver, scratch, volume), snapshot)
             changes = LocalSource(driver, {snapshot: scratch}, in_place=updates_in_place(driver))
@@ -254,11 +254,11 @@ def size_of(volume: Volume) -> int:
 
 
 @asynccontextmanager
-async def _scratch_volume(driver: Driver, like: Volume) -> AsyncIterator[Volume]:
+async def scratch_volume(driver: Driver, like: Volume) -> AsyncIterator[Volume]:
     """Yield an empty temporary volume. As an image volume, it is never listed as an orphan."""
     scratch = Volume(Kind.IMAGE, f"{_OWN_SCRATCH}{uuid.uuid4().hex}", like.config)
-    await driver.create_volume(scratch)
     try:
+        await driver.create_volume(scratch)
         async with driver.mounted(scratch) as path:
             await trio.Path(path).chmod(0o711)  # The mode is passed on, and a container's tarball does not set it.
         yield scratch

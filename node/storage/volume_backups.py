@@ -28,6 +28,7 @@ from lxdnode.node.migration.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.state import Node
 from lxdnode.node.storage import backup_db, snapshots_db, volume_backup_format, volumes_db
+from lxdnode.node.storage.direct_backup import check_streamable
 from lxdnode.node.storage.optimized_transfer import OptimizedTransfer
 from lxdnode.node.storage.records import (
     POOLS,
@@ -77,33 +78,64 @@ class VolumeBackups:
         """
         id = str(uuid.uuid4())
         async with self._snapshots.locked(volume_id, Action.BACKUP) as (driver, volume), Rollback() as undo:
-            compressor = compressor or self._node.settings.in_project(volume.project, "backups.compression_algorithm")
+            compressor = self._compressor(volume, compressor)
             transact = partial(self._node.store.transact, requestor=requestor, request=f"back up volume {volume.name}")
             await transact(lambda tx: backup_db.volumes.reserve(tx, volume_id, id, backup))
             undo.add("delete the backup", self._remove, volume_id, id)
-            view = self._node.store.view()
-            snapshots = {} if backup.volume_only else snapshots_db.list_snapshots(view, volume_id)
-            pool = view.get_by_name(POOLS, driver.pool)[1]
-            is_optimized = backup.optimized_storage and bool(driver.stream_format)
-            index = await compute(volume_backup_format.encode, pool, volume, snapshots.values(), is_optimized)
-            parts = {snapshot.name: to_driver_snapshot(snapshot_id) for snapshot_id, snapshot in snapshots.items()}
-            self.path(id).parent.mkdir(mode=0o700, exist_ok=True)
-            if is_optimized:
-                stage = self._stage(id)
-                parts[""] = to_driver_volume(volume)
-                with interruptible():
-                    streams = await self._streams.save_volumes(driver.pool, parts, stage)
-                    await archive.pack_streams(self.path(id), stage, streams, {archive.INDEX: index}, compressor, key)
-                await fsutil.remove(stage)
-            else:
-                async with self._stable_copy(volume_id, driver, volume, requestor) as files, AsyncExitStack() as stack:
-                    parts[""] = files
-                    opened = driver.disk if volume.is_block else driver.mounted
-                    paths = {name: await stack.enter_async_context(opened(part)) for name, part in parts.items()}
-                    with interruptible():
-                        await archive.pack_volume(self.path(id), paths, index, compressor, is_block=volume.is_block)
+            stage = self._stage(id)
+            await self._write(volume_id, (driver, volume), backup, self.path(id), stage, compressor, key, requestor)
             point_of_no_return()
             await transact(lambda tx: backup_db.volumes.update(tx, volume_id, id, phase="created"), undo=undo)
+
+    async def stream(
+        self, volume_id: str, backup: VolumeBackup, compressor: str, key: bytes, requestor: str, pipe: int
+    ) -> None:
+        """Like `create`, but write the tarball to a pipe, and record nothing."""
+        # The next daemon deletes the hidden files in this directory.
+        stage = self.path("").with_name(f".streams-{uuid.uuid4()}")
+        async with self._snapshots.locked(volume_id, Action.BACKUP) as locked, Rollback() as undo:
+            compressor = self._compressor(locked[1], compressor)
+            check_streamable(compressor)
+            backup_db.volumes.check_allowed(self._node.store.view(), volume_id)
+            undo.add("remove the staged streams", fsutil.remove, stage)
+            await self._write(volume_id, locked, backup, pipe, stage, compressor, key, requestor)
+            point_of_no_return()
+
+    def _compressor(self, volume: Volume, requested: str) -> str:
+        return requested or self._node.settings.in_project(volume.project, "backups.compression_algorithm")
+
+    async def _write(
+        self,
+        volume_id: str,
+        locked: tuple[Driver, Volume],
+        backup: VolumeBackup,
+        target: archive.Target,
+        stage: Path,
+        compressor: str,
+        key: bytes,
+        requestor: str,
+    ) -> None:
+        driver, volume = locked
+        view = self._node.store.view()
+        snapshots = {} if backup.volume_only else snapshots_db.list_snapshots(view, volume_id)
+        pool = view.get_by_name(POOLS, driver.pool)[1]
+        is_optimized = backup.optimized_storage and bool(driver.stream_format)
+        index = await compute(volume_backup_format.encode, pool, volume, snapshots.values(), is_optimized)
+        parts = {snapshot.name: to_driver_snapshot(snapshot_id) for snapshot_id, snapshot in snapshots.items()}
+        stage.parent.mkdir(mode=0o700, exist_ok=True)
+        if is_optimized:
+            parts[""] = to_driver_volume(volume)
+            with interruptible():
+                streams = await self._streams.save_volumes(driver.pool, parts, stage)
+                await archive.pack_streams(target, stage, streams, {archive.INDEX: index}, compressor, key)
+            await fsutil.remove(stage)
+        else:
+            async with self._stable_copy(volume_id, driver, volume, requestor) as files, AsyncExitStack() as stack:
+                parts[""] = files
+                opened = driver.disk if volume.is_block else driver.mounted
+                paths = {name: await stack.enter_async_context(opened(part)) for name, part in parts.items()}
+                with interruptible():
+                    await archive.pack_volume(target, paths, index, compressor, is_block=volume.is_block)
 
     @asynccontextmanager
     async def _stable_copy(self, id: str, driver: Driver, volume: Volume, requestor: str) -> AsyncIterator[HostVolume]:
@@ -111,7 +143,7 @@ class VolumeBackups:
         if not driver.capabilities.optimized_images:
             yield to_driver_volume(volume)
             return
-        copy = to_driver_snapshot(str(uuid.uuid4()), volume.config)
+        copy = to_driver_snapshot(str(uuid.uuid4()), volume.config, volume.content_type)
         async with Rollback() as undo:
             undo.add("delete the temporary snapshot", self._snapshots.delete_incomplete, id)
             await self._snapshots.reserve(id, {copy.name: VolumeSnapshot(name="")}, requestor)

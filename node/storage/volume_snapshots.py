@@ -24,6 +24,7 @@ from lxdnode.node.errors import NodeError, NotFound, TooLarge
 from lxdnode.node.instances.availability.records import is_volume_handed_over
 from lxdnode.node.local_state import LocalState, StateKind, log_recovery_errors
 from lxdnode.node.locks import Action
+from lxdnode.node.projects import trash
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volumes_db
 from lxdnode.node.storage.pools import Pools, apply_size
@@ -256,9 +257,10 @@ class VolumeSnapshots:
         await self._remove(id, lambda snapshot: snapshot.phase != "created")
 
     async def remove_all(self, id: str) -> None:
-        """Delete all snapshots of a volume that is being deleted. The caller must hold its lock."""
+        """Delete a volume's snapshots, except those that go to the trash with it. The caller must hold its lock."""
         await self._node.local_state.delete(_RESTORES, id)
-        await self._remove(id, lambda snapshot: True)
+        is_kept = trash.keeping(self._node.store.view(), id) is not None
+        await self._remove(id, lambda snapshot: not is_kept or snapshot.phase != "created")
 
     def _needed_for_restore(self, id: str) -> set[str]:
         """Return the IDs of the snapshots that a volume's unfinished restore depends on."""

@@ -2,21 +2,28 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
+import trio
 
 from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.devices.disk import volume_name
+from lxdnode.drivers.images import disks
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import keys
+from lxdnode.drivers.storage import fsutil, initial_owner, keys
 from lxdnode.drivers.storage.base import Driver, ImageContent, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.errors import NodeError, NotFound, Unavailable
+from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
 from lxdnode.node.local_state import StateKind, log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import find_member
+from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.projects import limits, restrictions, trash
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
 from lxdnode.node.storage import name_reservations, volumes_db
@@ -24,12 +31,15 @@ from lxdnode.node.storage.pools import Pools, apply_size, recover_volume_rename
 from lxdnode.node.storage.records import (
     POOLS,
     VOLUME_BACKUPS,
+    VOLUME_SNAPSHOTS,
     VOLUMES,
     Volume,
     name_index,
     to_driver_volume,
     volume_backup_path,
+    volume_prefix,
 )
+from lxdnode.node.storage.trash_volumes import TrashVolumes
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 from lxdnode.node.store.tables import Tx
 
@@ -58,6 +68,7 @@ class Volumes:
         self._node = node
         self._pools = pools
         self.snapshots = VolumeSnapshots(node, pools)
+        self.trash = TrashVolumes(node, pools)
 
     async def create(self, pool: str, volume: Volume, requestor: str) -> None:
         """Create an empty custom volume.
@@ -65,16 +76,47 @@ class Volumes:
         Raises:
             NodeError: The request is invalid. Messages match LXD's.
         """
+        if volume.content_type == "iso":
+            raise Invalid('An ISO volume cannot be empty. Use "lxc storage volume import POOL FILE NAME"')
         driver = self._pools.driver(pool)
         has_own_mapping = volume.is_block or volume.config.keys() & {keys.SHIFTED, keys.UNMAPPED}
         inherited = keys.SNAPSHOT_KEYS if has_own_mapping else keys.CUSTOM_ONLY
         defaults = {key: value for key in inherited if (value := driver.config.get(f"volume.{key}"))}
-        if driver.capabilities.quotas or volume.is_block:
+        if volume.is_block and (size := driver.config.get("volume.size")):
+            defaults["size"] = size
+        elif driver.capabilities.quotas:
             defaults |= keys.default_size(driver.name, driver.config)
         volume = msgspec.structs.replace(volume, config=defaults | volume.config)
-        await self.create_with(
-            pool, volume, requestor, lambda driver, _id: driver.create_volume(to_driver_volume(volume))
+        target = to_driver_volume(volume)
+
+        async def make(driver: Driver, _id: str) -> None:
+            path = await driver.create_volume(target)
+            if any(map(volume.config.get, initial_owner.INITIAL_KEYS)):
+                async with Rollback() as undo:
+                    undo.add(f"delete {target}", driver.delete_volume, target)
+                    await trio.to_thread.run_sync(initial_owner.apply, path, volume.config)
+                    await fsutil.sync(path)
+
+        await self.create_with(pool, volume, requestor, make)
+
+    async def import_disk(self, pool: str, volume: Volume, image: disks.DiskImage, requestor: str) -> None:
+        """Create an ISO volume from an ISO image, or a block volume from a disk image, with that image's size."""
+        is_iso = image.format == disks.ISO
+        volume = msgspec.structs.replace(
+            volume, content_type="iso" if is_iso else "block", config={"size": str(image.size)}
         )
+        target = to_driver_volume(volume)
+
+        async def make(driver: Driver, _id: str) -> None:
+            path = await driver.create_volume(target)
+            async with Rollback() as undo:
+                undo.add(f"delete {target}", driver.delete_volume, target)
+                with interruptible():
+                    await (driver.copy_disk(target, image.path) if is_iso else disks.convert(image, path))
+                await fsutil.sync(path)
+                point_of_no_return()
+
+        await self.create_with(pool, volume, requestor, make)
 
     async def unpack(self, pool: str, image: ImageContent, requestor: str) -> None:
         """Create an image volume by unpacking an image.
@@ -85,7 +127,8 @@ class Volumes:
 
         async def make(driver: Driver, _id: str) -> None:
             await driver.delete_volume(to_driver_volume(volume))
-            await driver.create_volume(to_driver_volume(volume), image=image)
+            config = {"size": str(image.size)} if image.size else {}
+            await driver.create_volume(replace(to_driver_volume(volume), config=config), image=image)
 
         view = self._node.store.view()
         if left := view.find(name_index(view.get_by_name(POOLS, pool)[0], volume), volume.name):
@@ -257,20 +300,86 @@ class Volumes:
         """Return whether an image's volume exists in a pool on this host."""
         return await self._pools.driver(pool).has_volume(HostVolume(Kind.IMAGE, fingerprint))
 
-    async def delete(self, pool: str, id: str, requestor: str) -> None:
-        """Delete an unused volume on this member."""
-        driver = self._pools.driver(pool)
+    async def delete(self, pool: str, id: str, requestor: str, *, to_trash: bool = False) -> None:
+        """Delete an unused volume on this member.
+
+        Args:
+            to_trash: Keep a custom volume in the trash, if its project has a retention period.
+        """
+        self._pools.driver(pool)  # Fail before the volume is marked if its pool is unavailable.
+        if to_trash:
+            await self.trash.wait_for_deletions(volumes_db.locate(self._node.store.view(), id)[1].project)
         request = f"delete volume {self._name(self._node.store.view().get_by_name(POOLS, pool)[0], id)}"
         async with self._node.locks.hold(id, Action.DELETE):
 
             def mark_deleting(tx: Tx) -> tuple[str, Volume]:
                 pool_record = tx.get_by_name(POOLS, pool)
+                volume = volumes_db.get(tx, pool_record[0], id)
+                if to_trash and volume.kind == "custom":
+                    trash.add(tx, id, volume, pool, limits.of_volume(pool, volume), requestor)
                 volumes_db.mark_deleting(tx, pool_record, id)
                 return pool_record[0], volumes_db.get(tx, pool_record[0], id)
 
             pool_id, volume = await self._transact(requestor, request, mark_deleting)
-            await driver.delete_volume(to_driver_volume(volume))
-            await self._delete_snapshots_and_record(pool_id, id, requestor)
+            await self._remove(pool_id, pool, id, volume, requestor)
+
+    async def _remove(self, pool_id: str, pool: str, id: str, volume: Volume, requestor: str) -> None:
+        """Delete the data of a locked volume, or move it to its trash entry, and then delete its records."""
+        if entry := trash.keeping(self._node.store.view(), id):
+            await self.trash.move_in(id, entry, to_driver_volume(volume).name)
+        else:
+            await self._pools.driver(pool).delete_volume(to_driver_volume(volume))
+        await self._delete_snapshots_and_record(pool_id, id, requestor)
+
+    def reserve_from_trash(self, tx: Tx, project: str, id: str, name: str) -> tuple[trash.Entry, Volume]:
+        """Write the pending record of a volume that is restored from the trash, under its old name if `name` is ""."""
+        entry, contents = trash.begin_restore(tx, project, id, self._node.member)
+        assert contents.volume is not None, "the entry is that of a volume"
+        volume = msgspec.structs.replace(
+            contents.volume,
+            name=name or entry.name,
+            project=project,
+            prefix=contents.volume.prefix and volume_prefix(project),
+            member=self._node.member,
+            incarnation=self._incarnation(),
+        )
+        volumes_db.check_new("custom", volume.name)
+        if tx.peek.raw_records(VOLUME_SNAPSHOTS.name, id):
+            restrictions.check_action(tx, project, restrictions.SNAPSHOTS)
+        volumes_db.reserve(tx, *tx.get_by_name(POOLS, trash.pool_name(tx, entry)), volume, id)
+        return entry, volume
+
+    async def restore_from_trash(self, project: str, id: str, name: str, requestor: str) -> None:
+        """Restore a custom volume with its snapshots. After a failure or a crash, it is in the trash again."""
+        entry = trash.get(self._node.store.view(), project, id)[0]
+        pool = trash.pool_name(self._node.store.view(), entry)
+        request = f"restore volume {entry.name} from the trash"
+
+        def abort(tx: Tx) -> None:
+            pending = volumes_db.get(tx, entry.pool, id)
+            tx.put(VOLUMES, id, msgspec.structs.replace(pending, phase="deleting"), entry.pool)
+
+        async def roll_back() -> None:  # As a deletion, which the reconciler repeats if it fails.
+            await self._node.store.transact_until_committed(abort, requestor=requestor, request=f"roll back {request}")
+            await self._remove(entry.pool, pool, id, volume, requestor)
+
+        def confirm(tx: Tx) -> None:
+            volumes_db.mark_created(tx, entry.pool, id)
+            trash.finish_restore(tx, id, volume.name)
+
+        async with self._node.locks.hold(id, Action.CREATE), Rollback() as undo:
+            await self.trash.check_exists(id, trash.get(self._node.store.view(), project, id)[0])
+            reserve = partial(self.reserve_from_trash, project=project, id=id, name=name)
+            entry, volume = await self._node.store.transact(
+                reserve, requestor=requestor, request=request, waits=True, pure=True
+            )
+            undo.add("move the volume back to the trash", roll_back)
+            if not volume.is_block:
+                self._pools.disk_limit(pool, project).check_pool()
+            await self.trash.move_out(id, entry, to_driver_volume(volume).name)
+            await self._resize(self._pools.driver(pool), volume)
+            await self._transact(requestor, request, confirm, undo)
+        await self._node.watermark.advance()
 
     async def _delete_snapshots_and_record(self, pool_id: str, id: str, requestor: str) -> None:
         """Delete a volume's snapshots, backups and record after its own data was removed."""
@@ -291,22 +400,26 @@ class Volumes:
         member = find_member(self._node.store.view(), self._node.member)
         return member.incarnation if member else 0
 
-    def find_for_disk(self, project: str, disk: Mapping[str, str]) -> tuple[Volume, Path]:
+    def find_for_disk(self, project: str, disk: Mapping[str, str], owner: int = 0) -> tuple[Volume, Path]:
         """Return the record and path of the custom volume that a disk device in a project refers to.
+
+        Args:
+            owner: ID of the member that has the record, if not this one. In a live move, the data arrives first.
 
         Raises:
             NotFound: This member has no such volume.
-            Invalid: It is a block volume.
+            Invalid: Its content type does not fit the device.
         """
-        view, pool, name = self._node.store.view(), disk["pool"], disk["source"].removeprefix("custom/")
+        view, pool, name = self._node.store.view(), disk["pool"], volume_name(disk)
         pool_id, _record = view.get_by_name(POOLS, pool)
         holders = volumes_db.ids_for_disk(view, project, disk)
-        if self._node.member not in holders:
+        owner = owner or self._node.member
+        if owner not in holders:
             member_names = ", ".join(member.name for number in holders if (member := find_member(view, number)))
             message = f"is on {member_names}: move the container there" if member_names else "does not exist"
             raise NotFound(f'Storage volume "{name}" of type "custom" {message}')
-        volume = volumes_db.get(view, pool_id, holders[self._node.member])
-        volumes_db.check_mountable(volume)
+        volume = volumes_db.get(view, pool_id, holders[owner])
+        volumes_db.check_attachable(volume, disk)
         return volume, self._pools.driver(pool).path(to_driver_volume(volume))
 
     # Crash recovery
@@ -363,8 +476,7 @@ class Volumes:
                 await self._confirm_leftover(id)
                 if record := self._leftover(id):  # No other task was about to delete it.
                     pool_id, pool, volume = record
-                    await self._pools.driver(pool).delete_volume(to_driver_volume(volume))
-                    await self._delete_snapshots_and_record(pool_id, id, f"member:{self._node.member}")
+                    await self._remove(pool_id, pool, id, volume, f"member:{self._node.member}")
 
     async def _confirm_leftover(self, id: str) -> None:
         """Bring the local database up to date before deleting a partly created or partly deleted volume.

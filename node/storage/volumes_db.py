@@ -7,16 +7,20 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from lxdnode.drivers.config import InvalidKey, without_empty
+from lxdnode.drivers.devices.disk import renamed_source, volume_name
 from lxdnode.drivers.errors import with_remedy
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.storage import block_volume_files, keys, registry
 from lxdnode.drivers.storage.base import ContentType
 from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.storage.initial_owner import INITIAL_KEYS
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Instance, expand
 from lxdnode.node.instances.records import KIND as CONTAINER
 from lxdnode.node.members.db import check_not_witness
 from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.projects import trash
 from lxdnode.node.projects.records import (
     VOLUMES_FEATURE,
     check_has_feature,
@@ -39,6 +43,7 @@ from lxdnode.node.storage.records import (
     to_driver_snapshot,
     to_driver_volume,
 )
+from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 ALREADY_EXISTS = "Volume by that name already exists"
@@ -47,9 +52,11 @@ ALREADY_EXISTS = "Volume by that name already exists"
 def check_type(kind: str) -> VolumeKind:
     """Return the volume type from a request, or raise Invalid if it is unknown."""
     try:
-        converted: VolumeKind = msgspec.convert(kind, VolumeKind)
+        converted: VolumeKind = msgspec.convert("container" if kind == VIRTUAL_MACHINE else kind, VolumeKind)
     except msgspec.ValidationError:
-        raise Invalid(with_remedy("Invalid storage volume type name", "Use custom, container or image")) from None
+        raise Invalid(
+            with_remedy("Invalid storage volume type name", "Use custom, container, virtual-machine or image")
+        ) from None
     return converted
 
 
@@ -58,7 +65,7 @@ def check_content_type(kind: str) -> ContentType:
     try:
         converted: ContentType = msgspec.convert(kind or "filesystem", ContentType)
     except msgspec.ValidationError:
-        raise Invalid(with_remedy("Invalid volume content type name", "Use filesystem or block")) from None
+        raise Invalid(with_remedy("Invalid volume content type name", "Use filesystem, block or iso")) from None
     return converted
 
 
@@ -90,7 +97,7 @@ def ids_by_member(view: View, pool_id: str, project: str, name: str, kind: Volum
 
 def ids_for_disk(view: View, project: str, disk: Mapping[str, str]) -> dict[int, str]:
     """Return the IDs, by member ID, of the custom volumes that a disk device of a project's container refers to."""
-    pool_id, name = view.find(KIND, disk["pool"]) or "", disk["source"].removeprefix("custom/")
+    pool_id, name = view.find(KIND, disk["pool"]) or "", volume_name(disk)
     return ids_by_member(view, pool_id, effective_project(view, project, VOLUMES_FEATURE), name)
 
 
@@ -128,6 +135,8 @@ def root_volumes(view: View, pool: str) -> Iterator[Volume]:
     for id, container in view.all(CONTAINERS):
         if container.pool == pool:
             volume = Volume(name=container.name, member=container.member, kind="container", project=container.project)
+            if container.type == VIRTUAL_MACHINE:
+                volume = msgspec.structs.replace(volume, content_type="block")
             yield msgspec.structs.replace(volume, config=container.volume, description=container.volume_description)
             for _, snapshot in view.all(SNAPSHOTS, id):
                 kept = {"config": snapshot.volume or {}, "description": snapshot.volume_description}
@@ -150,8 +159,8 @@ def with_snapshots(view: View, id: str, volume: Volume) -> list[HostVolume]:
     ]
 
 
-def reserve(tx: Tx, pool_id: str, pool: Pool, volume: Volume) -> str:
-    """Validate a new volume, insert it in the `pending` phase and return its ID.
+def reserve(tx: Tx, pool_id: str, pool: Pool, volume: Volume, id: str = "") -> str:
+    """Validate a new volume, insert it in the `pending` phase under `id` or a new ID, and return the ID.
 
     Raises:
         NodeError: The pool is not ready, the configuration is invalid or the name is in use.
@@ -161,14 +170,15 @@ def reserve(tx: Tx, pool_id: str, pool: Pool, volume: Volume) -> str:
         check_has_feature(tx, volume.project, VOLUMES_FEATURE)
     if pool.phase not in ("creating", "created"):
         raise NodeError(f'storage pool "{pool.name}" is not ready: its state is {pool.phase}')
-    if volume.is_block and pool.driver not in registry.WITH_BLOCK_VOLUMES:
-        drivers = " or ".join(registry.WITH_BLOCK_VOLUMES)
-        raise Invalid(f'Block volumes require a pool with driver {drivers}: "{pool.name}" uses {pool.driver}')
+    if volume.content_type == "iso" or (volume.is_block and pool.driver not in ("btrfs", "dir")):
+        require_schema_version(tx, Feature.VIRTUAL_MACHINES)
+    if any(map(volume.config.get, INITIAL_KEYS)):
+        require_schema_version(tx, Feature.INITIAL_OWNERS)
     try:
         keys.check_volume(volume.keys_of(pool.driver), volume.config, f"{volume.project}_{volume.name}")
     except InvalidKey as error:
         raise Invalid(str(error)) from None
-    id = str(uuid.uuid4())
+    id = id or str(uuid.uuid4())
     try:
         name_reservations.register(tx, (pool_id, pool), id, volume, "")
     except AlreadyExists:
@@ -234,6 +244,8 @@ def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
             f'The [size] properties cannot be changed for "{driver}" storage volumes of containers: set the '
             f"size on the root disk device (lxc config device set {volume.name} root size=...)"
         )
+    if volume.content_type == "iso" and "size" in changed:
+        raise Invalid(f'ISO volume "{volume.name}" cannot be resized')
     if volume.kind != "custom" and (rejected := sorted(new.keys() & keys.CUSTOM_ONLY)):
         raise Invalid(f"the key {rejected[0]} can be used with custom storage volumes only")
     try:
@@ -264,6 +276,18 @@ def check_mountable(volume: Volume) -> None:
         raise Invalid(f'Custom block volumes cannot be used on containers: "{volume.name}" has no file system')
 
 
+def check_attachable(volume: Volume, disk: Mapping[str, str]) -> None:
+    """Raise Invalid unless a disk device has a `path` for a file system volume, or none for a block or ISO volume."""
+    check_not_reserved(volume)
+    if disk.get("path") and volume.is_block:
+        raise Invalid(
+            f'Custom block volumes cannot be used on containers: "{volume.name}" has no file system. '
+            "A virtual machine can have it without a path"
+        )
+    if not disk.get("path") and not volume.is_block:
+        raise Invalid("Custom filesystem volumes require a path to be defined")
+
+
 def check_disk(view: View, project: str, disk: Mapping[str, str]) -> None:
     """Raise Invalid if a disk device refers to a volume that cannot be attached on any member that has it.
 
@@ -271,8 +295,8 @@ def check_disk(view: View, project: str, disk: Mapping[str, str]) -> None:
     """
     pool_id = view.find(KIND, disk["pool"]) or ""
     volumes = [get(view, pool_id, id) for id in ids_for_disk(view, project, disk).values()]
-    if volumes and all(volume.is_block or volume.reserved_by for volume in volumes):
-        check_mountable(volumes[0])
+    if volumes and all(volume.is_block == bool(disk.get("path")) or volume.reserved_by for volume in volumes):
+        check_attachable(volumes[0], disk)
 
 
 def set_disk_idmap(tx: Tx, id: str, disk_map: str) -> None:
@@ -380,14 +404,18 @@ def mark_deleting(tx: Tx, pool: tuple[str, Pool], id: str) -> None:
 
 
 def delete_records(tx: Tx, pool_id: str, id: str) -> None:
-    """Delete the records of a volume, its snapshots and its backups, if they exist, after its data was removed."""
+    """Delete the records of a volume, its snapshots and its backups, if they exist, after its data was removed.
+
+    The snapshot records of a volume that goes to the trash are kept.
+    """
     volume = tx.get(VOLUMES, id, pool_id)
     if volume is not None:
         name_reservations.release(tx, pool_id, id)
         tx.release_name(name_index(pool_id, volume), volume.name, volume.project)
         tx.delete(VOLUMES, id, pool_id)
-        for snapshot, _ in list(tx.all(VOLUME_SNAPSHOTS, id)):
-            tx.delete(VOLUME_SNAPSHOTS, snapshot, id)
+        if not trash.settle(tx, id, lambda: trash.Contents(volume=volume)):
+            for snapshot, _ in list(tx.all(VOLUME_SNAPSHOTS, id)):
+                tx.delete(VOLUME_SNAPSHOTS, snapshot, id)
         for key, backup in list(tx.all(VOLUME_BACKUPS, id)):
             if volume.phase == "deleting" and backup.member != volume.member:  # That member must delete its file first.
                 tx.put(VOLUME_BACKUPS, key, msgspec.structs.replace(backup, phase="deleting"), id)
@@ -469,8 +497,7 @@ def potential_users(view: View, pool: str, volume: Volume) -> list[tuple[str, In
 
 
 def _uses(disk: Mapping[str, str], pool: str, volume: str) -> bool:
-    named = disk.get("source") in (volume, f"custom/{volume}")
-    return disk.get("type") == "disk" and disk.get("pool") == pool and named
+    return disk.get("type") == "disk" and disk.get("pool") == pool and volume_name(disk) == volume
 
 
 def _renamed(
@@ -478,8 +505,6 @@ def _renamed(
 ) -> dict[str, dict[str, str]]:
     """Return devices with references to a volume rewritten, keeping the `custom/` prefix if they had one."""
     return {
-        name: {**disk, "pool": new_pool, "source": disk["source"].removesuffix(old) + new}
-        if _uses(disk, pool, old)
-        else dict(disk)
+        name: {**disk, "pool": new_pool, "source": renamed_source(disk, new)} if _uses(disk, pool, old) else dict(disk)
         for name, disk in devices.items()
     }

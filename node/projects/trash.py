@@ -1,0 +1,385 @@
+"""Records and transaction functions of the trash, which keeps deleted instances and custom volumes (doc/trash.md).
+
+An entry has the ID of its object, and the snapshot records stay where they are. The entry is written when the deletion
+begins and removed when a restore ends, and is `in_transit` while the object has a record too. Whatever removes the data
+of an object with an entry renames it into the trash instead. The crash recovery of deletions and creations therefore
+also completes a move to the trash, and rolls back a restore (node/DESIGN.md, "The trash").
+"""
+
+import math
+import secrets
+import time
+from collections.abc import Callable, Iterable, Iterator
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, Literal
+
+import msgspec
+
+from lxdnode.drivers.storage.base import Kind
+from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.storage.keys import expiry_time
+from lxdnode.node.budgets import RECORDS
+from lxdnode.node.errors import Invalid, NotFound
+from lxdnode.node.instances.records import SNAPSHOTS, Instance, Status
+from lxdnode.node.projects import limits, record_budget
+from lxdnode.node.projects.records import (
+    PROJECTS,
+    find_project,
+    get_project,
+    names_of_ids,
+    project_id,
+    project_setting,
+    qualify,
+)
+from lxdnode.node.projects.restrictions import is_restricted
+from lxdnode.node.settings.keys import TRASH_RETENTION
+from lxdnode.node.settings.settings import value_of
+from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, Volume, to_driver_snapshot, volume_prefix
+from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store.tables import Record, Table, Tx, View, in_batches
+
+EntryType = Literal["instance", "volume"]
+RESTRICTED_ENTRIES = 500
+"""The most entries that a restricted project keeps. Each can cost its member a mounted file system."""
+_MAX_DISCARDS = 200
+"""Entries that one transaction discards to make room. Deleting their records causes the next round."""
+_STORED_NAME = "trashed"
+"""Name index from the name of an entry's volume on the host to the entry's ID."""
+_NAME_PREFIX = "trash-"
+
+
+class Entry(Record, frozen=True):
+    """Database record of a deleted instance or custom volume, keyed by its ID. Times are Unix timestamps.
+
+    Attributes:
+        project: ID of the project, whose name may be changed or reused.
+        pool: ID of the pool.
+        member: ID of the member that has the data, or that deletes it from a shared pool.
+        stored_as: Name of the volume on the host. `lxd-node adopt` accepts it, should the record be lost.
+        size: Bytes that the object allocated from `limits.disk`, or 0 if it had no size.
+        record_size: Bytes that its records count towards `limits.database`.
+        in_transit: The object has a record too, because it is being deleted or restored.
+        is_discarded: The data is to be deleted. This is final.
+    """
+
+    type: EntryType
+    name: str
+    project: str
+    pool: str
+    member: int
+    stored_as: str
+    deleted_at: float
+    deleted_by: str
+    expires_at: float
+    size: int = 0
+    record_size: int = 0
+    in_transit: bool = True
+    is_discarded: bool = False
+
+
+class Contents(Record, frozen=True):
+    """The last records of a deleted object, keyed like its `Entry`. They can be large, and are written only once.
+
+    Attributes:
+        profiles: The names of the instance's profiles, in the order of their IDs in its record.
+        volumes: The IDs of the instance's attached custom volumes, by device.
+        overlay_addresses: The IP addresses of the instance's NICs on overlays, by device.
+    """
+
+    instance: Instance | None = None
+    status: Status | None = None
+    profiles: list[str] = []
+    volumes: dict[str, str] = {}
+    overlay_addresses: dict[str, list[str]] = {}
+    volume: Volume | None = None
+
+
+TRASH = Table("trash", Entry, "trash")
+CONTENTS = Table("trash-contents", Contents)
+
+# Queries
+
+
+def project_name(view: View, entry: Entry) -> str:
+    """Return the current name of an entry's project, or "" if that was deleted."""
+    return next(iter(names_of_ids(view, [entry.project])), "")
+
+
+def pool_name(view: View, entry: Entry) -> str:
+    """Return the name of an entry's pool, or "" if that was deleted."""
+    pool = view.get(POOLS, entry.pool)
+    return pool.name if pool and pool.phase != "deleting" else ""
+
+
+def due_time(view: View, entry: Entry) -> float:
+    """Return the Unix time from which an entry's data is to be deleted. It goes with its project or pool."""
+    if entry.in_transit:
+        return math.inf
+    return entry.expires_at if not entry.is_discarded and project_name(view, entry) and pool_name(view, entry) else 0
+
+
+def is_restorable(view: View, entry: Entry) -> bool:
+    """Return whether clients see an entry."""
+    return not entry.in_transit and due_time(view, entry) > time.time()
+
+
+def in_project(view: View, project: str) -> Iterator[tuple[str, Entry]]:
+    """Yield (ID, record) for all of a project's entries, without reading those of others."""
+    ids = view.users(TRASH.reference(project_id(view, project) or ""))
+    return ((id, entry) for id in ids if (entry := view.get(TRASH, id)))
+
+
+def restorable(view: View, project: str) -> list[tuple[str, Entry]]:
+    """Return (ID, record) for the entries that clients see in a project, newest first."""
+    entries = (pair for pair in in_project(view, project) if is_restorable(view, pair[1]))
+    return sorted(entries, key=lambda pair: -pair[1].deleted_at)
+
+
+def get(view: View, project: str, id: str) -> tuple[Entry, Contents]:
+    """Return a restorable entry of a project, or raise NotFound."""
+    entry = view.get(TRASH, id)
+    if entry is None or entry.project != project_id(view, project) or not is_restorable(view, entry):
+        raise _not_found()
+    return entry, view.get(CONTENTS, id) or Contents()
+
+
+def _not_found() -> NotFound:
+    return NotFound('Trash entry not found: it may have expired or been restored. See "lxd-node trash list"')
+
+
+def on_member(view: View, member: int) -> list[tuple[str, Entry]]:
+    """Return (ID, record) for all of a member's entries."""
+    return [(id, entry) for id, entry in view.all(TRASH) if entry.member == member]
+
+
+def keeping(view: View, id: str) -> Entry | None:
+    """Return the entry into which an object's data must be renamed instead of being deleted, or None."""
+    entry = view.get(TRASH, id)
+    return None if entry is None or entry.is_discarded else entry
+
+
+def is_stored_name(view: View, name: str) -> bool:
+    """Return whether an entry has a name on the host, which no instance or custom volume may then get."""
+    return _NAME_PREFIX in name and view.find(_STORED_NAME, name) is not None
+
+
+def snapshot_table(entry: Entry) -> Table[Any]:
+    """Return the table that has an entry's snapshot records, in the group of its ID."""
+    return SNAPSHOTS if entry.type == "instance" else VOLUME_SNAPSHOTS
+
+
+def volumes_of(view: View, id: str, entry: Entry, name: str = "") -> list[HostVolume]:
+    """Return the volumes of an entry's snapshots, oldest first, followed by its own.
+
+    Args:
+        name: The object's name on the host, if not the one that it has in the trash.
+    """
+    name = name or entry.stored_as
+    if entry.type == "volume":
+        return [
+            *map(to_driver_snapshot, sorted(view.raw_records(VOLUME_SNAPSHOTS.name, id))),
+            HostVolume(Kind.CUSTOM, name),
+        ]
+    snapshots = sorted((snapshot for _id, snapshot in view.all(SNAPSHOTS, id)), key=lambda one: one.created_at)
+    return [*(HostVolume(Kind.SNAPSHOT, f"{name}/{one.name}") for one in snapshots), HostVolume(Kind.CONTAINER, name)]
+
+
+def volumes_in_pool(view: View, pool_id: str, member: int | None = None) -> Iterator[HostVolume]:
+    """Yield the volumes that the trash has in a pool, on one member or on all."""
+    for id, entry in view.all(TRASH):
+        if entry.pool == pool_id and member in (None, entry.member):
+            yield from volumes_of(view, id, entry)
+
+
+def url(project: str, id: str) -> str:
+    """Return the API URL of an entry."""
+    return lifecycle_events.url("trash", id, project=project)
+
+
+# Deleting and restoring objects
+
+
+def add(
+    tx: Tx, id: str, record: Instance | Volume, pool: str, allocations: Iterable[limits.Allocation], requestor: str
+) -> None:
+    """Write an entry for an object whose deletion begins, if its project has a retention period.
+
+    Args:
+        pool: Name of the object's pool.
+        allocations: What the object takes from the project's limits.
+    """
+    project = record.project
+    retention = project_setting(tx, project, TRASH_RETENTION) or value_of(tx, record.member, TRASH_RETENTION)
+    now = datetime.now(UTC)
+    if record.phase != "created" or not (expires_at := expiry_time(retention, now)):
+        return
+    name = _NAME_PREFIX + secrets.token_hex(6)
+    is_instance = isinstance(record, Instance)
+    entry = Entry(
+        type="instance" if is_instance else "volume",
+        name=record.name,
+        project=str(project_id(tx, project)),
+        pool=tx.get_by_name(POOLS, pool)[0],
+        member=record.member,
+        stored_as=qualify(project, name) if is_instance else volume_prefix(project) + name,
+        deleted_at=now.timestamp(),
+        deleted_by=requestor,
+        expires_at=expires_at,
+        size=next(one.amount or 0 for one in allocations if one.limit == limits.DISK),
+    )
+    insert(tx, id, entry)
+
+
+def insert(tx: Tx, id: str, entry: Entry) -> None:
+    """Write a new entry and its indexes."""
+    tx.put(TRASH, id, entry)
+    tx.register_name(_STORED_NAME, entry.stored_as, id)
+    tx.add_reference(TRASH.reference(entry.project), id)
+
+
+def settle(tx: Tx, id: str, contents: Callable[[], Contents]) -> bool:
+    """Complete an object's entry in the transaction that deletes its record, and return whether it has one.
+
+    Args:
+        contents: Returns the object's records. After a failed restore, the original ones are kept instead.
+    """
+    if (entry := tx.get(TRASH, id)) is None:
+        return False
+    if tx.get(CONTENTS, id) is None and not entry.is_discarded:
+        tx.put(CONTENTS, id, contents())
+        _event(tx, "trash-entry-created", id, entry)
+    records = (tx.raw_record(CONTENTS.name, "", id), *tx.peek.raw_records(snapshot_table(entry).name, id).values())
+    size = sum(map(record_budget.cost, records))
+    tx.put(TRASH, id, msgspec.structs.replace(entry, in_transit=False, record_size=size))
+    return True
+
+
+def begin_restore(tx: Tx, project: str, id: str, member: int) -> tuple[Entry, Contents]:
+    """Claim an entry for a restore on a member. The caller writes the object's pending record in the same transaction.
+
+    Raises:
+        NotFound: The entry is not restorable.
+    """
+    entry, contents = get(tx, project, id)
+    tx.put(TRASH, id, msgspec.structs.replace(entry, in_transit=True, member=member))
+    return entry, contents
+
+
+def finish_restore(tx: Tx, id: str, name: str) -> None:
+    """Delete the entry of an object that is marked as created under `name` in the same transaction."""
+    entry = tx.get(TRASH, id)
+    if entry is None or entry.is_discarded:
+        raise _not_found()
+    _event(tx, "trash-entry-restored", id, entry, restored_as=name)
+    delete_records(tx, id)
+
+
+# Removing entries
+
+
+def delete(tx: Tx, project: str, id: str) -> None:
+    """Discard an entry at a client's request. That may be the only way to finish a deletion whose rename fails.
+
+    Raises:
+        NotFound: The project has no such entry.
+        Invalid: The entry is being restored.
+    """
+    entry = keeping(tx, id)
+    if entry is None or entry.project != project_id(tx, project):
+        raise _not_found()
+    if entry.in_transit and tx.get(CONTENTS, id) is not None:
+        raise Invalid(f'Cannot delete "{entry.name}" from the trash: it is being restored')
+    discard(tx, [id], "deleted")
+
+
+def discard(tx: Tx, ids: Iterable[str], reason: str) -> None:
+    """Have the data of entries deleted by their members. `reason` is for the lifecycle event."""
+    for id in ids:
+        if entry := keeping(tx, id):
+            tx.put(TRASH, id, msgspec.structs.replace(entry, is_discarded=True))
+            _event(tx, "trash-entry-deleted", id, entry, reason=reason)
+
+
+def discard_settled(tx: Tx, ids: Iterable[str], reason: str) -> None:
+    """Like `discard`, but skip the entries whose restore has begun since the caller chose them."""
+    discard(tx, [id for id in ids if (entry := tx.get(TRASH, id)) and not entry.in_transit], reason)
+
+
+def delete_records(tx: Tx, id: str) -> None:
+    """Delete the records of an entry, if it exists. The snapshot records of an entry in transit are its object's."""
+    if (entry := tx.get(TRASH, id)) is None:
+        return
+    if not entry.in_transit:
+        _delete_snapshots(tx, id, list(tx.raw_records(snapshot_table(entry).name, id)))
+    tx.release_name(_STORED_NAME, entry.stored_as)
+    tx.remove_reference(TRASH.reference(entry.project), id)
+    tx.delete(CONTENTS, id)
+    tx.delete(TRASH, id)
+
+
+def batched_deletions(view: View, id: str, entry: Entry) -> Iterator[Callable[[Tx], None]]:
+    """Yield transaction functions that do the work of `delete_records`, for an entry with any number of snapshots."""
+    for batch in in_batches(view.raw_records(snapshot_table(entry).name, id))[1:]:
+        yield partial(_delete_snapshots, id=id, snapshots=batch)
+    yield partial(delete_records, id=id)
+
+
+def _delete_snapshots(tx: Tx, id: str, snapshots: list[str]) -> None:
+    if (entry := tx.get(TRASH, id)) and not entry.in_transit:
+        for snapshot in snapshots:
+            tx.delete(snapshot_table(entry), snapshot, id)
+
+
+def _event(tx: Tx, action: str, id: str, entry: Entry, **context: str) -> None:
+    if project := project_name(tx, entry):  # The event of a deleted project must not reach a new one with its name.
+        tx.event(action, url(project, id), name=entry.name, type=entry.type, **context)
+
+
+# Limits
+
+
+def make_room(tx: Tx, grown: Iterable[str]) -> None:
+    """Discard the entries that no longer fit into their project's limits beside its live objects.
+
+    Args:
+        grown: The projects to which the transaction adds allocations or records.
+    """
+    if not tx.peek.raw_records(TRASH.name, ""):
+        return
+    view = tx.preview()
+    changed = {id for table, _group, id in tx.written_keys if table == PROJECTS.name}
+    for table, _group, id in tx.written_keys:
+        if table == TRASH.name and (entry := view.get(TRASH, id) or tx.peek.get(TRASH, id)):
+            changed.add(entry.project)
+    for project in sorted({*grown, *names_of_ids(view, changed)}):
+        if has_bounds(view, project):
+            discard_settled(tx, list(_excess(view, project))[-_MAX_DISCARDS:], "limit")
+
+
+def has_bounds(view: View, name: str) -> bool:
+    """Return whether limits or restrictions bound a project's trash."""
+    if (project := find_project(view, name)) is None:
+        return False
+    return is_restricted(project) or any(key.startswith((limits.DISK, RECORDS.key)) for key in project.config)
+
+
+def _excess(view: View, name: str) -> Iterator[str]:
+    """Yield the IDs of the entries for which a project has no room, if the newest ones are considered first."""
+    if not (entries := restorable(view, name)):
+        return
+    project = get_project(view, name)
+    room: dict[str, float] = {key: most for key, most in limits.configured(project).items() if limits.DISK in key}
+    used = limits.usage(view, name) if room else {}
+    room = {key: most - used[key] for key, most in room.items()}
+    if (most := record_budget.limit_of(view, name, RECORDS)) is not None:
+        room[RECORDS.key] = most - record_budget.usage(view, name)
+    if is_restricted(project):
+        room["entries"] = RESTRICTED_ENTRIES
+    for id, entry in entries:
+        disk = dict.fromkeys((limits.DISK, limits.POOL_PREFIX + pool_name(view, entry)), entry.size or math.inf)
+        needs = {**disk, RECORDS.key: entry.record_size, "entries": 1}
+        if any(needs.get(key, 0) > max(left, 0) for key, left in room.items()):
+            yield id
+        else:
+            room = {key: left - needs.get(key, 0) for key, left in room.items()}
