@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +52,16 @@ class Client:
         For a background operation, wait for it and return its `metadata`. A `bytes` body is sent as is; any other body
         is encoded as JSON.
         """
+        envelope = self._envelope(method, path, body)
+        if envelope.get("type") == "async":
+            return self.wait(envelope["operation"])
+        return envelope.get("metadata")
+
+    def start(self, method: str, path: str, body: object = None) -> str:
+        """Send a request that starts a background operation, and return the operation's URL."""
+        return str(self._envelope(method, path, body)["operation"])
+
+    def _envelope(self, method: str, path: str, body: object) -> Any:
         data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
         status, response = self._exchange(method, path, data)
         try:
@@ -59,9 +70,7 @@ class Client:
             raise ApiError(f"{method} {path}: the response is not valid JSON: {error}") from error
         if status >= 400:
             raise ApiError(_error_text(envelope) or f"HTTP status {status}", status)
-        if envelope.get("type") == "async":
-            return self._wait(envelope["operation"])
-        return envelope.get("metadata")
+        return envelope
 
     def fetch(self, path: str) -> bytes:
         """Send a GET request and return the raw response body."""
@@ -116,8 +125,11 @@ class Client:
             # Poll, because the socket does not exist until the daemon creates it.
             time.sleep(0.05)
 
-    def _wait(self, operation: str) -> Any:
-        done = self.request("GET", f"{operation}/wait")
+    def wait(self, operation: str, show: Callable[[dict[str, Any]], None] | None = None) -> Any:
+        """Wait for the operation at a URL and return its `metadata`, which `show` gets every second meanwhile."""
+        while (done := self.request("GET", f"{operation}/wait?timeout={1 if show else -1}"))["status_code"] < 200:
+            if show:
+                show(done["metadata"] or {})
         if done["status_code"] >= 400:
             raise ApiError(_error_text(done) or done["status"], 500)
         return done["metadata"]

@@ -15,7 +15,7 @@ from lxdnode.node.cli import installed_lxd
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.cli.join import confirm_certificate, decode_token, fetch_certificate
 from lxdnode.node.cli.preseed import Preseed
-from lxdnode.node.settings.keys import with_port
+from lxdnode.node.settings.keys import TRASH_RETENTION, with_port
 
 DEFAULT_PORT = 8443
 STORAGE_TOOLS = {"btrfs": "mkfs.btrfs", "ceph": "rbd", "dir": "", "lvm": "lvcreate", "zfs": "zpool"}
@@ -48,6 +48,7 @@ def ask(client: Client) -> Preseed:
             config |= _ask_https()
         if not click.confirm("Would you like stale cached images to be updated automatically?", default=True):
             config["images.auto_update_interval"] = "0"
+        config |= _ask_trash()
     if click.confirm("Would you like a YAML preseed to be printed?", default=False):
         click.echo(yaml.safe_dump(preseed, sort_keys=False))
     return preseed
@@ -235,6 +236,12 @@ def _ask_https() -> _Config:
     if password := _ask_optional("Trust password for new clients (empty for none)", is_secret=True):
         config["core.trust_password"] = password
     return config
+
+
+def _ask_trash() -> _Config:
+    if not click.confirm("Would you like to keep deleted instances and volumes in a trash?", default=False):
+        return {}
+    return {TRASH_RETENTION: f"{click.prompt('For how many days?', type=click.IntRange(1, 36500), default=7)}d"}
 
 
 def _ask_optional(question: str, is_secret: bool = False) -> str:

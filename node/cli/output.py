@@ -2,7 +2,7 @@
 
 import json
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -57,12 +57,13 @@ def escape_unprintable(text: str) -> str:
 
 
 @contextmanager
-def progress(what: str) -> Iterator[None]:
-    """Show a spinner with a message while the block runs, if stderr is a terminal."""
+def progress(what: str) -> Iterator[Callable[[str], None]]:
+    """Show a spinner with a message during the block if stderr is a terminal. Yield a function that adds a detail."""
     from rich.console import Console
+    from rich.text import Text
 
-    with Console(stderr=True).status(what):
-        yield
+    with Console(stderr=True).status(Text(what)) as status:
+        yield lambda detail: status.update(Text(escape_unprintable(f"{what}: {detail}" if detail else what)))
 
 
 def show_dropped(lost: Sequence[str]) -> None:

@@ -2,17 +2,20 @@
 
 from ipaddress import ip_address
 
-from lxdnode.node.health.findings import Context, Finding
+from lxdnode.node.health.findings import Context, Finding, Skip
 from lxdnode.node.networks import port_addresses
 from lxdnode.node.networks.external import db
 from lxdnode.node.networks.external.records import Service, holding_of, services
 from lxdnode.node.networks.external.status import Candidates
+from lxdnode.node.offsite.records import is_paused
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced
 
 
 async def check_external_addresses(context: Context) -> list[Finding]:
     """Check that each external address is held, leads to instances and, with failover, could be taken over."""
+    if is_paused(context.view):
+        raise Skip("the addresses are paused until the disaster recovery is confirmed")
     candidates = Candidates(context.view, context.require_daemon().node.members)
     findings = []
     async for service in Sliced(services(context.view)):

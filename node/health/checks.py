@@ -12,12 +12,17 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import error_message, is_internal_error
 from lxdnode.node.health import (
     address_checks,
+    backup_checks,
     cluster_checks,
     failover_checks,
     host_checks,
+    instance_checks,
+    notification_checks,
+    oci_checks,
     overlay_checks,
     project_checks,
     resource_checks,
+    vm_checks,
 )
 from lxdnode.node.health.findings import Context, Finding, Report, Skip
 from lxdnode.node.members.records import is_witness
@@ -51,21 +56,28 @@ CHECKS: dict[str, Check] = {
     "image-copies": cluster_checks.check_image_copies,
     "certificates": _in_thread(cluster_checks.check_certificates),
     "failover": failover_checks.check_failover,
+    "instances": instance_checks.check_instances,
+    "backups": backup_checks.check_backups,
     "external-addresses": address_checks.check_external_addresses,
     "disk-space": resource_checks.check_disk_space,
     "storage-pools": resource_checks.check_pools,
     "orphaned-volumes": resource_checks.check_orphans,
+    "trash": resource_checks.check_trash,
     "project-limits": _in_thread(project_checks.check_limits),
     "placement-groups": _in_thread(project_checks.check_placement_groups),
     "project-budgets": _in_thread(project_checks.check_budgets),
     "networks": resource_checks.check_networks,
     "overlays": overlay_checks.check_overlays,
+    "notifications": notification_checks.check_notifications,
     "background-tasks": resource_checks.check_tasks,
     "lxcfs": _in_thread(host_checks.check_lxcfs),
     "subordinate-ids": _in_thread(host_checks.check_subordinate_ids),
     "programs": _in_thread(host_checks.check_programs),
     "kernel-features": _in_thread(host_checks.check_kernel),
     "kernel-limits": _in_thread(host_checks.check_limits),
+    "applications": _in_thread(oci_checks.check_applications),
+    "oci-images": _in_thread(oci_checks.check_oci_images),
+    "virtual-machines": _in_thread(vm_checks.check_virtual_machines),
 }
 """All checks by name. Each has a section in doc/troubleshooting.md."""
 _FOR_CONTAINERS = frozenset({"lxcfs", "subordinate-ids", "programs", "kernel-features", "kernel-limits"})

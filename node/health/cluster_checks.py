@@ -9,6 +9,7 @@ from lxdnode.node.images import db as image_db
 from lxdnode.node.images.replication import Shortfall
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import BLOCKED, OFFLINE, daemon_version, member_status
+from lxdnode.node.notifications.records import NO_QUORUM
 from lxdnode.node.tls import keypair
 
 _MEMBERS_URL = "/1.0/cluster/members"
@@ -23,7 +24,7 @@ async def check_members(context: Context) -> list[Finding]:
     if missing := [member_db.name_of(view, number) for number in node.log.status().missing]:
         message = f"The cluster cannot commit changes without these voters: {', '.join(missing)}"
         remedy = "Bring them back. If they are lost for good, run: lxd-node cluster recover"
-        findings.append(Finding("Cluster has no quorum", "high", message, remedy))
+        findings.append(Finding(NO_QUORUM, "high", message, remedy))
     ages, reports = node.log.liveness(), node.log.reports()
     threshold = node.settings.number("cluster.offline_threshold")
     for member in member_db.members(view):

@@ -70,4 +70,5 @@ def _recent_failovers(context: Context) -> Iterator[Finding]:
             remedy,
             f"{instance.qualified_name}: {last.count}",
             url("instances", instance.name, project=instance.project),
+            is_event=True,
         )

@@ -2,18 +2,18 @@
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.instances.failover.manager import Failover
 from lxdnode.node.networks.overlays import Overlays
+from lxdnode.node.notifications.notifier import Notifier
+from lxdnode.node.notifications.records import Severity
+from lxdnode.node.offsite.coverage import Coverages
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View
-
-Severity = Literal["low", "moderate", "high"]
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -26,6 +26,8 @@ class Finding(msgspec.Struct, frozen=True):
         entity_url: API URL of the affected object.
         cluster_wide: Every member finds this problem, so only the leader records a warning for it.
         check: Name of the check. `run_checks` sets it.
+        is_event: It tells of something that has happened. It is notified once, whatever its severity, and its end is
+            not. Its `subject` must be unique in the cluster.
     """
 
     type: str
@@ -36,6 +38,7 @@ class Finding(msgspec.Struct, frozen=True):
     entity_url: str = ""
     cluster_wide: bool = False
     check: str = ""
+    is_event: bool = False
 
 
 class Report(msgspec.Struct):
@@ -59,6 +62,8 @@ class RunningDaemon:
     id_range: Range | None
     failover: Failover
     overlays: Overlays
+    notifier: Notifier
+    backups: Coverages
 
 
 @dataclass(frozen=True)

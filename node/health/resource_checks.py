@@ -15,6 +15,7 @@ from lxdnode.drivers.storage.usage import of_file_system
 from lxdnode.node.health.findings import Context, Finding, Skip
 from lxdnode.node.instances.intents import is_receiving
 from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.projects import trash
 from lxdnode.node.projects.records import qualify, with_project
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.usage_monitor import WARN_THRESHOLD
@@ -96,6 +97,34 @@ async def check_orphans(context: Context) -> list[Finding]:
         for pool, volume in orphans
         for name in [f"{pool}/{volume.path}"]
     ]
+
+
+async def check_trash(context: Context) -> list[Finding]:
+    """Check that this member's trash entries have their data, and take no space that a pool needs."""
+    view = context.view
+    findings = []
+    entries = [pair for pair in trash.on_member(view, context.member) if trash.is_restorable(view, pair[1])]
+    for pool_id, pool in view.all(POOLS):
+        driver = find_driver(pool.driver)(context.directory, pool.name, pool.config_for(context.member))
+        if not (in_pool := [pair for pair in entries if pair[1].pool == pool_id]) or not driver.is_mounted:
+            continue
+        if await _pool_space(driver, ""):
+            message = f'Storage pool "{pool.name}" is nearly full, and holds {len(in_pool)} of the entries of the trash'
+            remedy = "See them with: lxd-node trash list --all-projects, and free space with: lxd-node trash delete"
+            url = f"/1.0/storage-pools/{pool.name}"
+            findings.append(Finding("Trash takes needed space", "moderate", message, remedy, pool.name, url))
+        existing = {*await driver.list_local_volumes(), *await driver.volumes()}
+        now = context.daemon.node.store.view() if context.daemon else view  # A restore may have begun meanwhile.
+        for id, entry in in_pool:
+            volume = trash.volumes_of(view, id, entry)[-1]
+            if volume not in existing and now.revision(trash.TRASH, id) == view.revision(trash.TRASH, id):
+                project = trash.project_name(view, entry)
+                message = (
+                    f'The deleted {entry.type} "{entry.name}" cannot be restored: {driver.location(volume)} is gone'
+                )
+                remedy = f"Put the volume back, or run: lxd-node trash delete {id} --project {project}"
+                findings.append(Finding("Trash entry has no data", "low", message, remedy, id, trash.url(project, id)))
+    return findings
 
 
 async def check_networks(context: Context) -> list[Finding]:

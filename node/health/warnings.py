@@ -19,11 +19,16 @@ from lxdnode.node.health.checks import run_checks
 from lxdnode.node.health.findings import Context, Finding, Report, RunningDaemon
 from lxdnode.node.local_state import LocalState, StateKind
 from lxdnode.node.members.db import name_of
+from lxdnode.node.notifications.records import Problem
 
 logger = structlog.get_logger(__name__)
 
 Status = Literal["new", "acknowledged", "resolved"]
 _KEEP_RESOLVED = timedelta(days=1)
+_REQUEST_PAUSE = 2.0
+"""Seconds between runs of the checks that the daemon itself requests."""
+_MAX_TEXT = 1000
+"""Characters of each text of a finding that a notification has."""
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -49,6 +54,20 @@ def _identity(finding: Finding) -> tuple[str, str]:
     return finding.type, finding.subject
 
 
+def _problem(finding: Finding, member: int) -> Problem:
+    return Problem(
+        type=finding.type,
+        subject=finding.subject[:_MAX_TEXT],
+        severity=finding.severity,
+        message=finding.message[:_MAX_TEXT],
+        remedy=finding.remedy[:_MAX_TEXT],
+        entity_url=finding.entity_url[:_MAX_TEXT],
+        check=finding.check,
+        is_event=finding.is_event,
+        member=0 if finding.cluster_wide else member,
+    )
+
+
 class Warnings:
     """Runs the health checks in the daemon, and keeps this member's warnings."""
 
@@ -67,6 +86,15 @@ class Warnings:
         """Run the checks in the background, to record problems that are gone before anyone lists the warnings."""
         await self.check()
 
+    async def check_on_request(self) -> None:
+        """Run the checks whenever `Node.health_checks` is set, until cancelled."""
+        requests = self._node.health_checks
+        while True:
+            await requests.event.wait()
+            requests.event = trio.Event()
+            await self.check()
+            await trio.sleep(_REQUEST_PAUSE)
+
     async def check(self) -> Report:
         """Run the checks, update the warnings, and return the report. Callers that have to wait share the next run."""
         node, requested_at = self._node, trio.current_time()
@@ -76,6 +104,8 @@ class Warnings:
                 self._report = await run_checks(Context(node.directory, node.store.view(), node.member, self._daemon))
                 self._checked_at = started_at
                 self._update(self._report)
+                problems = (_problem(finding, node.member) for finding in self._report.findings)
+                self._daemon.notifier.observe(problems, self._report.skipped, started_at)
                 await self._save()
             return self._report
 

@@ -1,0 +1,291 @@
+"""The `lxd-node backup` commands."""
+
+import shlex
+from contextlib import suppress
+from typing import Any
+from urllib.parse import quote, urlencode
+
+import click
+
+from lxdnode.drivers.config import format_size
+from lxdnode.node.cli.arguments import project_option
+from lxdnode.node.cli.backup_recovery import recover
+from lxdnode.node.cli.backup_targets import follow, run_operation, target, with_short_times
+from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import escape_unprintable, format_option, show
+
+_BACKUPS = "/1.0/offsite-backups"
+_SEE_LIST = 'See "lxd-node backup list"'
+_PROTECTED = ("OK", "Excluded")
+_some_project = click.option("--project", help="Only this project, instead of all.")
+_backup_option = click.option("--backup", "id", metavar="ID", help="The backup to use, instead of the newest.")
+_from_option = click.option("--from", "source", metavar="TARGET", help="Use only the backups on this target.")
+
+
+@click.group(commands=[target, recover])
+def backup() -> None:
+    """Back up instances, volumes, images and the configuration to other sites, and restore them.
+
+    Two commands protect everything: `lxd-node backup target add` and `lxc config set backups.schedule @daily`.
+    """
+
+
+def _scope(project: str | None) -> dict[str, str]:
+    return {"project": project} if project else {"all-projects": "true"}
+
+
+def _label(row: dict[str, Any]) -> str:
+    return escape_unprintable(
+        f"{row['kind']} {row['project']}/{row['name']}" if row["project"] else "the configuration"
+    )
+
+
+@backup.command()
+@directory_option
+@format_option
+@_some_project
+def status(directory: str | None, style: str, project: str | None) -> None:
+    """Show whether each object has a recent backup. The exit code is 1 if one has none and has not opted out."""
+    rows = Client(state_directory(directory)).request("GET", f"/1.0/backup-status?{urlencode(_scope(project))}")
+    rows = rows["subjects"]
+    columns = ("project", "kind", "name", "target", "schedule", "status", "last_backup_at", "next_backup_at")
+    show(with_short_times(rows, style), columns, style)
+    problems: dict[str, list[str]] = {}
+    for row in rows:
+        if row["status"] not in _PROTECTED:
+            problems.setdefault(row["message"], []).append(_label(row))
+    for message, labels in problems.items():
+        click.echo(f"{', '.join(dict.fromkeys(labels))}: {escape_unprintable(message)}", err=True)
+    if problems:
+        raise click.exceptions.Exit(1)
+
+
+@backup.command()
+@directory_option
+@_some_project
+@click.option("--to", "destination", metavar="TARGET", default="", help="Only to this target, instead of all.")
+@click.option("--target", "member", default="", help="The member that has the named volumes.")
+@click.argument("names", nargs=-1)
+def run(directory: str | None, project: str | None, destination: str, member: str, names: tuple[str, ...]) -> None:
+    """Back up everything that has not opted out now, or only NAMES: instances, POOL/VOLUME or `configuration`."""
+    client = Client(state_directory(directory))
+    subjects = [
+        _named_subject(client, name, project or "default") | {"location": member} for name in names
+    ] or _all_subjects(client, project)
+    is_clustered = client.request("GET", "/1.0/cluster")["enabled"]
+    # The configuration comes last, so that it has whatever the other backups need.
+    rounds = ([one for one in subjects if one["project"]], [one for one in subjects if not one["project"]])
+    failures = sum(_back_up(client, some, destination, is_clustered) for some in rounds)
+    if failures:
+        raise ApiError(f"{failures} of {len(subjects)} backups have failed")
+
+
+def _all_subjects(client: Client, project: str | None) -> list[dict[str, Any]]:
+    rows = client.request("GET", f"/1.0/backup-status?{urlencode(_scope(project))}")["subjects"]
+    if any(not row["target"] for row in rows):
+        raise ApiError('There is no backup target. Run "lxd-node backup target add"')
+    fields = ("kind", "project", "pool", "name", "location")
+    return list({tuple(row[name] for name in fields): row for row in rows if row["status"] != "Excluded"}.values())
+
+
+def _named_subject(client: Client, name: str, project: str) -> dict[str, Any]:
+    pool, _, volume = name.rpartition("/")
+    if name == "configuration" and not client.exists(f"/1.0/instances/{name}?{urlencode({'project': project})}"):
+        return {"kind": name, "project": "", "pool": "", "name": name}
+    return {"kind": "volume" if pool else "instance", "project": project, "pool": pool, "name": volume}
+
+
+def _back_up(client: Client, subjects: list[dict[str, Any]], destination: str, is_clustered: bool) -> int:
+    """Start the backups of subjects, which the members queue, wait for them, and return how many have failed."""
+    failures = 0
+    started = {}
+
+    def report(subject: dict[str, Any], error: ApiError) -> None:
+        nonlocal failures
+        failures += 1
+        click.echo(f"Error: cannot back up {_label(subject)}: {escape_unprintable(str(error))}", err=True)
+
+    try:
+        for subject in subjects:
+            query = {"project": subject["project"] or "default"}
+            if subject["kind"] == "volume" and subject["location"] and is_clustered:
+                query["target"] = subject["location"]
+            body = {name: subject[name] for name in ("kind", "name", "pool")} | {"backup_target": destination}
+            try:
+                started[client.start("POST", f"{_BACKUPS}?{urlencode(query)}", body)] = subject
+            except ApiError as error:
+                report(subject, error)
+        for operation, subject in started.items():
+            try:
+                ids = follow(client, f"backing up {_label(subject)}", operation)["backups"]
+                click.echo(f"Backed up {_label(subject)} as {', '.join(ids)}")
+            except ApiError as error:
+                report(subject, error)
+    except KeyboardInterrupt:
+        for operation in started:
+            with suppress(ApiError):  # It has ended.
+                client.request("DELETE", operation)
+        raise
+    return failures
+
+
+def _list(client: Client, project: str | None, name: str) -> list[dict[str, Any]]:
+    query = urlencode({"recursion": "1", "name": name, **_scope(project)})
+    return list(client.request("GET", f"{_BACKUPS}?{query}"))
+
+
+@backup.command("list")
+@directory_option
+@format_option
+@_some_project
+@click.argument("name", default="")
+def list_backups(directory: str | None, style: str, project: str | None, name: str) -> None:
+    """List the backups, newest first, or only those of the instance, volume or image NAME."""
+    rows = _list(Client(state_directory(directory)), None, name)
+    rows = [row for row in rows if project in (None, row["project"])]  # The project may no longer exist.
+    if style in ("table", "csv"):
+        for row in rows:
+            row["volumes"] = " ".join(f"{one['pool']}/{one['name']}" for one in row["volumes"])
+            row |= {field: format_size(row[field]) for field in ("size", "added")}
+    columns = (
+        "id",
+        "created_at",
+        "project",
+        "kind",
+        "name",
+        "location",
+        "volumes",
+        "size",
+        "added",
+        "target",
+        "status",
+    )
+    show(with_short_times(rows, style), columns, style)
+
+
+def _choose(
+    client: Client, project: str, name: str, id: str | None, source: str | None, member: str | None = None
+) -> tuple[dict[str, Any], str]:
+    """Return the newest backup of an instance, image or POOL/VOLUME, and the ID of the volume to take from it or "".
+
+    Args:
+        member: Of several members' volumes with that name, choose this one's.
+    """
+    pool, _, own = name.rpartition("/")
+    newest: dict[str, tuple[dict[str, Any], str]] = {}
+    for row in _list(client, None, own):
+        is_usable = row["id"] == id if id else row["status"] != "Missing" and row["project"] == project
+        if is_usable and source in (None, row["target"]):
+            if not pool and row["name"] == own and row["kind"] != "volume":
+                newest.setdefault("", (row, ""))
+            for volume in row["volumes"]:
+                if (volume["pool"], volume["name"]) == (pool, own):
+                    newest.setdefault(volume["location"], (row, volume["id"]))
+    if not newest:
+        hint = "" if pool else "Name a volume as POOL/VOLUME. "
+        raise ApiError(f'Project "{project}" has no backup{f" {id}" if id else ""} of "{name}". {hint}{_SEE_LIST}')
+    if len(newest) > 1 and member not in newest:
+        raise ApiError(
+            f'{" and ".join(sorted(newest))} each had a volume "{name}". Use --target or --backup. {_SEE_LIST}'
+        )
+    row, volume_id = newest.get(member or "") or next(iter(newest.values()))
+    if row["status"] == "Suspect":
+        click.echo("Warning: the repository is damaged, so this backup may not be readable", err=True)
+    return row, volume_id
+
+
+@backup.command()
+@directory_option
+@project_option
+@_backup_option
+@_from_option
+@click.option("--name", "new_name", default="", help="Another name. The volumes of an instance get it as a prefix.")
+@click.option("--target-project", default="", help="Another project.")
+@click.option("--target", "member", help="Another cluster member.")
+@click.option("--storage", default="", help="Another storage pool, with any driver.")
+@click.option("--replace", is_flag=True, help="Overwrite the existing, stopped instance and its volumes.")
+@click.option("--keep-volumes", is_flag=True, help="Attach the volumes that exist, instead of restoring them.")
+@click.option(
+    "--file", "path", default="", metavar="PATH", help="Only this file or directory, into the existing object."
+)
+@click.option("--file-to", "destination", default="", metavar="PATH", help="Another path for --file.")
+@click.argument("name")
+def restore(
+    directory: str | None,
+    project: str,
+    id: str | None,
+    source: str | None,
+    new_name: str,
+    target_project: str,
+    member: str | None,
+    storage: str,
+    replace: bool,
+    keep_volumes: bool,
+    path: str,
+    destination: str,
+    name: str,
+) -> None:
+    """Restore the instance NAME with its volumes, a volume given as POOL/VOLUME, or an image. Nothing is started."""
+    client = Client(state_directory(directory))
+    row, volume = _choose(client, project, name, id, source, member)
+    body = {
+        "name": new_name,
+        "project": target_project,
+        "pool": storage,
+        "replace": replace,
+        "keep_volumes": keep_volumes,
+        "volume": volume,
+        "path": path,
+        "destination": destination,
+    }
+    query = urlencode({"target": member} if member else {})
+    run_operation(
+        client, f"restoring {escape_unprintable(name)}", "POST", f"{_BACKUPS}/{row['id']}/restore?{query}", body
+    )
+    taken_at = with_short_times([row], "table")[0]["created_at"]
+    click.echo(escape_unprintable(f"Restored {path or new_name or name} from backup {row['id']} of {taken_at}"))
+
+
+@backup.command()
+@directory_option
+@project_option
+@_backup_option
+@_from_option
+@click.option("--timeout", type=int, default=0, help="Seconds for which to repeat the command until it succeeds.")
+@click.argument("name")
+@click.argument("command", nargs=-1)
+def test(
+    directory: str | None,
+    project: str,
+    id: str | None,
+    source: str | None,
+    timeout: int,
+    name: str,
+    command: tuple[str, ...],
+) -> None:
+    """Start a restored copy of the instance NAME without a network, run COMMAND in it, and remove it.
+
+    The default COMMAND is the instance's backups.test.command.
+    """
+    client = Client(state_directory(directory))
+    row = _choose(client, project, name, id, source)[0]
+    body = {"command": shlex.join(command), "timeout": timeout}
+    result = run_operation(client, f"testing {escape_unprintable(name)}", "POST", f"{_BACKUPS}/{row['id']}/test", body)
+    for line in result["output"].splitlines():
+        click.echo(escape_unprintable(line))
+    click.echo(f"Backup {row['id']} has passed the test")
+
+
+@backup.command()
+@directory_option
+@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+@click.argument("id")
+def delete(directory: str | None, yes: bool, id: str) -> None:
+    """Delete the backup with an ID from its target, even if it is the last one of its object."""
+    client = Client(state_directory(directory))
+    url = f"{_BACKUPS}/{quote(id, safe='')}"
+    row = client.request("GET", url)
+    if not yes:
+        click.confirm(f"Delete this backup of {_label(row)} for good?", abort=True)
+    run_operation(client, "deleting", "DELETE", url)

@@ -1,0 +1,32 @@
+"""The `lxd-node health` command."""
+
+from urllib.parse import quote
+
+import click
+
+from lxdnode.node.cli.arguments import project_option
+from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import escape_unprintable, format_option, show
+
+
+@click.command()
+@directory_option
+@project_option
+@format_option
+@click.argument("name", default="")
+def health(directory: str | None, project: str, style: str, name: str) -> None:
+    """List the health of a project's running instances, or show that of NAME with the output of a failed probe."""
+    client = Client(state_directory(directory))
+    query = f"project={quote(project, safe='')}"
+    if name:
+        states = {name: client.request("GET", f"/1.0/instances/{quote(name, safe='')}/state?{query}")}
+    else:
+        states = {one["name"]: one["state"] for one in client.request("GET", f"/1.0/instances?recursion=2&{query}")}
+    rows = [{"name": one} | state["health"] for one, state in sorted(states.items()) if state and "health" in state]
+    if name and not rows:
+        raise ApiError(f'Instance "{name}" is not running, or has no health check')
+    show(rows, ("name", "status", "failures", "message"), style)
+    if name and style == "table":
+        for line in rows[0]["output"].splitlines():
+            click.echo(escape_unprintable(line))

@@ -1,0 +1,41 @@
+"""The `lxd-node logs` command, which prints and follows the output of an instance."""
+
+import sys
+import time
+from urllib.parse import quote, urlencode
+
+import click
+
+from lxdnode.node.cli.arguments import project_option
+from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import escape_unprintable
+
+_RETRY_INTERVAL = 1.0
+
+
+@click.command()
+@directory_option
+@project_option
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new output, also across restarts, until interrupted.")
+@click.argument("instance")
+def logs(directory: str | None, project: str, follow: bool, instance: str) -> None:
+    """Print the output of the application in INSTANCE, or the console log of any other instance."""
+    client = Client(state_directory(directory))
+    cursor = ""
+    while True:
+        query = urlencode({"project": project, "cursor": cursor, "wait": int(follow)})
+        try:
+            part = client.request("GET", f"/1.0/instances/{quote(instance, safe='')}/console/output?{query}")
+        except ApiError as error:
+            if not follow or not cursor or 400 <= error.code < 500:
+                raise
+            time.sleep(_RETRY_INTERVAL)  # A daemon is restarting.
+            continue
+        if not part["output"] and not follow:
+            return
+        text = part["output"].replace("\r", "")
+        if sys.stdout.isatty():  # The instance must not control the administrator's terminal.
+            text = "\n".join(map(escape_unprintable, click.unstyle(text).expandtabs().split("\n")))
+        click.echo(text, nl=False)
+        cursor = part["cursor"]

@@ -1,0 +1,134 @@
+"""The `lxd-node launch`, `pull` and `registry` commands. `lxc` cannot name an OCI registry."""
+
+import sys
+from typing import Any, TextIO
+from urllib.parse import quote, urlencode
+
+import click
+
+from lxdnode.drivers.errors import InvalidSetting
+from lxdnode.drivers.oci.reference import Reference
+from lxdnode.node.cli.arguments import parse_settings, project_option
+from lxdnode.node.cli.client import Client, state_directory
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import format_option, show
+
+_CLEAR_LINE = "\r\x1b[K"
+
+
+@click.command()
+@directory_option
+@project_option
+@click.option("-c", "--config", multiple=True, metavar="KEY=VALUE", help="A configuration key. Can be repeated.")
+@click.option("-p", "--profile", "profiles", multiple=True, help="A profile instead of the default. Can be repeated.")
+@click.option("--target", help="The cluster member, or @GROUP.")
+@click.option("--no-start", is_flag=True, help="Only create the container, for example to attach volumes first.")
+@click.argument("reference")
+@click.argument("name")
+def launch(
+    directory: str | None,
+    project: str,
+    config: tuple[str, ...],
+    profiles: tuple[str, ...],
+    target: str | None,
+    no_start: bool,
+    reference: str,
+    name: str,
+) -> None:
+    """Create and start the application container NAME from an OCI registry.
+
+    REFERENCE is written as for Docker, such as nginx or ghcr.io/owner/app:1. Afterwards, use lxc.
+    """
+    body = {
+        "name": name,
+        "source": _source(reference),
+        "config": parse_settings(config),
+        "profiles": profiles or None,
+        "start": not no_start,
+    }
+    query = {"project": project} | ({"target": target} if target else {})
+    _post_with_progress(directory, f"/1.0/instances?{urlencode(query)}", body)
+    click.echo(f"{'Created' if no_start else 'Launched'} {name}")
+
+
+@click.command()
+@directory_option
+@project_option
+@click.option("--alias", "aliases", multiple=True, help="A new name for lxc launch. Can be repeated.")
+@click.option(
+    "--auto-update", is_flag=True, help="Replace the image when its tag changes. Containers stay as they are."
+)
+@click.argument("reference")
+def pull(directory: str | None, project: str, aliases: tuple[str, ...], auto_update: bool, reference: str) -> None:
+    """Import an image from an OCI registry.
+
+    REFERENCE is written as for Docker, such as nginx or ghcr.io/owner/app:1. For a file, use lxc image import.
+    """
+    body = {"source": _source(reference), "aliases": [{"name": name} for name in aliases], "auto_update": auto_update}
+    result = _post_with_progress(directory, f"/1.0/images?{urlencode({'project': project})}", body)
+    click.echo(f"Image imported with fingerprint: {result['fingerprint']}")
+
+
+def _source(text: str) -> dict[str, str]:
+    try:
+        return {"type": "image", "mode": "pull", "protocol": "oci", "alias": str(Reference.parse(text))}
+    except InvalidSetting as error:
+        raise click.UsageError(str(error)) from None
+
+
+def _post_with_progress(directory: str | None, path: str, body: object) -> Any:
+    def display(metadata: dict[str, Any]) -> None:
+        if sys.stderr.isatty():
+            click.echo(_CLEAR_LINE + metadata.get("download_progress", ""), err=True, nl=False)
+
+    client = Client(state_directory(directory))
+    try:
+        return client.wait(client.start("POST", path, body), display)
+    finally:
+        display({})
+
+
+@click.group()
+def registry() -> None:
+    """Manage a project's logins to OCI registries."""
+
+
+@registry.command()
+@directory_option
+@project_option
+@click.option("-u", "--username", default="", help="The password is asked for, or read from standard input.")
+@click.option("--ca-file", type=click.File(errors="replace"), help="The PEM certificate of a private authority.")
+@click.argument("host")
+def login(directory: str | None, project: str, username: str, ca_file: TextIO | None, host: str) -> None:
+    """Store or replace the credentials and the certificate for HOST, such as ghcr.io. The next pull tries them."""
+    body = {"username": username, "certificate": ca_file.read() if ca_file else ""}
+    if username and sys.stdin.isatty():
+        body["password"] = click.prompt("Password", hide_input=True)
+    elif username:
+        body["password"] = sys.stdin.read().rstrip("\r\n")
+    Client(state_directory(directory)).request("PUT", _url(project, host), body)
+
+
+@registry.command()
+@directory_option
+@project_option
+@click.argument("host")
+def logout(directory: str | None, project: str, host: str) -> None:
+    """Delete the credentials and the certificate for HOST."""
+    Client(state_directory(directory)).request("DELETE", _url(project, host))
+
+
+@registry.command("list")
+@directory_option
+@project_option
+@format_option
+def list_registries(directory: str | None, project: str, style: str) -> None:
+    """List a project's logins."""
+    logins = Client(state_directory(directory)).request("GET", f"{_url(project)}&recursion=1")
+    rows = [one | {"authority": "private" if one["certificate"] else "system"} for one in logins]
+    show(rows, ("name", "username", "authority"), style)
+
+
+def _url(project: str, host: str = "") -> str:
+    name = quote(host.removeprefix("https://").rstrip("/"), safe="")
+    return f"/1.0/registries{name and '/'}{name}?project={quote(project, safe='')}"

@@ -1,0 +1,128 @@
+"""The `lxd-node trash` commands, which list, restore and permanently delete deleted instances and volumes."""
+
+from datetime import datetime
+from typing import Any
+from urllib.parse import quote
+
+import click
+import yaml
+
+from lxdnode.node.cli.arguments import project_option
+from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import escape_unprintable, format_option, show
+
+_SHORT_ID = 8
+_FULL_ID = 36
+_all_projects = click.option("--all-projects", is_flag=True, help="Use the trash of every project.")
+
+
+@click.group()
+def trash() -> None:
+    """Restore deleted instances and custom volumes. They are kept while trash.retention is set.
+
+    ENTRY is the name that the object had, or the ID from `lxd-node trash list`.
+    """
+
+
+@trash.command("list")
+@directory_option
+@project_option
+@_all_projects
+@format_option
+def list_entries(directory: str | None, project: str, all_projects: bool, style: str) -> None:
+    """List what can be restored, newest first."""
+    entries = _entries(Client(state_directory(directory)), project, all_projects)
+    if style == "table":
+        entries = [
+            one | {"id": one["id"][:_SHORT_ID]} | {key: _local(one[key]) for key in ("deleted_at", "expires_at")}
+            for one in entries
+        ]
+    columns = ("id", "name", "type", "pool", "location", "snapshots", "deleted_at", "expires_at")
+    show(entries, ("project", *columns) if all_projects else columns, style)
+
+
+@trash.command("show")
+@directory_option
+@project_option
+@click.argument("entry")
+def show_entry(directory: str | None, project: str, entry: str) -> None:
+    """Show ENTRY with its configuration."""
+    client = Client(state_directory(directory))
+    found = client.request("GET", _url(project, _find(client, project, entry)))
+    click.echo(yaml.safe_dump(found, sort_keys=False), nl=False)
+
+
+@trash.command()
+@directory_option
+@project_option
+@click.option("--without-config", multiple=True, metavar="KEY", help="Leave a key out of an instance.")
+@click.option("--without-device", "without_devices", multiple=True, metavar="NAME", help="Leave a device out.")
+@click.option("--without-profile", "without_profiles", multiple=True, metavar="NAME", help="Leave a profile out.")
+@click.argument("entry")
+@click.argument("name", default="", metavar="[NEW_NAME]")
+def restore(directory: str | None, project: str, entry: str, **body: object) -> None:
+    """Restore ENTRY with its snapshots, and an instance also with its deleted volumes. It is not started."""
+    client = Client(state_directory(directory))
+    result = client.request("POST", _url(project, _find(client, project, entry)), body)
+    for volume in result["volumes"]:
+        click.echo(escape_unprintable(f"Restored its volume {volume}"))
+    click.echo(escape_unprintable(f"Restored {result['name']}"))
+    for warning in result["warnings"]:
+        click.echo(escape_unprintable(f"Warning: {warning}"), err=True)
+
+
+@trash.command()
+@directory_option
+@project_option
+@click.argument("entries", nargs=-1, required=True, metavar="ENTRY...")
+def delete(directory: str | None, project: str, entries: tuple[str, ...]) -> None:
+    """Delete each ENTRY permanently."""
+    client = Client(state_directory(directory))
+    for id in dict.fromkeys([_find(client, project, entry) for entry in entries]):
+        client.request("DELETE", _url(project, id))
+
+
+@trash.command()
+@directory_option
+@project_option
+@_all_projects
+@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+def empty(directory: str | None, project: str, all_projects: bool, yes: bool) -> None:
+    """Delete everything in the trash permanently."""
+    client = Client(state_directory(directory))
+    entries = _entries(client, project, all_projects)
+    if entries and not yes:
+        click.confirm(f"Permanently delete everything in the trash (entries: {len(entries)})?", abort=True)
+    for name in sorted({entry["project"] for entry in entries}):
+        client.request("DELETE", _url(name))
+
+
+def _entries(client: Client, project: str, all_projects: bool = False) -> list[dict[str, Any]]:
+    return list(client.request("GET", f"{_url(project)}&recursion=1{'&all-projects=true' if all_projects else ''}"))
+
+
+def _find(client: Client, project: str, text: str) -> str:
+    """Return the ID of the only entry that has a name, or else whose ID starts with it."""
+    entries = _entries(client, project)
+    matches = [one for one in entries if one["name"] == text]
+    matches = matches or [one for one in entries if len(text) >= _SHORT_ID and one["id"].startswith(text)]
+    if len(matches) > 1:
+        choices = (
+            f"\n  {one['id'][:_SHORT_ID]}  {one['type']}, deleted {_local(one['deleted_at'])}" for one in matches
+        )
+        raise ApiError(f'The trash has several entries for "{text}". Give one of these IDs instead:{"".join(choices)}')
+    if matches:
+        return str(matches[0]["id"])
+    if len(text) == _FULL_ID:  # The entry of a failed deletion is not listed.
+        return text
+    raise ApiError(f'The trash of project "{project}" has no "{text}". See: lxd-node trash list --all-projects')
+
+
+def _local(time: str) -> str:
+    parsed = datetime.fromisoformat(time)
+    return "never" if parsed.year == datetime.max.year else f"{parsed.astimezone():%Y-%m-%d %H:%M:%S}"
+
+
+def _url(project: str, id: str = "") -> str:
+    return f"/1.0/trash{id and '/'}{quote(id, safe='')}?project={quote(project, safe='')}"
