@@ -5,7 +5,9 @@ from functools import partial
 import trio
 
 from lxdnode.node.cluster import health, resync, upgrade, voters
+from lxdnode.node.health import instance_checks
 from lxdnode.node.instances import logs, ports
+from lxdnode.node.instances.availability.records import FAILOVERS
 from lxdnode.node.instances.failover import monitor as failover_monitor
 from lxdnode.node.instances.quota_repair import repair_quotas
 from lxdnode.node.members.records import MEMBERS
@@ -13,6 +15,7 @@ from lxdnode.node.networks.external import holder as address_holder
 from lxdnode.node.networks.records import PORT_BACKLOG
 from lxdnode.node.reconcile.loop import ReconcileLoop
 from lxdnode.node.services import Services
+from lxdnode.node.storage import trash_volumes
 from lxdnode.node.storage.records import VOLUME_BACKUPS
 from lxdnode.node.tasks import Task
 from lxdnode.raft.node import RaftNode
@@ -50,6 +53,8 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         Task("member-key", parts.endpoints.separate_keys),
         Task("certificate-expiry", parts.endpoints.warn_about_expiry, interval=_DAY),
         Task("health-checks", parts.warnings.poll, delay=5 * _MINUTE, interval=5 * _MINUTE),
+        when_ready("requested-checks", parts.warnings.check_on_request),
+        *parts.notifier.tasks(raft, FAILOVERS.name),
         Task("port-backlog", partial(ports.work_off_backlog, node.store, raft), tables=[PORT_BACKLOG.name]),
         Task("launches", partial(containers.launches.run, raft)),
         Task("listeners", partial(ReconcileLoop(parts.endpoints.reconcilers()).run, raft)),
@@ -71,12 +76,16 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         when_ready(
             "volume-backups", storage.backups.expire, tables=[VOLUME_BACKUPS.name], interval=_MINUTE, pause=lambda: 0.5
         ),
+        when_ready("trash", storage.volumes.trash.delete_due, tables=trash_volumes.TABLES, pause=lambda: 0.2),
         when_ready("image-replication", partial(parts.image_replicator.run, raft)),
         when_ready("failover", partial(containers.failover.run, raft)),
         when_ready("recovery-files", partial(containers.recovery_writer.run, raft)),
         when_ready("log-expiry", partial(logs.remove_expired, node), interval=_DAY),
         storage.scheduler.jobs.task(containers.runner.start_task),
         containers.scheduler.jobs.task(containers.runner.start_task),
+        containers.update_scheduler.jobs.task(containers.runner.start_task),
+        instance_checks.task(node),
+        *parts.offsite.tasks(),
         containers.refreshes.cleanup,
         storage.streams.move_cache.task,
     )

@@ -26,7 +26,7 @@ from lxdnode.api.server.tls_listener import TlsListener
 from lxdnode.drivers import cpu_work
 from lxdnode.drivers.command import kill_orphans
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.instance_type import CONTAINER
+from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
 from lxdnode.node import garbage_collector, logging, systemd
 from lxdnode.node.background import background_tasks
 from lxdnode.node.cluster import resync, voters
@@ -47,14 +47,19 @@ from lxdnode.node.images.replication import ImageReplicator
 from lxdnode.node.instances import logs, placement_groups, ports
 from lxdnode.node.instances.availability import policy as failover_policy
 from lxdnode.node.instances.driver.interface import Drivers
+from lxdnode.node.instances.healthchecks import schema as health_schema
+from lxdnode.node.instances.idmap_shift import VolumeShifter
 from lxdnode.node.instances.lxc.driver import LxcDriver
 from lxdnode.node.instances.manager import InstanceManager
+from lxdnode.node.instances.qemu.driver import QemuDriver
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.peers import Peers, dial_raft
 from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.networks.external.holder import ExternalAddresses
 from lxdnode.node.networks.manager import Networks
+from lxdnode.node.notifications.notifier import Notifier
+from lxdnode.node.offsite.manager import Offsite
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.operations import Operations
@@ -204,16 +209,19 @@ class _Daemon:
         """Construct all services with their dependencies, without changing anything on the host."""
         images, networks = Images(node), Networks(node)
         downloads, storage = Downloads(node, images), Storage(node, images)
-        containers = InstanceManager(node, storage, networks, images, instance_drivers(node, storage))
+        containers = InstanceManager(node, storage, networks, images, downloads, instance_drivers(node, storage))
         resources = ResourceManagers(containers, images, storage, networks)
         configuration, endpoints = Configuration(node, listener, storage.daemon_storage), Endpoints(node, listener)
+        notifier = Notifier(node)
+        recovery = Recovery(node, sessions, resources)
+        offsite = Offsite(node, storage, containers, images, recovery)
         return Services(
             node=node,
             host_info=HostInfo(),
             events=self._events,
             event_forwarder=EventForwarder(node.store, node.peers, self._events),
             history=History(node.store, node.peers),
-            metrics=Metrics(node, containers.runner, storage),
+            metrics=Metrics(node, containers.runner, storage, notifier, offsite.coverages),
             configuration=configuration,
             endpoints=endpoints,
             images=images,
@@ -226,11 +234,21 @@ class _Daemon:
             containers=containers,
             cluster=Membership(node, sessions, configuration, endpoints, resources),
             cluster_leave=ClusterLeave(node, sessions, endpoints, resources),
-            recovery=Recovery(node, sessions, resources),
+            recovery=recovery,
             warnings=Warnings(
-                RunningDaemon(node, storage, containers.runner.range, containers.failover, networks.overlays)
+                RunningDaemon(
+                    node,
+                    storage,
+                    containers.runner.range,
+                    containers.failover,
+                    networks.overlays,
+                    notifier,
+                    offsite.coverages,
+                )
             ),
+            notifier=notifier,
             orphans=Orphans(node, resources),
+            offsite=offsite,
         )
 
     async def _dial(self, number: int) -> trio.abc.Stream:
@@ -338,6 +356,7 @@ def _admit(tx: Tx) -> None:
     admission.check_transaction(tx)
     ports.update_affected(tx)
     failover_policy.check_transaction(tx)
+    health_schema.check_transaction(tx)
     placement_groups.update_memberships(tx)
 
 
@@ -392,4 +411,5 @@ async def _on_signal(node: Node, end: Callable[[], None], task_status: trio.Task
 
 def instance_drivers(node: Node, storage: Storage) -> Drivers:
     """Construct the driver for each supported instance type."""
-    return {CONTAINER: LxcDriver(node, storage)}
+    shifter = VolumeShifter(node, storage)
+    return {CONTAINER: LxcDriver(node, storage, shifter), VIRTUAL_MACHINE: QemuDriver(node, storage, shifter)}

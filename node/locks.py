@@ -58,6 +58,7 @@ class Action(Enum):
     MOVE_TO_POOL = "move to another pool", Effect.REPLACES_FILES, _LONG
     REFRESH = "refresh", Effect.REPLACES_FILES, _LONG
     REBUILD = "rebuild", Effect.REPLACES_FILES, _LONG
+    UPDATE_IMAGE = "image update", Effect.REPLACES_FILES, _LONG
     RESTORE = "restore", Effect.REPLACES_FILES, _LONG
     SHIFT_OWNERS = "shift owners", Effect.REPLACES_FILES, _LONG
     RENAME = "rename", Effect.REPLACES_FILES, _SHORT

@@ -16,6 +16,8 @@ from lxdnode.node.instances.manager import InstanceManager
 from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.networks.external.holder import ExternalAddresses
 from lxdnode.node.networks.manager import Networks
+from lxdnode.node.notifications.notifier import Notifier
+from lxdnode.node.offsite.manager import Offsite
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
 from lxdnode.node.server.configuration import Configuration
@@ -49,4 +51,6 @@ class Services:
     cluster_leave: ClusterLeave
     recovery: Recovery
     warnings: Warnings
+    notifier: Notifier
     orphans: Orphans
+    offsite: Offsite

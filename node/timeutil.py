@@ -18,3 +18,8 @@ def expiry_seconds(date: datetime) -> float:
 def to_datetime(seconds: float) -> datetime:
     """Convert a Unix time to a UTC datetime, clamped to the years 1 to 9999."""
     return datetime.fromtimestamp(min(max(seconds, ZERO_TIME), _LAST), UTC)
+
+
+def optional_datetime(seconds: float) -> datetime | None:
+    """Convert a Unix timestamp to a UTC datetime, or to None if it is 0 or infinite."""
+    return to_datetime(seconds) if 0 < seconds < float("inf") else None

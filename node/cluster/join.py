@@ -13,6 +13,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.drivers.qemu.host import hypervisor
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.cluster.accept_join import JoinResponse, resolve_member
 from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
@@ -129,6 +130,7 @@ class Join:
             level=SCHEMA_VERSION,
             version=VERSION,
             architecture=host_architectures()[0],
+            hypervisor=hypervisor(),
             member_config=list(wanted.member_config),
             pools=_definitions(self._resources.storage.definitions()),
             networks=_definitions(self._resources.networks.definitions()),

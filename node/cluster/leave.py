@@ -19,6 +19,7 @@ from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import forwards
+from lxdnode.node.projects import trash
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
@@ -112,13 +113,18 @@ class ClusterLeave:
     async def _local_data(self) -> list[str]:
         """List the data that exists only on this member and so prevents a reset to an empty server.
 
-        This covers containers, custom volumes, orphaned volumes, and pools that cannot be scanned.
+        This covers containers, custom volumes, the trash, orphaned volumes, and pools that cannot be scanned.
         """
         node, view = self._node, self._node.store.view()
         container_names = [
             record.qualified_name for _id, record in view.all(CONTAINERS) if record.member == node.member
         ]
         storage = self._resources.storage
+        container_names += [
+            f"{entry.name} (in the trash)"
+            for _id, entry in trash.on_member(view, node.member)
+            if trash.is_restorable(view, entry) and not storage.shared.is_shared(trash.pool_name(view, entry))
+        ]
         if node.local_state.get(_DEPARTURES, self._membership) is None:  # Otherwise it has unmounted them itself.
             container_names += storage.unmounted(view)
         return sorted({*container_names, *storage.custom_volumes(view, node.member), *await storage.orphan_paths(view)})

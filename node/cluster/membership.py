@@ -131,6 +131,7 @@ class Membership:
                 level=joiner.level,
                 version=joiner.version,
                 architecture=joiner.architecture,
+                hypervisor=joiner.hypervisor,
             )
             present = peer_infos(member_db.members(tx))
             for earlier in member_db.unfinished_joins(tx, wanted.fingerprint):

@@ -15,11 +15,13 @@ import structlog
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.architectures import canonical, host_architectures
+from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE, Range
 from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume, rootfs_of
 from lxdnode.drivers.storage.keys import IDMAP_KEYS, LAST_MAP
 from lxdnode.drivers.storage.registry import find as find_driver
+from lxdnode.drivers.storage.vm_volumes import is_vm_volume
 from lxdnode.node.cluster.raft_supervisor import STALE_MARKER, kept_databases
 from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.instances import snapshot_db
@@ -50,6 +52,7 @@ class OrphanMetadata:
         volume: For a volume snapshot, the name of its custom volume.
         project: For a volume snapshot, the project of its custom volume.
         root_volume: For a container or its snapshot, the entry of its volume in `backup.yaml`.
+        disk_size: Bytes of a virtual machine's disk, or 0.
     """
 
     record: BackupInstance | Custom | VolumeSnapshot
@@ -58,6 +61,7 @@ class OrphanMetadata:
     volume: str = ""
     project: str = DEFAULT_PROJECT
     root_volume: BackupVolume = field(default_factory=BackupVolume)
+    disk_size: int = 0
 
 
 @dataclass(frozen=True)
@@ -235,6 +239,8 @@ def _with_detected_idmap(former: OrphanMetadata, path: Path, host: Range | None)
     """Return recovered metadata with the ID map that the files actually have. A stale map would shift them twice."""
     previous = former.record
     if isinstance(previous, BackupInstance):
+        if is_vm_volume(path):
+            return replace(former, record=msgspec.structs.replace(previous, type=VIRTUAL_MACHINE))
         key = "volatile.last_state.idmap"
         maps = {key: _detect_disk_idmap(rootfs_of(path), host, previous.config.get(key, ""))}
     else:
@@ -246,7 +252,8 @@ def _with_detected_idmap(former: OrphanMetadata, path: Path, host: Range | None)
 
 def _infer_container(name: str, volume: Path, host: Range | None) -> BackupInstance:
     """Infer a container's configuration from its image metadata and the ownership of its files."""
-    rootfs = rootfs_of(volume)
+    is_vm = is_vm_volume(volume)
+    shifted = {} if is_vm else {"volatile.last_state.idmap": _detect_disk_idmap(rootfs_of(volume), host)}
     architecture, properties = host_architectures()[0], dict[str, str]()
     try:
         image_metadata = metadata.decode(metadata.read_from_volume(volume) or b"")
@@ -257,7 +264,8 @@ def _infer_container(name: str, volume: Path, host: Range | None) -> BackupInsta
     return BackupInstance(
         name=name,
         architecture=architecture,
-        config=properties | {"volatile.last_state.idmap": _detect_disk_idmap(rootfs, host)},
+        type=VIRTUAL_MACHINE if is_vm else CONTAINER,
+        config=properties | shifted,
         profiles=["default"],
         created_at=datetime.fromtimestamp(volume.stat().st_ctime, UTC),
     )

@@ -13,9 +13,12 @@ from dataclasses import dataclass, replace
 import msgspec
 import trio
 
+from lxdnode.drivers.devices.disk import renamed_source, volume_name
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import DIRECTORIES, Kind, Volume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
+from lxdnode.drivers.storage.block_volume_files import current_size
+from lxdnode.drivers.storage.vm_volumes import is_vm_volume
 from lxdnode.node.cluster import orphan_metadata
 from lxdnode.node.cluster.orphan_metadata import OrphanMetadata
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
@@ -32,6 +35,7 @@ from lxdnode.node.instances.validation import find_profiles_for_create, profile_
 from lxdnode.node.instances.volatile import UUID
 from lxdnode.node.members.db import name_of
 from lxdnode.node.profiles.instance_keys import FAILOVER
+from lxdnode.node.projects import trash
 from lxdnode.node.projects.records import find_project, project_names, split_qualified
 from lxdnode.node.state import Node
 from lxdnode.node.storage import name_reservations, volumes_db
@@ -187,6 +191,8 @@ class Orphans:
                     metadata[orphan] = await trio.to_thread.run_sync(
                         orphan_metadata.recover_metadata, orphan.pool, orphan.volume, path, stores, host, projects, text
                     )
+                    if orphan.volume.kind not in _CUSTOM and is_vm_volume(path):
+                        metadata[orphan] = replace(metadata.pop(orphan), disk_size=await current_size(path))
             except (NodeError, DriverError) as error:
                 results[orphan] = OrphanResult(orphan.name, problem=str(error))
         for orphan, recovered in metadata.items():
@@ -225,6 +231,7 @@ class Orphans:
         _check_project_exists(tx, project)
         saved = _adapt_to_cluster(tx, project, recovered.record, orphan.pool, name)
         keys, description = recovered.root_volume.user_keys, recovered.root_volume.description
+        keys |= {"size": str(recovered.disk_size)} if recovered.disk_size else {}
         if orphan.volume.kind is Kind.SNAPSHOT:
             id = self._parent_container_id(tx, orphan)
             snapshot = importer.snapshot_from_backup(tx, project, saved)
@@ -233,7 +240,8 @@ class Orphans:
             )
             return id
         _check_name(tx, orphan)
-        id = recovered.id if recovered.id and tx.get(CONTAINERS, recovered.id) is None else str(uuid.uuid4())
+        is_free = recovered.id and not tx.get(CONTAINERS, recovered.id) and not tx.get(trash.TRASH, recovered.id)
+        id = recovered.id if is_free else str(uuid.uuid4())
         spec = replace(importer.spec_from_backup(project, name, saved, ""), volume=keys, volume_description=description)
         instance_db.reserve(tx, id, dataclasses.replace(spec, is_adopted=True), self._containers.host, "")
         instance_db.mark_created(tx, id)
@@ -301,7 +309,7 @@ def _as_separate_container(saved: BackupInstance, name: str, expanded: Devices) 
         if device.get("type") == "proxy" or (device.get("type") == "nic" and _HAS_IDENTITY & device.keys()):
             devices[key] = {"type": "none"}
         elif device.get("pool") and device.get("source"):
-            devices[key] = device | {"source": device["source"] + marker + time}
+            devices[key] = device | {"source": renamed_source(device, volume_name(device) + marker + time)}
     config |= {FAILOVER: "false", "boot.autostart": "false"}
     return msgspec.structs.replace(saved, config=config, devices=devices)
 

@@ -4,7 +4,7 @@ Both start a new epoch in which this server is the only member. The previous dat
 mistake loses nothing.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NoReturn
@@ -28,6 +28,7 @@ from lxdnode.node.locks import Action
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.networks.records import FORWARDS, NETWORKS
+from lxdnode.node.projects import trash
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.state import Node
 from lxdnode.node.storage.records import POOLS, VOLUMES
@@ -257,10 +258,13 @@ class Recovery:
         pools = sorted(pool.name for pool in restored.pools.missing.values())
         return RestorePlan(own.name, own.address, pools, await trio.to_thread.run_sync(_dropped, restored.tx))
 
-    async def restore(self, data: bytes) -> RecoveryResult:
+    async def restore(self, data: bytes, amend: Callable[[Tx], None] = lambda tx: None) -> RecoveryResult:
         """Restore a database backup, with this server as the only member, and wait for its pools and networks.
 
         Volumes on the host that are not in the backup are kept, and are listed as orphaned.
+
+        Args:
+            amend: Adds writes to the first transaction of the restored database.
 
         Raises:
             Invalid: The backup is damaged, or cannot be restored on this server.
@@ -269,6 +273,7 @@ class Recovery:
         async with self._node.locks.hold_named("cluster", "restore"):
             before = self._node.store.view()
             contents, restored = await self._adapt(data)
+            amend(restored.tx)
             epoch = max(self._node.log.identity.epoch, contents.identity.epoch) + 1
             async with Rollback() as undo:
                 await restored.pools.create_missing(restored.tx, undo)
@@ -383,5 +388,9 @@ def _inventory(view: View, names: View) -> Iterator[tuple[str, int | None]]:
             if volume.kind == "custom":
                 name = qualify(volume.project, volume.name)
                 yield f"volume {pool.name}/{name} of {member_db.name_of(names, volume.member)}", volume.member
+    for _, entry in view.all(trash.TRASH):
+        if trash.is_restorable(view, entry):
+            owner = member_db.name_of(names, entry.member)
+            yield f"deleted {entry.type} {entry.name} ({entry.stored_as}) of {owner}", entry.member
     for fingerprint in image_db.all_fingerprints(view):
         yield f"image {fingerprint[:12]}", None

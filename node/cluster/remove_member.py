@@ -7,8 +7,10 @@ import msgspec
 import structlog
 import trio
 
+from lxdnode.drivers.storage import registry
 from lxdnode.node.auth import logins
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
+from lxdnode.node.cluster_resources.db import active_member_ids
 from lxdnode.node.errors import NodeError, TooLarge, Unavailable
 from lxdnode.node.http.connection import request
 from lxdnode.node.images import db as image_db
@@ -20,6 +22,7 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.networks.external import moves as address_moves
 from lxdnode.node.networks.records import NETWORKS
+from lxdnode.node.projects import trash
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES
@@ -33,6 +36,8 @@ logger = structlog.get_logger(__name__)
 LEAVE_TIMEOUT = 30.0
 """Seconds within which a leaving member must lose its vote, and again within which it must confirm its reset."""
 
+_TRASH_TIMEOUT = 300.0
+"""Seconds that a leaving member may take to delete one trash entry."""
 _ROLLBACK_RETRY_INTERVAL = 5.0
 """Seconds between attempts to roll back a failed removal."""
 TxFunction = Callable[[Tx], None]
@@ -125,6 +130,8 @@ class MemberRemovals:
         reset = None
         try:
             reset = None if force else await self._connect(departing)
+            if not force:
+                await self._vacate_trash(departing, requestor)
             await self._demote_and_delete(departing, force, requestor)
             if reset is not None:
                 await self._request_reset(departing, reset)
@@ -134,6 +141,32 @@ class MemberRemovals:
         finally:
             if reset is not None:
                 await trio.aclose_forcefully(reset)
+
+    async def _vacate_trash(self, departing: Member, requestor: str) -> None:
+        """Have a member delete its trash, which would keep it from resetting. Entries in shared pools are kept."""
+        node = self._node
+
+        def vacate(tx: Tx, ids: list[str]) -> None:
+            heir = min(set(active_member_ids(tx)) - {departing.number}, default=None)
+            for id in ids:
+                if (entry := tx.get(trash.TRASH, id)) is None or entry.in_transit:
+                    continue
+                if heir and (pool := tx.get(POOLS, entry.pool)) and registry.find(pool.driver).is_shared:
+                    tx.put(trash.TRASH, id, msgspec.structs.replace(entry, member=heir))
+                else:
+                    trash.discard(tx, [id], "member removed")
+
+        def left() -> list[str]:
+            return [id for id, _entry in trash.on_member(node.store.view(), departing.number)]
+
+        async with node.log.watch(trash.TRASH.name) as changes:
+            for ids in in_batches(left()):
+                await node.store.transact(partial(vacate, ids=ids), requestor=requestor, request="remove member")
+            while left():
+                with trio.move_on_after(_TRASH_TIMEOUT) as waiting:
+                    await anext(changes)
+                if waiting.cancelled_caught:
+                    raise Unavailable(f'{departing.name} has not emptied its trash yet: run "lxd-node doctor" there')
 
     async def _demote_and_delete(self, departing: Member, force: bool, requestor: str) -> None:
         """Demote a member from voter, then mark it as removed and delete its records."""
@@ -283,6 +316,7 @@ async def delete_member_records(node: Node, resources: ResourceManagers, number:
     rest: list[TxFunction] = [partial(manager.remove_member, number=number) for manager in resources]
     try:
         for rule in [
+            *_trash_deletions(before, number),
             *_container_deletions(before, number),
             *_volume_deletions(before, number),
             *_image_deletions(before, number),
@@ -294,6 +328,15 @@ async def delete_member_records(node: Node, resources: ResourceManagers, number:
     except NodeError as error:
         logger.error("failed to delete the records of a removed member", member=member.name, error=str(error))
     resources.containers.schedule_maas_cleanup(before)
+
+
+def _trash_deletions(view: View, number: int) -> Iterator[TxFunction]:
+    def unless_taken_over(id: str, rule: TxFunction, tx: Tx) -> None:
+        if (entry := tx.get(trash.TRASH, id)) and entry.member == number:
+            rule(tx)
+
+    for id, entry in trash.on_member(view, number):
+        yield from (partial(unless_taken_over, id, rule) for rule in trash.batched_deletions(view, id, entry))
 
 
 def _container_deletions(view: View, number: int) -> Iterator[TxFunction]:

@@ -15,6 +15,7 @@ from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.manager import Networks
+from lxdnode.node.projects import trash
 from lxdnode.node.projects.records import project_names
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.manager import Storage
@@ -33,6 +34,17 @@ class MembershipHooks(Protocol):
         """Delete the records that belong to a removed member."""
 
 
+class _TrashHooks:
+    """The trash never prevents a member's removal, which empties it unless it is forced."""
+
+    def check_removable(self, view: View, number: int) -> None:
+        pass
+
+    def remove_member(self, tx: Tx, number: int) -> None:
+        for id, _entry in trash.on_member(tx.preview(), number):
+            trash.delete_records(tx, id)
+
+
 @dataclass(frozen=True)
 class ResourceManagers:
     """The managers of all resource types, in the order in which a member removal calls them."""
@@ -43,14 +55,14 @@ class ResourceManagers:
     networks: Networks
 
     def __iter__(self) -> Iterator[MembershipHooks]:
-        return iter((self.containers, self.images, self.storage, self.networks))
+        return iter((_TrashHooks(), self.containers, self.images, self.storage, self.networks))
 
     def remove_other_members(self, tx: Tx, own: int, *, is_stale: bool) -> None:
         """Forcibly remove all members other than `own`, along with their records.
 
         Args:
             is_stale: The database is older than this host's state, and no member will be left to update it. This
-                member's container and volume records are then deleted too.
+                member's container, volume and trash records are then deleted too.
         """
         for _id, member in list(tx.all(MEMBERS)):
             if member.number != own and member.phase != "removed":
@@ -61,6 +73,7 @@ class ResourceManagers:
             drop_in_progress(tx, own)
             # The files under a name may belong to another object by now, or have been shifted. They can be adopted
             # later.
+            _TrashHooks().remove_member(tx, own)
             self.containers.remove_member(tx, own)
             self.storage.delete_volume_records(tx, own)
 
@@ -70,6 +83,9 @@ class ResourceManagers:
             "containers": [record.qualified_name for _id, record in view.all(CONTAINERS)],
             "images": self.images.fingerprints(view),
             "custom volumes": self.storage.custom_volumes(view, own),
+            'trash entries (see "lxd-node trash empty")': [
+                entry.name for project in project_names(view) for _id, entry in trash.restorable(view, project)
+            ],
             "projects": [name for name in project_names(view) if name != DEFAULT_PROJECT],
         }
         if kept := [f"{kind}: {', '.join(names)}" for kind, names in by_kind.items() if names]:
@@ -108,6 +124,9 @@ def drop_in_progress(tx: Tx, member: int) -> None:
     operations have since ended with an unknown outcome. Crash recovery would treat them as interrupted, and delete
     whatever data has the name by now. Without a record, that data is listed as orphaned instead.
     """
+    for id, entry in list(tx.all(trash.TRASH)):
+        if entry.in_transit:
+            trash.delete_records(tx, id)
     _drop_containers(tx, member)
     for id, _pool in list(tx.all(POOLS)):
         _drop_volumes(tx, id)

@@ -33,6 +33,7 @@ from lxdnode.node.members.records import (
 )
 from lxdnode.node.networks.external import db as external_db
 from lxdnode.node.networks.records import NETWORKS, NOUN
+from lxdnode.node.projects import trash
 from lxdnode.node.settings import candid
 from lxdnode.node.settings.db import advertised_address
 from lxdnode.node.settings.keys import (
@@ -48,6 +49,7 @@ from lxdnode.node.settings.keys import (
 from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SECRET_GROUP, SETTINGS, Setting, member_group
 from lxdnode.node.settings.settings import effective
 from lxdnode.node.state import Node
+from lxdnode.node.storage.records import VOLUMES
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.recovery import Contents
 
@@ -94,6 +96,20 @@ class RestoredDatabase:
             )
         await trio.to_thread.run_sync(self._adapt_records)
         await self.pools.adapt(self.tx)
+        if self.is_same_cluster:
+            await trio.to_thread.run_sync(self._keep_newer_trash)
+
+    def _keep_newer_trash(self) -> None:
+        """Keep this member's trash entries that are newer than the backup, if it has their projects and pools."""
+        tx = self.tx
+        for id, entry in trash.on_member(self._present, self.member):
+            contents = self._present.get(trash.CONTENTS, id)
+            has_record = tx.get(trash.TRASH, id) or tx.get(CONTAINERS, id) or tx.get(VOLUMES, id, entry.pool)
+            if contents and not has_record and trash.is_restorable(tx, entry):
+                trash.insert(tx, id, entry)
+                tx.put(trash.CONTENTS, id, contents)
+                for key, snapshot in self._present.all(table := trash.snapshot_table(entry), id):
+                    tx.put(table, key, snapshot, id)
 
     def _adapt_records(self) -> None:
         self._resources.remove_other_members(self.tx, self.member, is_stale=False)

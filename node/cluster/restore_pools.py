@@ -23,6 +23,7 @@ from lxdnode.node.instances import db as container_db
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS
 from lxdnode.node.members.records import is_witness
+from lxdnode.node.projects import trash
 from lxdnode.node.settings.records import SETTINGS, member_group
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
@@ -73,7 +74,7 @@ class RestoredPools:
             driver = self._driver(pool)
             is_own = pool.member_state(self.member).state == "created"
             saved = pool if is_own else self.backup.get(POOLS, id) or pool
-            if self._has_lost_source(driver) if is_own else _is_in_state_directory(saved):
+            if self._has_lost_source(driver) if is_own else is_in_state_directory(saved):
                 sizes = (part.config.get("size", "") for part in saved.parts.values())
                 self.missing[id] = self._with_part(pool, {"size": max(sizes, key=parse_size, default="")})
             elif (is_own and await self._drop_absent(tx, id, driver, may_mount=name not in kept)) or name in kept:
@@ -164,7 +165,7 @@ def _is_changeable(name: str) -> bool:
     return key is not None and key.live
 
 
-def _is_in_state_directory(pool: Pool) -> bool:
+def is_in_state_directory(pool: Pool) -> bool:
     """Return whether all members have a pool in its default loop file or directory."""
     defaults = (f"/{base.FILES}/{pool.name}.img", f"/{base.POOLS}/{pool.name}")
     sources = filter(None, (part.config.get("source") for part in pool.parts.values()))
@@ -178,6 +179,9 @@ async def _remove_if_empty(driver: Driver) -> None:
 
 def _recorded_volumes(tx: Tx, pool_id: str, pool: str) -> Iterator[tuple[Volume, Callable[[], None]]]:
     """Yield each volume and snapshot that is recorded in a pool, with a function that deletes its records."""
+    for id, entry in tx.all(trash.TRASH):
+        if entry.pool == pool_id:
+            yield trash.volumes_of(tx, id, entry)[-1], partial(trash.delete_records, tx, id)
     for id, container in tx.all(CONTAINERS):
         if container.pool == pool:
             name = container.qualified_name

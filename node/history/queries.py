@@ -15,8 +15,11 @@ from lxdnode.node.auth.records import LOGINS
 from lxdnode.node.certificates.records import TOKEN_TABLES
 from lxdnode.node.errors import Invalid
 from lxdnode.node.history.edits import edits_of
+from lxdnode.node.images.records import REGISTRIES
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.records import ENDPOINTS
+from lxdnode.node.notifications.records import CHANNELS
+from lxdnode.node.offsite.records import TARGETS
 from lxdnode.node.projects.records import (
     ALLOCATION_LOCKS,
     HELD_ALLOCATIONS,
@@ -54,15 +57,17 @@ _FEATURES = {
     "/1.0/storage-pools/[^/]+/volumes/custom/": VOLUMES_FEATURE,
 }
 """The project feature without which an object belongs to the default project, by the start of its URL."""
-_GLOBAL = re.compile(r"/1\.0/((projects|certificates|cluster)/.*|storage-pools/[^/]+)")
+_GLOBAL = re.compile(r"/1\.0/((projects|certificates|cluster|notification-channels)/.*|storage-pools/[^/]+)")
 _NAME_KINDS = {
     "containers/([^/]+)": "container",
     "containers/([^/]+)/snapshots/([^/]+)": "snapshot",
     "placement-groups/([^/]+)": "placement_group",
     "profiles/([^/]+)": "profile",
     "projects/([^/]+)": "project",
+    "registries/([^/]+)": "registry",
     "networks/([^/]+)": "network",
     "network-acls/([^/]+)": "network_acl",
+    "notification-channels/([^/]+)": "notification_channel",
     "storage-pools/([^/]+)": "pool",
     "cluster/members/([^/]+)": "member",
     "images/aliases/(.+)": "image_alias",
@@ -377,8 +382,10 @@ def decode_redacted(table: str, name: str, value: bytes) -> Any:
     decoded = msgspec.msgpack.decode(value)
     if isinstance(decoded, dict) and decoded.get("private_key"):
         decoded["private_key"] = HIDDEN
-    if any(table == one.name for one in (*TOKEN_TABLES, ENDPOINTS)):
+    if any(table == one.name for one in (*TOKEN_TABLES, ENDPOINTS, TARGETS, REGISTRIES)):
         decoded["secret"] = HIDDEN
+    if table == CHANNELS.name:
+        decoded["secrets"] = dict.fromkeys(decoded["secrets"], HIDDEN)
     if table == LOGINS.name:
         decoded["secret_hash"] = HIDDEN
     return decoded

@@ -118,7 +118,7 @@ async def _connect_first(hosts: list[str], port: int) -> trio.SocketStream:
 async def _start_tls(raw: trio.abc.Stream, host: str, pin: str) -> trio.SSLStream[RecordLimitedStream]:
     """Start TLS on a connection, and close the connection if that fails."""
     try:
-        context = await _context(pin)
+        context = await tls_context(pin)
         context.options |= ssl.OP_NO_RENEGOTIATION  # A renegotiation would run in the event loop.
         stream = trio.SSLStream(RecordLimitedStream(raw), context, server_hostname=host, https_compatible=True)
         await _handshake(stream)
@@ -172,7 +172,7 @@ def failure_reason(error: Exception) -> str:
     return str(error) or str(error.__cause__ or "") or "timed out"
 
 
-async def _context(pin: str) -> ssl.SSLContext:
+async def tls_context(pin: str) -> ssl.SSLContext:
     """Return a TLS client context that verifies servers against the system CAs, unless `pin` is set.
 
     With a pinned certificate fingerprint, the context verifies nothing, and the caller checks the fingerprint after the
@@ -328,6 +328,24 @@ async def _connect(
             return await _connect_tcp(parts.hostname, port, destinations)
     except (OSError, ValueError, trio.TooSlowError, trio.BrokenResourceError) as error:
         raise NodeError(f'Get "{url}": Unable to connect to: {endpoint}: {failure_reason(error)}') from error
+
+
+async def connect_for_https(server: SplitResult, options: ConnectionOptions) -> trio.abc.Stream:
+    """Connect to a server directly or through a proxy's tunnel, and leave TLS to the caller.
+
+    Raises:
+        NodeError: The server is refused or unreachable.
+    """
+    host = server.hostname or ""
+    try:
+        with trio.fail_after(_CONNECT_TIMEOUT):
+            if not (proxy := options.proxies.find(server)):
+                return await _connect_tcp(host, server.port or 443, options.destinations)
+            if options.destinations is not None:
+                await options.destinations.check(host)
+            return await _tunnel(proxy, host, server.port or 443)
+    except (OSError, ValueError, trio.TooSlowError, trio.BrokenResourceError) as error:
+        raise NodeError(f"Unable to connect to: {server.netloc}: {failure_reason(error)}") from error
 
 
 async def _connect_proxy(proxy: str) -> trio.abc.Stream:

@@ -5,7 +5,7 @@ Also has helpers that copy data between websockets and byte streams.
 
 import json
 import secrets
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Protocol
 
@@ -53,19 +53,24 @@ def new_secret() -> str:
 class OperationWebsockets:
     """The named websockets of one operation, such as `0`, `control` or `fs`."""
 
-    def __init__(self, names: Iterable[str]) -> None:
+    def __init__(self, names: Iterable[str], max_uses: int = _MAX_USES) -> None:
         self.secrets = {name: new_secret() for name in names}
         """Secret for each websocket name, as published in the operation's metadata."""
-        self._connected: dict[str, Socket] = {}
+        self._connected: dict[str, list[Socket]] = defaultdict(list)
+        self._max_uses = max_uses
         self._uses = Counter[str]()
         self._changed = trio.Event()
         self._released = trio.Event()
 
-    async def get(self, name: str) -> Socket:
-        """Wait, without a timeout, until a client connects the named websocket, and return it."""
-        while name not in self._connected:
+    async def get(self, name: str, number: int = -1) -> Socket:
+        """Wait, without a timeout, until a client connects the named websocket, and return it.
+
+        Args:
+            number: Which of the connections with its secret, from 0. The default is the latest.
+        """
+        while len(self._connected[name]) <= max(number, 0):
             await self._changed.wait()
-        return self._connected[name]
+        return self._connected[name][number]
 
     async def join(self, *names: str) -> list[Socket]:
         """Wait until a client has connected all the named websockets, and return them.
@@ -79,7 +84,7 @@ class OperationWebsockets:
 
     def find(self, name: str) -> Socket | None:
         """Return the named websocket if it is connected, otherwise None."""
-        return self._connected.get(name)
+        return next(reversed(self._connected[name]), None)
 
     def check(self, secret: str) -> str:
         """Return the name of the websocket that a secret belongs to.
@@ -101,8 +106,8 @@ class OperationWebsockets:
             NodeError: The websocket's secret has been used too often.
         """
         self._uses[name] += 1
-        if self._uses[name] > _MAX_USES:
-            raise NodeError(f"This secret was used {_MAX_USES} times already")
+        if self._uses[name] > self._max_uses:
+            raise NodeError(f"This secret was used {self._max_uses} times already")
 
     async def attach(self, secret: str, socket: Socket) -> None:
         """Attach a client's websocket to the operation, and wait until the operation releases it.
@@ -110,7 +115,7 @@ class OperationWebsockets:
         A second connection with the same secret replaces the first.
         """
         name = self.check(secret)
-        self._connected[name] = socket
+        self._connected[name].append(socket)
         self._changed.set()
         self._changed = trio.Event()
         await self._released.wait()

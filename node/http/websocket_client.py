@@ -69,7 +69,9 @@ class _Connection(WebSocketConnection):
         await super()._handle_reject_data_event(RejectData(data, event.body_finished or data != event.data))
 
 
-async def upgrade(nursery: trio.Nursery, stream: Any, host: str, resource: str) -> WebSocketConnection:
+async def upgrade(
+    nursery: trio.Nursery, stream: Any, host: str, resource: str, max_bytes: int = _MAX_MESSAGE_BYTES
+) -> WebSocketConnection:
     """Open a client websocket over a stream, with its reader task running in `nursery`.
 
     If the handshake fails, HandshakeError is raised from the nursery.
@@ -78,7 +80,7 @@ async def upgrade(nursery: trio.Nursery, stream: Any, host: str, resource: str) 
     client = WSConnection(ConnectionType.CLIENT)
     client.handshake._h11_connection = h11_limits.Connection(h11.CLIENT)
     connection = _Connection(
-        stream, client, host=host, path=resource, max_message_size=_MAX_MESSAGE_BYTES, receive_buffer_size=_READ
+        stream, client, host=host, path=resource, max_message_size=max_bytes, receive_buffer_size=_READ
     )
     await connection.begin(nursery)
     return connection

@@ -4,6 +4,7 @@ import msgspec
 
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.drivers.qemu.host import hypervisor
 from lxdnode.node.certificates.records import JOIN_TOKENS
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.members.records import (
@@ -190,6 +191,7 @@ def record_start(tx: Tx, number: int, own: KeyPair, version: str) -> Member:
         certificate=own.certificate,
         next_fingerprint="",
         architecture=host_architectures()[0],
+        hypervisor=hypervisor(),
         version=version,
     )
     tx.put(MEMBERS, str(number), new)

@@ -36,6 +36,7 @@ class JoinPayload(msgspec.Struct):
     proves: bool = False
     has_authority: bool = True
     architecture: str = ""
+    hypervisor: str = ""
     witness: bool = False
 
 

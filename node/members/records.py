@@ -29,6 +29,7 @@ class Member(Record, frozen=True):
         proves_of: Equals `incarnation`. Members of schema version 4 would otherwise accept the cluster key from it.
         remover: ID of the member that is removing this one, or 0 if there is none or it runs an older version.
         architecture: The host's native CPU architecture, or "" if only older versions have run on it.
+        hypervisor: How the host could run virtual machines when the daemon started: `kvm`, `emulation` or "".
     """
 
     number: int
@@ -46,6 +47,7 @@ class Member(Record, frozen=True):
     proves_of: int = -1
     remover: int = 0
     architecture: str = ""
+    hypervisor: str = ""
 
     @property
     def incarnation_id(self) -> str:

@@ -21,14 +21,19 @@ from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STOPPED,
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import EVACUATED, ONLINE, daemon_version, member_status
-from lxdnode.node.metrics import instances
+from lxdnode.node.metrics import backups, instances
 from lxdnode.node.metrics.exposition import Samples
 from lxdnode.node.networks.external.records import holding_of, services
 from lxdnode.node.networks.external.status import Candidates
+from lxdnode.node.notifications.notifier import Notifier
+from lxdnode.node.notifications.records import CHANNELS
+from lxdnode.node.offsite.coverage import Coverages
 from lxdnode.node.operations.operations import CANCELLED, FAILURE, STATUSES, SUCCESS
+from lxdnode.node.projects import trash
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store.tables import View
 from lxdnode.node.version import VERSION
 from lxdnode.raft.histogram import Histogram
 
@@ -41,10 +46,12 @@ _FINGERPRINT_DIGITS = 12
 class Metrics:
     """Counts API requests and collects all metrics on demand."""
 
-    def __init__(self, node: Node, runner: Runner, storage: Storage) -> None:
+    def __init__(self, node: Node, runner: Runner, storage: Storage, notifier: Notifier, coverages: Coverages) -> None:
         self._node = node
         self._runner = runner
         self._storage = storage
+        self._notifier = notifier
+        self._coverages = coverages
         self._requests = Counter[tuple[str, str, int]]()
         self._durations = defaultdict[str, Histogram](Histogram)
         self._lock = trio.Lock()
@@ -83,16 +90,20 @@ class Metrics:
                     nursery.start_soon(self._add_pool, samples, pool.name)
             readings, unreadable = await instances.read_all(self._runner)
         samples.add("lxd_node_instances_unreadable", unreadable)
+        instances.add_health(samples, self._runner)
         self._add_daemon(samples)
         self._add_raft(samples)
         self._add_members(samples)
         self._add_failover(samples)
         self._add_external_addresses(samples)
+        self._add_notifications(samples)
+        await backups.add_samples(samples, node, self._coverages)
         certificates = self._certificates()
 
         def finish() -> Samples:
             instances.add_samples(samples, readings)
             _add_certificates(samples, certificates)
+            _add_trash(samples, view, node.member)
             _add_process(samples)
             return samples
 
@@ -190,6 +201,13 @@ class Metrics:
             if holding.member == self._node.member:
                 samples.add("lxd_node_external_address_protected", status.status == "Protected", *labels)
 
+    def _add_notifications(self, samples: Samples) -> None:
+        attempts = self._notifier.sender.attempts
+        for id, channel in self._node.store.view().all(CHANNELS):
+            samples.add("lxd_node_notification_channel_up", not self._notifier.delivery(id).error, channel.name)
+            samples.add("lxd_node_notifications_total", attempts[id, True], channel.name, "success")
+            samples.add("lxd_node_notifications_total", attempts[id, False], channel.name, "failure")
+
     def _certificates(self) -> list[tuple[str, str, str]]:
         """Return (type, fingerprint, PEM text) for this server's certificates and those in the trust store."""
         node, view = self._node, self._node.store.view()
@@ -209,6 +227,18 @@ def _add_certificates(samples: Samples, certificates: list[tuple[str, str, str]]
             samples.add(
                 "lxd_node_certificate_expiry_timestamp_seconds", expiry, kind, fingerprint[:_FINGERPRINT_DIGITS]
             )
+
+
+def _add_trash(samples: Samples, view: View, member: int) -> None:
+    entries = [entry for _id, entry in trash.on_member(view, member) if not entry.in_transit]
+    kept = Counter(
+        (trash.project_name(view, entry), trash.pool_name(view, entry), entry.type)
+        for entry in entries
+        if trash.is_restorable(view, entry)
+    )
+    for labels, count in sorted(kept.items()):
+        samples.add("lxd_node_trash_entries", count, *labels)
+    samples.add("lxd_node_trash_pending_deletions", len(entries) - kept.total())
 
 
 def _add_process(samples: Samples) -> None:

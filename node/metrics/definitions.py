@@ -17,6 +17,7 @@ class Metric:
 _INSTANCE = ("project", "name", "type")
 _DEVICE = (*_INSTANCE, "device")
 _FILESYSTEM = ("project", "name", "device", "fstype", "mountpoint")  # LXD 5.0 has no `type` here.
+_BACKED_UP = ("project", "kind", "pool", "name", "location", "target")
 
 INSTANCE_METRICS = (
     Metric(
@@ -109,6 +110,18 @@ MEMBER_METRICS = (
         ("address", "network", "project"),
         "1 if an external address that this member holds would fail over.",
     ),
+    Metric(
+        "lxd_node_notification_channel_up",
+        "gauge",
+        ("channel",),
+        "0 if the latest attempt to send to a notification channel has failed.",
+    ),
+    Metric(
+        "lxd_node_notifications_total",
+        "counter",
+        ("channel", "status"),
+        "This member's attempts to send a notification, including tests: success or failure.",
+    ),
     Metric("lxd_node_member_online", "gauge", ("member",), "1 if a member is online, as in `lxc cluster list`."),
     Metric(
         "lxd_node_member_clock_skew_seconds",
@@ -153,6 +166,55 @@ MEMBER_METRICS = (
         "gauge",
         ("pool",),
         "How full a pool is, from 0 to 1. Unlike the used bytes, this includes metadata and reserved space.",
+    ),
+    Metric(
+        "lxd_node_trash_entries",
+        "gauge",
+        ("project", "pool", "type"),
+        "Deleted instances or custom volumes that can be restored from this member's trash.",
+    ),
+    Metric(
+        "lxd_node_trash_pending_deletions",
+        "gauge",
+        (),
+        "Expired or deleted trash entries whose data this member has yet to delete.",
+    ),
+    Metric(
+        "lxd_node_instance_health",
+        "gauge",
+        (*_INSTANCE, "status"),
+        "For a running instance with a health check, 1 for its status (starting, healthy or unhealthy), else 0.",
+    ),
+    Metric(
+        "lxd_node_backup_last_success_timestamp_seconds",
+        "gauge",
+        _BACKED_UP,
+        "Unix time of an object's newest off-site backup. Its member reports it, or the leader while that is offline.",
+    ),
+    Metric(
+        "lxd_node_backup_failed",
+        "gauge",
+        _BACKED_UP,
+        "1 if an object's last backup or restore test has failed, or if its newest backup has disappeared.",
+    ),
+    Metric("lxd_node_backup_overdue", "gauge", _BACKED_UP, "1 if an object's scheduled backup is overdue."),
+    Metric(
+        "lxd_node_backup_target_damaged",
+        "gauge",
+        ("target",),
+        "On the leader, 1 if the last verification of a backup target has found damage.",
+    ),
+    Metric(
+        "lxd_node_backup_target_maintenance_failed",
+        "gauge",
+        ("target",),
+        "On the leader, 1 if the last verification or pruning of a backup target could not finish.",
+    ),
+    Metric(
+        "lxd_node_backup_target_last_verification_timestamp_seconds",
+        "gauge",
+        ("target",),
+        "On the leader, the Unix time at which the last verification of a backup target has finished.",
     ),
     Metric(
         "lxd_node_certificate_expiry_timestamp_seconds",

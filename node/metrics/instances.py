@@ -7,6 +7,7 @@ from functools import partial
 from lxdnode.drivers.linux import container_stats
 from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.records import HEALTHY, STARTING, UNHEALTHY
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.states import read_each
 from lxdnode.node.metrics.exposition import Samples
@@ -44,7 +45,17 @@ async def _read(handles: Mapping[str, InstanceHandle], id: str) -> Reading:
     handle = handles[id]
     disks = (device for device in handle.desired_devices.values() if device.get("type") == "disk")
     sources = {disk["path"]: disk.get("source", "") for disk in disks if disk.get("path")}
-    return Reading(handle.running.name, handle.type, sources, await run_blocking(id, handle.stats, sources))
+    stats = await handle.complete_stats(await run_blocking(id, handle.stats, sources))
+    return Reading(handle.running.name, handle.type, sources, stats)
+
+
+def add_health(samples: Samples, runner: Runner) -> None:
+    """Add the results of the health checks, also of instances that hang and cannot be read."""
+    for handle in runner.all().values():
+        if handle.health:
+            instance = (*split_qualified(handle.running.name), handle.type)
+            for status in (STARTING, HEALTHY, UNHEALTHY):
+                samples.add("lxd_node_instance_health", handle.health.status == status, *instance, status)
 
 
 def add_samples(samples: Samples, readings: list[Reading]) -> None:
@@ -65,7 +76,7 @@ def add_samples(samples: Samples, readings: list[Reading]) -> None:
             for metric, value in zip(_NETWORK_METRICS, counters, strict=True):
                 samples.add(metric, value, *instance, device)
         for path, file_system in stats.file_systems.items():
-            labels = (*split_qualified(reading.name), reading.sources[path], file_system.type, path)
+            labels = (*split_qualified(reading.name), reading.sources.get(path, ""), file_system.type, path)
             samples.add("lxd_filesystem_avail_bytes", file_system.available, *labels)
             samples.add("lxd_filesystem_free_bytes", file_system.free, *labels)
             samples.add("lxd_filesystem_size_bytes", file_system.size, *labels)

@@ -7,7 +7,8 @@ from typing import Any
 from lxdnode.node.auth.identity import Caller
 
 _PROJECT_OBJECT = re.compile(
-    r"/1\.0/(?:instances|containers|images|placement-groups|profiles|projects|storage-pools/[^/]+/volumes)/"
+    r"/1\.0/(?:instances|containers|images|placement-groups|profiles|projects|storage-pools/[^/]+/volumes|trash)/"
+    r"|/1\.0/registries/"
     r"|/1\.0/(?:networks|network-acls)/.*\?project="
 )
 """Matches the URL of an object that belongs to a project. The events of all others are filed under `default`."""

@@ -11,12 +11,15 @@ from typing import Any
 import psutil
 
 from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
 from lxdnode.drivers.linux import kernel_features
 from lxdnode.drivers.storage import registry
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.node.version import LXD_VERSION, VERSION
+
+_RUNTIMES = {CONTAINER: "lxc", VIRTUAL_MACHINE: "qemu"}
 
 
 def _os_release() -> dict[str, str]:
@@ -51,7 +54,7 @@ def environment(
     keypair: KeyPair,
     address: str,
     storage: Iterable[tuple[str, str]],
-    liblxc: str,
+    runtimes: Mapping[str, str],
     lxc_features: Mapping[str, bool],
     excluded: str,
 ) -> dict[str, Any]:
@@ -61,7 +64,7 @@ def environment(
         keypair: Key pair that the TLS listener presents.
         address: Value of core.https_address.
         storage: (driver, version) of each storage driver in use.
-        liblxc: Version of liblxc, or "" while the instance driver is not operational.
+        runtimes: The version of liblxc or QEMU, for each instance type that this member can run.
         lxc_features: Whether liblxc has each optional feature.
         excluded: Why this server was excluded from its cluster, or "".
     """
@@ -72,8 +75,9 @@ def environment(
         "architectures": facts.architectures,
         "certificate": keypair.certificate,
         "certificate_fingerprint": keypair.fingerprint,
-        "driver": "lxc" if liblxc else "",
-        "driver_version": liblxc,
+        "driver": " | ".join(_RUNTIMES[instance_type] for instance_type in runtimes),
+        "driver_version": " | ".join(runtimes.values()),
+        "instance_types": list(runtimes),
         "firewall": "nftables",
         "kernel": facts.kernel,
         "kernel_architecture": facts.kernel_architecture,

@@ -13,6 +13,9 @@ from lxdnode.node.settings.keys import (
     OVERLAY_ENCRYPTION,
     PASSWORD,
     SERVER_KEYS,
+    TRASH_RETENTION,
+    VM_EMULATION,
+    VM_VSOCK_BACKEND,
     covers,
     is_wildcard,
     normalise,
@@ -81,6 +84,10 @@ def change(tx: Tx, member: int, values: Values, hashed: str, replace: bool) -> s
     }
     if OVERLAY_ENCRYPTION in changed:
         require_schema_version(tx, Feature.OVERLAYS)
+    if changed & {VM_EMULATION, VM_VSOCK_BACKEND}:
+        require_schema_version(tx, Feature.VIRTUAL_MACHINES)
+    if TRASH_RETENTION in changed:
+        require_schema_version(tx, Feature.TRASH)
     for name in changed:
         _write(tx, member, name, stored[name])
     if changed:

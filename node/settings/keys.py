@@ -12,7 +12,9 @@ from urllib.parse import urlsplit
 from lxdnode.drivers.config import Key, Table, accepts, between, boolean, is_true, only_for, only_off, parse_integer
 from lxdnode.drivers.images import compressors
 from lxdnode.drivers.images.architectures import canonical
+from lxdnode.drivers.qemu.layout import CPU_PATTERN
 from lxdnode.drivers.storage.keys import check_expiry
+from lxdnode.drivers.storage.snapshot_keys import check_backup_schedule
 
 
 @accepts("bool")
@@ -56,6 +58,9 @@ def _minutes(value: str) -> None:
 LOGIN_EXPIRY = "core.ui_login_hours"
 HEALING_THRESHOLD, WATCHDOG_DEVICE = "cluster.healing_threshold", "cluster.watchdog_device"
 OVERLAY_ENCRYPTION = "network.overlay.encryption"
+VM_STATEFUL = "instances.migration.stateful"
+VM_EMULATION = "instances.vm.emulation"
+VM_VSOCK_BACKEND = "instances.vm.vsock_backend"
 HEALING_BOOT_GRACE = "cluster.healing_boot_grace"
 HEALING_RESTART_GRACE = "cluster.healing_restart_grace"
 MIN_HEALING_THRESHOLD = 5
@@ -71,6 +76,16 @@ def _healing_threshold(value: str) -> None:
 def _watchdog(value: str) -> None:
     if value and not re.fullmatch(r"/dev/watchdog\d*", value):
         raise ValueError("value must be a watchdog device, such as /dev/watchdog")
+
+
+def _program(value: str) -> None:
+    if value and not value.startswith("/"):
+        raise ValueError("value must be the absolute path of a program")
+
+
+def _cpu_model(value: str) -> None:
+    if value and not re.match(CPU_PATTERN, value):
+        raise ValueError("value must be a CPU model of QEMU with optional flags, such as Haswell-noTSX,+md-clear")
 
 
 def _voters(value: str) -> None:
@@ -100,6 +115,7 @@ def _seconds(value: str) -> None:
         raise ValueError("value must be greater than '0'")
 
 
+TRASH_RETENTION = "trash.retention"
 IMAGE_COPIES = "cluster.images_minimal_replica"
 DEFAULT_ARCHITECTURE = "images.default_architecture"
 DAEMON_STORAGE = {"storage.backups_volume": "backups", "storage.images_volume": "images"}
@@ -190,6 +206,19 @@ SERVER_KEYS = Table(
             live=True,
             extension="backup_compression",
             doc="Compression program for backups, with its options, or none",
+        ),
+        Key(
+            "backups.concurrency",
+            between("number of backups", 1, 64),
+            "2",
+            live=True,
+            doc="Number of off-site backups and restore tests that each member runs at a time",
+        ),
+        Key(
+            "backups.schedule",
+            check_backup_schedule,
+            live=True,
+            doc="When to back up everything to the backup targets: cron expressions or aliases such as `@daily`",
         ),
         Key(
             "backups.trusted",
@@ -314,6 +343,28 @@ SERVER_KEYS = Table(
             live=True,
             member=True,
             doc="Hardware watchdog, such as /dev/watchdog, that resets the host if it cannot fence its containers",
+        ),
+        Key(
+            "instances.vm.cpu_model",
+            _cpu_model,
+            "Westmere",
+            live=True,
+            doc="QEMU's CPU model for the next start of VMs with `migration.stateful`. All members must support it",
+        ),
+        Key(VM_STATEFUL, _boolean, "false", live=True, doc="Whether new virtual machines get `migration.stateful`"),
+        Key(
+            VM_EMULATION,
+            _boolean,
+            "false",
+            live=True,
+            doc="Whether members without KVM run virtual machines in software, which is many times slower",
+        ),
+        Key(
+            VM_VSOCK_BACKEND,
+            _program,
+            live=True,
+            member=True,
+            doc="Path of `vhost-device-vsock`, which connects to the agents of VMs if the kernel lacks vhost_vsock",
         ),
         Key(
             LOGIN_EXPIRY,
@@ -466,6 +517,12 @@ SERVER_KEYS = Table(
             )
             for key, directory in DAEMON_STORAGE.items()
         ),
+        Key(
+            TRASH_RETENTION,
+            check_expiry,
+            live=True,
+            doc="Time for which deleted instances and custom volumes can be restored, such as 7d. Off if unset or 0d",
+        ),
         Key("user.*", live=True, doc="Free text"),
     ],
     unsupported={
@@ -483,12 +540,12 @@ SERVER_KEYS = Table(
         *only_for("ACME", "acme.agree_tos", kind=_boolean),
         *only_for("BGP", "core.bgp_asn", "core.bgp_routerid"),
         *only_for("OVN networks", "network.ovn.integration_bridge", "network.ovn.northbound_connection"),
-        *only_for("virtual machines", "instances.migration.stateful", kind=_boolean),
     ],
 )
 BOOLEAN_KEYS = frozenset(
     {
         OVERLAY_ENCRYPTION,
+        VM_EMULATION,
         "backups.trusted",
         "core.https_allowed_credentials",
         "core.metrics_authentication",
@@ -518,6 +575,8 @@ EXTRA_KEYS = frozenset(
     {
         *(key.name for key in SERVER_KEYS.ignored),
         "user.*",
+        "backups.concurrency",
+        "backups.schedule",
         "cluster.max_standby",
         HEALING_BOOT_GRACE,
         HEALING_RESTART_GRACE,
@@ -530,6 +589,7 @@ EXTRA_KEYS = frozenset(
         TOKEN_EXPIRY,
         TRUST_CA,
         TRUSTED_PROXY,
+        VM_STATEFUL,
     }
 )
 """The keys that are stored in `records.CLUSTER_EXTRA`. This is part of the database format: add no new ones."""

@@ -17,7 +17,7 @@ import trio
 
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, Certificate
 from lxdnode.node.cluster_resources.records import ClusterResource
-from lxdnode.node.images.records import ALIASES, IMAGES, Alias, Image
+from lxdnode.node.images.records import ALIASES, IMAGES, REGISTRIES, Alias, Image, Registry
 from lxdnode.node.instances.records import (
     BACKUPS,
     CONTAINERS,
@@ -31,6 +31,7 @@ from lxdnode.node.instances.records import (
 from lxdnode.node.members.records import MEMBERS, SERVING, STANDALONE, Member
 from lxdnode.node.networks.external.records import LOAD_BALANCERS, LoadBalancer
 from lxdnode.node.networks.records import ACLS, FORWARDS, NETWORKS, Acl, Forward
+from lxdnode.node.notifications.records import CHANNELS, Channel
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import PROJECTS, Project, with_project
 from lxdnode.node.storage.records import (
@@ -133,6 +134,10 @@ def _alias(_view: View, _group: str, _id: str, record: Alias) -> _Visible:
     return _Visible(source, record.name, content, {"target": record.target})
 
 
+def _registry(_view: View, _group: str, _id: str, record: Registry) -> _Visible:
+    return _Visible(url("registries", record.name, project=record.project), content=record)
+
+
 def _placement_group(_view: View, _group: str, _id: str, record: PlacementGroup) -> _Visible:
     source = url("placement-groups", record.name, project=record.project)
     return _Visible(source, record.name, (record.description, record.config))
@@ -213,6 +218,10 @@ def _certificate(_view: View, _group: str, fingerprint: str, record: Certificate
     return _Visible(url("certificates", fingerprint), content=record)
 
 
+def _channel(_view: View, _group: str, _id: str, record: Channel) -> _Visible:
+    return _Visible(url("notification-channels", record.name), content=record)
+
+
 def _member(_view: View, _group: str, _id: str, record: Member) -> _Visible | None:
     if record.phase not in SERVING or record.name == STANDALONE:
         return None
@@ -241,6 +250,7 @@ OBJECT_TYPES = (
     ObjectType("instance-backup", BACKUPS, partial(_instance_child, "backups"), ("created", "", "renamed", "deleted")),
     ObjectType("image", IMAGES, _image, _NO_RENAME),
     ObjectType("image-alias", ALIASES, _alias),
+    ObjectType("registry", REGISTRIES, _registry, _NO_RENAME),
     ObjectType("placement-group", PLACEMENT_GROUPS, _placement_group),
     ObjectType("profile", PROFILES, _profile),
     ObjectType("project", PROJECTS, _project),
@@ -253,6 +263,7 @@ OBJECT_TYPES = (
     ObjectType("storage-volume-snapshot", VOLUME_SNAPSHOTS, _volume_snapshot),
     ObjectType("storage-volume-backup", VOLUME_BACKUPS, _volume_backup, ("created", "", "renamed", "deleted")),
     ObjectType("certificate", CERTIFICATES, _certificate, _NO_RENAME),
+    ObjectType("notification-channel", CHANNELS, _channel, _NO_RENAME),
     ObjectType("cluster-member", MEMBERS, _member, ("added", "updated", "renamed", "removed")),
 )
 _BY_TABLE = {object_type.table.name: object_type for object_type in OBJECT_TYPES}
@@ -265,12 +276,24 @@ EXPLICIT_ACTIONS = {
     "instance-paused": "A container was frozen.",
     "instance-resumed": "A container was unfrozen.",
     "instance-ready": "The guest of a container reported through devlxd that it is ready.",
+    "instance-healthy": "An instance has passed its health check, after a start or after it was unhealthy.",
+    "instance-unhealthy": "An instance has failed its health check too often, last because of `reason`.",
+    "instance-image-updated": "An application container now has the image `digest`. The old one is in `snapshot`.",
+    "instance-image-update-failed": "An application container was not updated, because of `reason`.",
     "instance-restored": "A container was restored from the snapshot in `snapshot`.",
     "instance-failed-over": "Member `to` took over a container from member `from`, whose lease had expired. Without "
     "shared storage, its files are as they were at `replica_taken_at`.",
     "network-address-acquired": "`member` has taken the address of a forward or load balancer on an overlay.",
     "image-refreshed": "An image was replaced by a newer one from its source.",
     "storage-volume-restored": "A custom volume was restored from the snapshot in `snapshot`.",
+    "backup-target-created": "A target for off-site backups was added.",
+    "backup-target-updated": "A target for off-site backups was changed.",
+    "backup-target-deleted": "A target for off-site backups was removed.",
+    "offsite-backup-created": "An off-site backup of the object with `kind` and `name` is complete.",
+    "trash-entry-created": "The deleted instance or volume `name` is kept in the trash. `type` says which it is.",
+    "trash-entry-restored": "The instance or volume `name` was restored from the trash as `restored_as`.",
+    "trash-entry-deleted": "The instance or volume `name` can no longer be restored. `reason` is `deleted`, `expired`, "
+    "`limit`, `pool deleted` or `member removed`.",
     "login-created": "A login link for the web UI was created.",
     "login-redeemed": "A browser used a login link.",
     "login-deleted": "A login was revoked, or its browser logged out.",

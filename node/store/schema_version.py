@@ -14,18 +14,27 @@ OLDEST_SCHEMA_VERSION = 4
 class Feature(Enum):
     """What older members would misread: the schema version that it needs, and its name in the plural."""
 
+    APPLICATIONS = 6, "Application containers"
+    AUTORESTARTS = 6, "Automatic restarts"
     BUDGETS = 5, "Project limits for records and logs"
+    DISK_SOURCES = 6, "Disks with a tmpfs or a path in a volume"
     HANDOVERS = 5, "Failovers of single containers"
+    HEALTH_CHECKS = 6, "Health checks and image updates of instances"
     HELD_ALLOCATIONS = 5, "Held allocations"
+    INITIAL_OWNERS = 6, "Initial owners of volumes"
     LONG_NAMES = 5, "Names that have a dot or more than 63 characters, including the project's,"
     NAMESERVERS = 5, "DNS servers in dns.nameservers"
     NIC_ACLS = 5, "ACLs on NICs"
+    NOTIFICATIONS = 6, "Notifications"
+    OFFSITE_BACKUPS = 6, "Off-site backups"
     OVERLAYS = 5, "Overlay networks"
     PLACEMENT_GROUPS = 5, "Placement groups"
     PLANNED_MOVES = 5, "Moves with volumes or replicas"
     POOL_LIMITS = 5, "Project limits and restrictions for storage pools"
     PROJECT_NETWORKS = 5, "Networks in projects"
     REQUIRED_FILTERS = 5, "Required IP filters"
+    TRASH = 6, "Retention periods for deleted instances and volumes"
+    VIRTUAL_MACHINES = 6, "Virtual machines"
 
     def __init__(self, level: int, plural: str) -> None:
         self.level = level

@@ -123,14 +123,19 @@ def load_or_generate(directory: Path, name: str) -> KeyPair:
     return pair
 
 
-def generate(addresses: Iterable[str] = ("127.0.0.1", "::1")) -> KeyPair:
+def generate(
+    addresses: Iterable[str] = ("127.0.0.1", "::1"),
+    host: str = "",
+    curve: type[ec.EllipticCurve] = ec.SECP384R1,
+    backdated: datetime.timedelta = datetime.timedelta(minutes=5),
+) -> KeyPair:
     """Generate a self-signed key pair for TLS server and client use, valid for ten years.
 
-    The certificate names this host and `addresses`, by default the loopback addresses as in LXD.
+    The certificate names `host` and `addresses`, by default this host and the loopback addresses as in LXD.
     Uses P-384 instead of LXD's RSA 4096: handshakes cost a tenth as much, and all LXD clients accept it.
     """
-    key = ec.generate_private_key(ec.SECP384R1())
-    host = socket.gethostname()
+    key = ec.generate_private_key(curve())
+    host = host or socket.gethostname()
     now = datetime.datetime.now(datetime.UTC)
     name = x509.Name(
         [
@@ -146,7 +151,7 @@ def generate(addresses: Iterable[str] = ("127.0.0.1", "::1")) -> KeyPair:
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(minutes=5))
+        .not_valid_before(now - backdated)
         .not_valid_after(now + datetime.timedelta(days=365 * _YEARS))
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(

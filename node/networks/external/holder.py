@@ -17,13 +17,15 @@ from lxdnode.drivers.network.external.probe import Endpoint
 from lxdnode.drivers.network.netlink_monitor import watch_links
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.availability.records import LEASES
+from lxdnode.node.instances.records import HEALTH
 from lxdnode.node.members.db import find_member
 from lxdnode.node.members.records import MEMBER_SETTINGS, MEMBERS, is_witness, settings_of
-from lxdnode.node.networks.external import db, moves
+from lxdnode.node.networks.external import backend_health, db, moves
 from lxdnode.node.networks.external.host import HostAddresses
 from lxdnode.node.networks.external.records import HOLDINGS, LOAD_BALANCERS, REACH, find_service, holding_of, services
 from lxdnode.node.networks.external.status import UNCHECKED, Candidates, announcement_problem
 from lxdnode.node.networks.records import FORWARDS
+from lxdnode.node.offsite.records import is_paused
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View, in_batches
@@ -33,7 +35,7 @@ from lxdnode.raft.node import RaftNode
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
 TASK = "external-addresses"
-_TABLES = (HOLDINGS, REACH, FORWARDS, LOAD_BALANCERS, LEASES, SETTINGS, MEMBERS, MEMBER_SETTINGS)
+_TABLES = (HOLDINGS, REACH, FORWARDS, LOAD_BALANCERS, LEASES, SETTINGS, MEMBERS, MEMBER_SETTINGS, HEALTH)
 _INTERVAL = 2.0
 """Seconds between passes while there are addresses. They repair routes, and notice heartbeats."""
 _LINK_INTERVAL = 1.0
@@ -214,7 +216,7 @@ class _Holder:
         if service is None or any(reach.is_own for _member, reach in view.all(REACH, address)):
             await self._release(address)
         elif not await self._hand_over(view, address):
-            await self.host.prepare(links, service)
+            await self.host.prepare(links, service, await backend_health.of_instances(view, service))
             await self._keep(address)
 
     async def _take(self, view: View, address: str) -> None:
@@ -223,7 +225,7 @@ class _Holder:
         if address not in self._free_since or self._free_since[address][0] != revision:
             self._free_since[address] = (revision, trio.current_time())
         waited = trio.current_time() - self._free_since[address][1] - holding_of(view, address).delay
-        if waited < 0 or self.is_stopping:
+        if waited < 0 or self.is_stopping or is_paused(view):  # The old cluster may still answer.
             return
         if find_service(view, address) is None:
             await self._release(address)

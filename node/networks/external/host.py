@@ -1,7 +1,7 @@
 """The external addresses for which this host answers. `holder` decides which those are."""
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -59,8 +59,12 @@ class HostAddresses:
             problem = f"has failed to set it up ({error})"
         return Reach(interface=segment.name if segment else "", problem=problem, is_own=links.has(service.address))
 
-    async def prepare(self, links: Links, service: Service) -> None:
-        """Have an address translated if its overlay is running. This draws no traffic yet."""
+    async def prepare(self, links: Links, service: Service, instances: Mapping[str, str]) -> None:
+        """Have an address translated if its overlay is running. This draws no traffic yet.
+
+        Args:
+            instances: The result of `backend_health.of_instances`.
+        """
         address = service.address
         number = service.network.number
         if (uplink := links.by_name.get(Uplink(number).host_name)) is None:
@@ -77,7 +81,7 @@ class HostAddresses:
             translator = Translator(namespace, service, self._shares[service.network.project], self._on_change)
             self.translators[address] = translator
             self._nursery.start_soon(translator.run, self._turns.setdefault(address, trio.Lock()))
-        self.translators[address].update(service)
+        self.translators[address].update(service, instances)
 
     def arm(self, address: str) -> None:
         """Have the fence withdraw an address when the lease runs out, if it is prepared."""

@@ -9,6 +9,7 @@ from lxdnode.node.members.members import Members
 from lxdnode.node.members.records import Member, settings_of
 from lxdnode.node.networks.external import db
 from lxdnode.node.networks.external.records import REACH, Reach, Service, holding_of
+from lxdnode.node.offsite.records import is_paused
 from lxdnode.node.store.tables import View
 
 UNCHECKED = "has not checked the address yet"
@@ -113,6 +114,8 @@ class Candidates:
         holder = name_of(view, holding.member)
         stuck = self.why_stuck(address)
         risk = db.why_not_automatic(view) or stuck or ("" if holding.is_leased else f"{holder} has no lease for it yet")
+        if not holding.member and is_paused(view):
+            return "Down", "the old cluster may still hold it, because the disaster recovery is not confirmed"
         if not holding.member:
             waiting = f"its removed holder gets {holding.delay:.0f} seconds to withdraw it" if holding.delay else ""
             return "Down" if stuck or waiting else "Moving", stuck or waiting or "a member is taking it"

@@ -15,11 +15,9 @@ from lxdnode.drivers.network.external.probe import Endpoint
 from lxdnode.drivers.network.forwards import Forward, Port, Translation, translations
 from lxdnode.drivers.network.overlay.namespace import Namespace
 from lxdnode.drivers.network.port_ranges import parse_port_ranges
+from lxdnode.node.networks.external.backend_health import OFFLINE, ONLINE, UNKNOWN, worst
 from lxdnode.node.networks.external.records import Service
 
-ONLINE = "online"
-OFFLINE = "offline"
-UNKNOWN = "unknown"
 _PROBE_SPACING = 0.01
 _MAX_OPEN_PROBES = balancing.MAX_TARGETS
 _RETRY_INTERVAL = 2.0
@@ -72,12 +70,16 @@ class Translator:
         self._wake = trio.Event()
         self._is_stopped = False
         self._open: set[Translation] = set()
+        self._instances: Mapping[str, str] = {}
         self.applied = 0
         self.error = ""
         self.health: dict[Endpoint, str] = {}
 
-    def update(self, service: Service) -> None:
-        """Have the current version of the forward or load balancer applied."""
+    def update(self, service: Service, instances: Mapping[str, str]) -> None:
+        """Have the current forward or load balancer applied, with the result of `backend_health.of_instances`."""
+        if instances != self._instances:
+            self._instances = instances
+            self._wake.set()
         if service.revision != self._service.revision:
             self._service = service
             self._wake.set()
@@ -125,7 +127,8 @@ class Translator:
 
     async def _apply(self, distribution: Distribution) -> None:
         def status(target: Port) -> str:
-            return self.health.get(endpoint_of(target), UNKNOWN) if self.health else UNKNOWN
+            probed = self.health.get(endpoint_of(target), UNKNOWN) if self.health else ONLINE
+            return worst(probed, self._instances.get(target.target_address, ONLINE))
 
         possible = [[target for target in choice if status(target) != OFFLINE] for choice in distribution.choices]
         chosen = [[target for target in choice if status(target) == ONLINE] or choice for choice in possible]

@@ -1,0 +1,43 @@
+"""Find what their own health checks say about the instances behind a load balancer."""
+
+from ipaddress import ip_address
+
+from lxdnode.node.instances.records import CONTAINERS, HEALTH, HEALTHY, RUNNING, expand
+from lxdnode.node.networks import port_addresses
+from lxdnode.node.networks.external.records import LoadBalancer, Service, holding_of
+from lxdnode.node.profiles.healthcheck_keys import check_of
+from lxdnode.node.store.tables import View
+from lxdnode.node.trio_util import Sliced
+
+ONLINE = "online"
+OFFLINE = "offline"
+UNKNOWN = "unknown"
+"""Such a backend keeps its connections, but gets new ones only if none is online."""
+
+
+async def of_instances(view: View, service: Service) -> dict[str, str]:
+    """Return the status of the backends whose instances have a health check, by target address."""
+    backends = service.record.backends if isinstance(service.record, LoadBalancer) else ()
+    network = holding_of(view, service.address).network
+    statuses = {}
+    async for address in Sliced({backend.target_address for backend in backends}):
+        port = port_addresses.holder(view, network, str(ip_address(address)))
+        if port and view.get(CONTAINERS, port.instance) and (status := _status(view, port.instance)):
+            statuses[address] = status
+    return statuses
+
+
+def _status(view: View, id: str) -> str | None:
+    instance = expand(view, id)
+    if check_of(instance.config) is None:
+        return None
+    if instance.status.state != RUNNING:
+        return OFFLINE
+    if (health := view.get(HEALTH, id)) is None:
+        return UNKNOWN
+    return ONLINE if health.status == HEALTHY else OFFLINE
+
+
+def worst(*statuses: str) -> str:
+    """Return the status of a backend that has several."""
+    return min(statuses, key=(OFFLINE, UNKNOWN, ONLINE).index)
