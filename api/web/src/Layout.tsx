@@ -16,7 +16,10 @@ import { ImageDetail, Images } from "./pages/Images";
 import { Instance } from "./pages/Instance";
 import { Instances, Launch } from "./pages/Instances";
 import { Operations, isRunning } from "./pages/Operations";
+import { Trash } from "./pages/Trash";
 import { CertificateDetail, Certificates } from "./pages/access";
+import { BackupTargetDetail, BackupTargets } from "./pages/backupTargets";
+import { Backups } from "./pages/backups";
 import {
   PlacementGroupDetail,
   PlacementGroups,
@@ -28,6 +31,7 @@ import {
 } from "./pages/configuration";
 import { FORWARD, ListenerDetail, LOAD_BALANCER } from "./pages/listeners";
 import { AclDetail, Acls, Addresses, NetworkDetail, Networks } from "./pages/networks";
+import { NotificationChannelDetail, NotificationChannels } from "./pages/notifications";
 import { PoolDetail, Pools, VolumeDetail, Volumes } from "./pages/storage";
 
 const ROUTES: Record<string, ReactNode> = {
@@ -57,8 +61,14 @@ const ROUTES: Record<string, ReactNode> = {
   "projects/:name/*": <ProjectDetail />,
   certificates: <Certificates />,
   "certificates/:name/*": <CertificateDetail />,
+  trash: <Trash />,
+  "backups/*": <Backups />,
+  "backup-targets": <BackupTargets />,
+  "backup-targets/:name": <BackupTargetDetail />,
   operations: <Operations />,
   history: <History />,
+  notifications: <NotificationChannels />,
+  "notifications/:name/*": <NotificationChannelDetail />,
   settings: <Settings />,
   "*": (
     <Page title="Not found">
@@ -75,11 +85,23 @@ const OF_PROJECT = [
   "ACLs",
   "Addresses",
   "Placement groups",
+  "Trash",
+  "Backups",
   "Operations",
 ];
-const OF_SERVER = ["Cluster", "Pools", "Projects", "Certificates", "History", "Settings"];
-const FOR_ADMINS = ["Cluster", "Certificates", "History", "Settings"];
-const isForAdmins = (path: string) => FOR_ADMINS.some((title) => path.startsWith(title.toLowerCase()));
+const OF_SERVER = [
+  "Cluster",
+  "Pools",
+  "Backup targets",
+  "Projects",
+  "Certificates",
+  "Notifications",
+  "History",
+  "Settings",
+];
+const FOR_ADMINS = ["Cluster", "Backup targets", "Certificates", "Notifications", "History", "Settings"];
+const sectionOf = (title: string) => title.toLowerCase().replace(" ", "-");
+const isForAdmins = (path: string) => FOR_ADMINS.some((title) => path.startsWith(sectionOf(title)));
 const FORBIDDEN = (
   <Page title="Not allowed">
     <Empty title="This page is for administrators">Your login is restricted to some projects.</Empty>
@@ -111,7 +133,8 @@ export function Layout({ server }: { server: Server }) {
           </a>
           <div className="layout">
             <Sidebar projects={names} author={author} member={server.environment?.server_name ?? ""} />
-            <main id="main" tabIndex={-1}>
+            {/* The address changes before the page does. Browser tests wait for data-path. */}
+            <main id="main" tabIndex={-1} data-path={pathname}>
               <Connection />
               <Boundary key={project} resetOn={pathname}>
                 <Routes>
@@ -146,7 +169,7 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
       .filter((title) => isAdmin || !FOR_ADMINS.includes(title))
       .filter((title) => isClustered || title !== "Placement groups")
       .map((title) => (
-        <NavLink key={title} to={link(`/${title.toLowerCase().replace(" ", "-")}`)}>
+        <NavLink key={title} to={link(`/${sectionOf(title)}`)}>
           {title === "Cluster" && !isClustered ? "Server" : title}
           {title === "Operations" && running > 0 && <span className="badge">{running}</span>}
         </NavLink>

@@ -4,7 +4,7 @@ import { createContext, useContext } from "react";
 import { useLocation, useSearchParams } from "react-router-dom";
 import { query } from "./api/client";
 import { useApi } from "./api/live";
-import type { Member, Named } from "./api/types";
+import type { Member, Named, Server } from "./api/types";
 import * as urls from "./api/urls";
 
 export interface Scope {
@@ -58,4 +58,13 @@ export function useNetworkAccess() {
   const config = useApi<Named[]>(urls.projects.expanded).data?.find((one) => one.name === project)?.config;
   const hasOwn = project !== "default" && /^(true|1|yes|on)$/i.test(config?.["features.networks"] ?? "");
   return { hasOwn, mayManage: isAdmin || hasOwn };
+}
+
+/** Return the project's `trash.retention`, "" if its trash is off, or undefined if the user may not read the server's. */
+export function useRetention(): string | undefined {
+  const { isAdmin, project } = useScope();
+  const own = useApi<Named[]>(urls.projects.expanded).data?.find((one) => one.name === project)?.config;
+  const server = useApi<Server>(urls.server.root).data?.config;
+  const value = own?.["trash.retention"] ?? server?.["trash.retention"] ?? (isAdmin ? "" : undefined);
+  return value && (/[1-9]/.test(value) ? value : "");
 }

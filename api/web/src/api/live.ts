@@ -38,17 +38,22 @@ export interface Loaded<T> {
 const WITH_USERS = [urls.profiles.all, urls.projects.all, urls.placementGroups.all, "/1.0/network", "/1.0/storage-"];
 /** The URL prefixes to read again after a lifecycle event, by the start of its action. */
 const AFFECTED: Record<string, string[]> = {
-  "instance-": [urls.instances.all, urls.server.failover, ...WITH_USERS],
+  "instance-": [urls.instances.all, urls.offsiteBackups.status, urls.server.failover, ...WITH_USERS],
   "image-": [urls.images.all],
   "profile-": [urls.instances.all, ...WITH_USERS],
   "project-": [urls.projects.all],
   "network-": ["/1.0/network", urls.externalAddresses.all, urls.projects.all],
   "placement-": [urls.placementGroups.all],
+  "registry-": [urls.registries.all, urls.projects.all],
   "storage-": [urls.pools.all, urls.volumes.all],
   "certificate-": [urls.certificates.all],
   "cluster-": ["/1.0/cluster", urls.instances.all],
-  "config-": ["/1.0?"],
+  "config-": ["/1.0?", urls.offsiteBackups.status],
   "login-": [urls.logins.all],
+  "notification-": [urls.notificationChannels.all],
+  "trash-": [urls.trash.all],
+  "backup-": urls.OF_OFFSITE_BACKUPS,
+  "offsite-": urls.OF_OFFSITE_BACKUPS,
   "warning-": [urls.warnings.all],
 };
 /** Events that change nothing. Some are caused by reading, which would otherwise never end. */

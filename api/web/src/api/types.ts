@@ -30,6 +30,7 @@ export interface Identity {
 }
 
 export interface Instance {
+  type: "container" | "virtual-machine";
   ephemeral: boolean;
   name: string;
   project: string;
@@ -58,6 +59,7 @@ export interface FailoverStatus {
 }
 
 export interface InstanceState {
+  exit_status?: number;
   status: string;
   processes: number;
   cpu: { usage: number };
@@ -71,6 +73,8 @@ export interface InstanceState {
     }
   > | null;
   failover?: FailoverStatus;
+  health?: { status: string; message: string; output: string };
+  update_error?: string;
 }
 
 export interface Snapshot {
@@ -115,6 +119,17 @@ export interface Warning {
   last_message: string;
 }
 
+export interface TrashEntry {
+  id: string;
+  type: "instance" | "volume";
+  name: string;
+  pool: string;
+  location: string;
+  snapshots: number;
+  deleted_at: string;
+  expires_at: string;
+}
+
 export interface Operation {
   id: string;
   class: string;
@@ -130,7 +145,14 @@ export interface Operation {
   metadata: Record<string, unknown> | null;
 }
 
+export interface Registry {
+  name: string;
+  username: string;
+  certificate: string;
+}
+
 export interface Image {
+  type: Instance["type"];
   fingerprint: string;
   aliases: { name: string }[];
   properties: Config;
@@ -241,4 +263,50 @@ export interface Metadata {
 
 export interface ProjectState {
   resources: Record<string, { Limit: number; Usage: number }>;
+}
+
+export interface NotificationChannel extends Named {
+  type: string;
+  status: string;
+  error: string;
+  last_sent_at: string | null;
+}
+
+export interface BackupTarget extends Named {
+  location: string;
+  credentials: string[];
+  verified_at: string | null;
+  pruned_at: string | null;
+  damage: string;
+  error: string;
+}
+
+interface BackedUp {
+  kind: "instance" | "volume" | "image" | "configuration";
+  project: string;
+  name: string;
+  pool: string;
+  location: string;
+  target: string;
+  status: string;
+}
+
+export interface BackupSubject extends BackedUp {
+  message: string;
+  last_backup_at: string | null;
+  next_backup_at: string | null;
+  tested_at: string | null;
+  operation: string;
+}
+
+export interface BackupStatus {
+  paused: boolean;
+  subjects: BackupSubject[];
+}
+
+export interface OffsiteBackup extends BackedUp {
+  id: string;
+  created_at: string;
+  size: number;
+  volumes: { pool: string; name: string }[];
 }

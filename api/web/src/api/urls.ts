@@ -17,7 +17,7 @@ export const server = {
   failover: "/1.0/cluster/failover",
 };
 export const instances = {
-  ...collection("/1.0/instances", "failover", "state"),
+  ...collection("/1.0/instances", "failover", "state", "update"),
   session: (name: string, kind: string) => path`/1.0/instances/${name}/${kind}`,
 };
 export const images = collection("/1.0/images");
@@ -29,12 +29,21 @@ export const listeners = (network: string, kind: string) => collection(path`/1.0
 export const acls = collection("/1.0/network-acls");
 export const externalAddresses = collection("/1.0/cluster/addresses");
 export const placementGroups = collection("/1.0/placement-groups");
+export const registries = collection("/1.0/registries");
 export const pools = collection("/1.0/storage-pools");
 export const certificates = collection("/1.0/certificates");
 export const logins = { ...collection("/1.0/logins"), redeem: "/1.0/logins/redeem", current: "/1.0/logins/current" };
 export const members = collection("/1.0/cluster/members", "state", "evacuation");
 export const operations = collection("/1.0/operations", "websocket");
+export const trash = collection("/1.0/trash");
 export const warnings = collection("/1.0/warnings");
+export const notificationChannels = collection("/1.0/notification-channels", "test");
+export const backupTargets = collection("/1.0/backup-targets");
+export const offsiteBackups = {
+  ...collection("/1.0/offsite-backups", "restore", "test"),
+  status: "/1.0/backup-status",
+};
+export const OF_OFFSITE_BACKUPS = [backupTargets.all, offsiteBackups.all, offsiteBackups.status];
 export const history = collection("/1.0/history", "revert");
 export const volumes = {
   all: "/1.0/storage-volumes",

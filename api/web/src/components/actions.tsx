@@ -2,6 +2,7 @@
 
 import { type FormEvent, type ReactNode, useEffect, useId, useRef, useState, useSyncExternalStore } from "react";
 import { messageOf, refresh } from "../api/live";
+import { useRetention } from "../context";
 import { Notice } from "./basics";
 
 interface Toast {
@@ -194,10 +195,19 @@ interface DeleteProps {
   noun: string;
   name: string;
   run: () => Promise<unknown>;
+  /** The object may go to the trash. */
+  usesTrash?: boolean;
   children?: ReactNode;
 }
 
-export function Delete({ noun, name, run, children }: DeleteProps) {
+/** Says whether the deletion of an instance or volume can be undone. */
+export function TrashHint() {
+  const retention = useRetention();
+  if (retention === undefined) return "This cannot be undone, unless the server has a trash.";
+  return retention ? `This can be undone from the trash for up to ${retention}.` : "This cannot be undone.";
+}
+
+export function Delete({ noun, name, run, usesTrash, children }: DeleteProps) {
   return (
     <DialogAction
       label="Delete"
@@ -207,7 +217,9 @@ export function Delete({ noun, name, run, children }: DeleteProps) {
       done={`Deleted ${noun} ${name}`}
       run={run}
     >
-      <p>{children} This cannot be undone.</p>
+      <p>
+        {children} {usesTrash ? <TrashHint /> : "This cannot be undone."}
+      </p>
     </DialogAction>
   );
 }

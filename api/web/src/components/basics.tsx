@@ -105,9 +105,24 @@ export function Load<T>({ from, children }: { from: Loaded<T>; children: (data: 
 }
 
 const TONES: Record<string, string[]> = {
-  good: ["Running", "Ready", "Online", "Created", "Success", "Protected", "online", "Moves", "Moves live"],
+  good: [
+    "Running",
+    "Ready",
+    "Online",
+    "Created",
+    "Success",
+    "Protected",
+    "online",
+    "healthy",
+    "Moves",
+    "Moves live",
+    "OK",
+    "Good",
+    "Verified",
+  ],
   warn: [
     "Frozen",
+    "starting",
     "Evacuated",
     "Pending",
     "Blocked",
@@ -117,18 +132,26 @@ const TONES: Record<string, string[]> = {
     "moderate",
     "Moving",
     "Stops",
+    "Unscheduled",
+    "Suspect",
   ],
   bad: [
     "Error",
     "Errored",
     "Offline",
+    "Failing",
     "Failure",
     "Unprotected",
     "Unavailable",
     "high",
     "offline",
+    "unhealthy",
     "Down",
     "Cannot move",
+    "Failed",
+    "Overdue",
+    "Missing",
+    "Damaged",
   ],
 };
 
@@ -220,10 +243,10 @@ export function Check({ label, ...rest }: { label: string } & ComponentProps<"in
 }
 
 /** Text that is to be copied elsewhere, such as a token. */
-export function Copyable({ label, text }: { label: string; text: string }) {
+export function Copyable({ label, text, rows = 5 }: { label: string; text: string; rows?: number }) {
   return (
     <>
-      <TextArea label={label} value={text} rows={5} readOnly onFocus={(event) => event.target.select()} />
+      <TextArea label={label} value={text} rows={rows} readOnly onFocus={(event) => event.target.select()} />
       <button type="button" onClick={() => void navigator.clipboard.writeText(text)}>
         Copy
       </button>

@@ -7,6 +7,8 @@ import * as urls from "../api/urls";
 import { Input, Select, TextArea } from "./basics";
 
 export const PASSWORD = "core.trust_password";
+/** The server gives these keys the value "(hidden)", and keeps them if it gets that back. */
+const SECRET = /^(webhook\.(url|authorization)|smtp\.password)$/;
 
 function useMetadata(): Metadata["configs"] {
   return useApi<Metadata>(urls.server.configurationKeys).data?.configs ?? {};
@@ -58,13 +60,14 @@ function Value({
       />
     );
   }
+  if (SECRET.test(name)) return <Input {...props} type="password" autoComplete="new-password" />;
   const listed = help.longdesc?.startsWith("Possible values")
     ? [...help.longdesc.matchAll(/`([^`]*)`/g)].map((match) => match[1])
     : [];
   const choices = help.type === "bool" ? ["true", "false"] : listed;
   if (choices.length)
     return <Select {...props} options={[["", "(not set)"], ...new Set([...choices, value].filter(Boolean))]} />;
-  return value.includes("\n") || /^(raw\.|cloud-init\.)|-data$/.test(name) ? (
+  return value.includes("\n") || /^(raw\.|cloud-init\.)|-data$|certificate$/.test(name) ? (
     <TextArea {...props} rows={6} />
   ) : (
     <Input {...props} />

@@ -8,6 +8,7 @@ import { Table } from "../components/Table";
 import { useNames, useScope } from "../context";
 import * as format from "../format";
 import { LatestProgress } from "./Operations";
+import { ReferenceField, Registries, registrySource } from "./Registries";
 import { DetailPage, ListPage } from "./resource";
 
 export function imageLabel(image: Image): string {
@@ -57,7 +58,7 @@ export function Images() {
       url={urls.images.all}
       name={imageLabel}
       to={(row) => path`/images/${row.fingerprint}`}
-      purpose="Instances are created from images. Download one from an image server, or upload a tarball."
+      purpose="Instances are created from images. Download one from an image server, pull one from an OCI registry, or upload a tarball."
       columns={[
         {
           title: "Other aliases",
@@ -91,9 +92,20 @@ export function Images() {
               name="file"
               type="file"
               required
-              help="A unified image, with metadata.yaml and rootfs"
+              help="A unified image, with metadata.yaml and rootfs, or a file of docker save"
             />
             {alias}
+          </DialogAction>
+          <DialogAction
+            label="Pull"
+            title="Pull an image from an OCI registry"
+            done="Pulled the image"
+            run={(values) => add({ source: registrySource(values.text), auto_update: values.flag("update") }, values)}
+          >
+            <ReferenceField />
+            {alias}
+            <Check name="update" label="Keep it up to date" />
+            <LatestProgress description="Downloading image" />
           </DialogAction>
           <DialogAction
             label="Download"
@@ -109,7 +121,9 @@ export function Images() {
           </DialogAction>
         </>
       }
-    />
+    >
+      <Registries />
+    </ListPage>
   );
 }
 

@@ -13,11 +13,14 @@ import { useNames, useParameter, useScope, useTargets } from "../context";
 import * as format from "../format";
 import { ReplicaAge, lastFailover } from "./Cluster";
 import { HistoryList } from "./History";
-import { PowerActions, isActive } from "./Instances";
+import { PowerActions, isActive, isVm, typeLabel } from "./Instances";
 import { LatestProgress } from "./Operations";
 import { Snapshots } from "./Snapshots";
+import { BackupsOf } from "./backups";
+import { Health, UpdateImage } from "./health";
 
 const Terminal = lazy(() => import("../components/Terminal"));
+const Screen = lazy(() => import("../components/Screen"));
 const Chart = lazy(() => import("../components/Chart"));
 const FIELDS = ["architecture", "description", "ephemeral", "profiles", "config", "devices"];
 const SAMPLE_SECONDS = 2;
@@ -37,8 +40,10 @@ export function Instance() {
   const tabs = [
     "Terminal",
     "Console",
+    ...(loaded.data && isVm(loaded.data) ? ["Screen"] : []),
     "Logs",
     "Snapshots",
+    "Backups",
     "Devices",
     "Configuration",
     ...(isAdmin ? ["History"] : []),
@@ -51,6 +56,7 @@ export function Instance() {
       actions={
         loaded.data && (
           <>
+            <UpdateImage instance={loaded.data} />
             <Rename instance={loaded.data} url={url} />
             <Move instance={loaded.data} url={url} />
             <Export instance={loaded.data} url={url} />
@@ -71,8 +77,10 @@ export function Instance() {
                 <Route index element={<Overview key={url} instance={instance} />} />
                 <Route path="terminal" element={<WhileRunning instance={instance} kind="exec" />} />
                 <Route path="console" element={<WhileRunning instance={instance} kind="console" />} />
+                <Route path="screen" element={<WhileRunning instance={instance} kind="screen" />} />
                 <Route path="logs" element={<Logs url={url} />} />
                 <Route path="snapshots" element={<Snapshots url={url} noun="instance" name={name} />} />
+                <Route path="backups" element={<BackupsOf kind="instance" name={name} />} />
                 <Route path="devices" element={<Devices instance={instance} url={url} />} />
                 <Route path="configuration" element={<Configuration url={url} />} />
                 <Route path="history" element={<HistoryList object={api(url)} />} />
@@ -85,9 +93,13 @@ export function Instance() {
   );
 }
 
-function WhileRunning({ instance, kind }: { instance: InstanceType; kind: "exec" | "console" }) {
+function WhileRunning({ instance, kind }: { instance: InstanceType; kind: "exec" | "console" | "screen" }) {
   if (isActive(instance) && instance.status !== "Frozen")
-    return <Terminal key={kind} name={instance.name} kind={kind} />;
+    return kind === "screen" ? (
+      <Screen name={instance.name} />
+    ) : (
+      <Terminal key={kind} name={instance.name} kind={kind} />
+    );
   return <Empty title={`${instance.name} is not running`}>Start it to connect.</Empty>;
 }
 
@@ -112,12 +124,16 @@ function Overview({ instance }: Pick<Props, "instance">) {
       <Facts
         items={[
           ["Description", instance.description],
+          ["Type", typeLabel(instance)],
+          ["Health", state?.health && <Health health={state.health} />],
+          ["Last update", state?.update_error],
           ["Member", isClustered && instance.location],
           ["Addresses", addresses.join(", ")],
           ["Image", instance.config["image.description"]],
           ["Architecture", instance.architecture],
           ["Created", format.time(instance.created_at)],
-          ["Processes", state?.processes],
+          ["Processes", state?.processes === -1 ? "Unknown: the agent is not running" : state?.processes],
+          ["Last exit status", state?.exit_status?.toString()],
           ["Disk usage", root?.usage > 0 && format.bytes(root.usage)],
           ["CPU limit", instance.expanded_config["limits.cpu"]],
           ["Memory limit", instance.expanded_config["limits.memory"]],
@@ -209,7 +225,13 @@ function Logs({ url }: { url: string }) {
   const [chosen, choose] = useParameter("file");
   const file = chosen || CONSOLE;
   const source = api(file === CONSOLE ? urls.logs(url).console : urls.logs(url).one(file));
-  const log = useQuery({ queryKey: [source, "text"], queryFn: async () => (await send("GET", source)).text() });
+  const [follows, setFollows] = useState(false);
+  // Output causes no events. A waiting request would occupy one of the browser's six connections.
+  const log = useQuery({
+    queryKey: [source, "text"],
+    queryFn: async () => (await send("GET", source)).text(),
+    refetchInterval: follows && 1000 * SAMPLE_SECONDS,
+  });
   return (
     <div className="stack">
       <div className="key narrow">
@@ -220,11 +242,12 @@ function Logs({ url }: { url: string }) {
           onChange={(event) => choose(event.target.value)}
         />
         <button onClick={() => void log.refetch()}>Reload</button>
+        <button onClick={() => setFollows(!follows)}>{follows ? "Stop following" : "Follow"}</button>
       </div>
       <Load from={{ data: log.data, error: log.error, reload: log.refetch }}>
         {(text) =>
           text.trim() ? (
-            <pre className="log card" tabIndex={0}>
+            <pre className="log card" tabIndex={0} ref={(pre) => void (follows && pre?.scrollTo(0, pre.scrollHeight))}>
               {text.slice(-MAX_LOG_LENGTH).replace(/\x1b\[[0-9;?]*[A-Za-z]|\r/g, "")}
             </pre>
           ) : (
@@ -299,7 +322,7 @@ function Move({ instance, url }: Props) {
           name="live"
           defaultChecked={instance.ephemeral}
           required={instance.ephemeral}
-          label="Keep its processes running. This needs CRIU; otherwise it is stopped and started again"
+          label={`Keep its processes running. This needs ${isVm(instance) ? "migration.stateful" : "CRIU"}; otherwise it is stopped and started again`}
         />
       )}
     </DialogAction>

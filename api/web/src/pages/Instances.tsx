@@ -5,19 +5,22 @@ import { messageOf, useApi } from "../api/live";
 import type { Image, Instance, Named } from "../api/types";
 import * as urls from "../api/urls";
 import { Table } from "../components/Table";
-import { Action, DialogAction, useRequest } from "../components/actions";
+import { Action, DialogAction, useRequest, TrashHint } from "../components/actions";
 import { Badge, Check, Empty, Input, Load, Notice, Page, Select, TextArea } from "../components/basics";
 import { helpText, useKeys } from "../components/keys";
 import { useScope, useTargets } from "../context";
 import * as format from "../format";
 import { RemoteImageFields, imageLabel, remoteSource } from "./Images";
 import { LatestProgress } from "./Operations";
+import { ReferenceField, registrySource } from "./Registries";
 
 /** Browsers open six connections to a server, and each waiting request holds one. The page needs the others. */
 const CONCURRENCY = 4;
 const SHUTDOWN_SECONDS = 60;
 
 export const isActive = (instance: Instance) => ["Running", "Ready", "Frozen"].includes(instance.status);
+export const isVm = ({ type }: Instance | Image) => type === "virtual-machine";
+export const typeLabel = (one: Instance | Image) => (isVm(one) ? "Virtual machine" : "Container");
 
 /** Run `work` for all instances, and then fail with every error. */
 async function forEach(instances: Instance[], work: (instance: Instance) => Promise<unknown>): Promise<void> {
@@ -76,8 +79,8 @@ export function PowerActions({ instances, onDeleted }: { instances: Instance[]; 
       >
         {names(instances)}
         <p>
-          {active.length > 0 && "Running processes are killed. "}All files and snapshots are deleted. This cannot be
-          undone.
+          {active.length > 0 && "Running processes are killed. "}All files and snapshots are deleted.{" "}
+          {instances.some((one) => one.ephemeral) ? "An ephemeral instance cannot be restored." : <TrashHint />}
         </p>
       </DialogAction>
     </>
@@ -110,6 +113,7 @@ export function Instances() {
               },
               { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
               ...(isClustered ? [{ title: "Member", text: (row: Instance) => row.location }] : []),
+              { title: "Type", text: typeLabel, minor: true },
               { title: "Image", text: (row) => row.config["image.description"] ?? "", minor: true },
               { title: "Profiles", text: (row) => row.profiles.join(", "), minor: true },
               { title: "Description", text: (row) => row.description, minor: true },
@@ -121,7 +125,20 @@ export function Instances() {
   );
 }
 
+const REGISTRY = "registry";
 const REMOTE = "remote";
+
+/** Return the configuration keys and values for lines of the form NAME=VALUE. */
+function environmentKeys(text: string): string[][] {
+  return text
+    .split(/\r?\n/)
+    .filter((line) => line.trim())
+    .map((line) => {
+      const [, name, value = ""] = /^\s*([^=\s]+)=(.*)$/.exec(line) ?? [];
+      if (!name) throw new Error("Write each line of the environment as NAME=VALUE");
+      return [`environment.${name}`, value];
+    });
+}
 
 export function Launch() {
   const { api, link } = useScope();
@@ -135,19 +152,31 @@ export function Launch() {
   // In the order in which they were chosen, which is the order in which they apply.
   const [chosenProfiles, setProfiles] = useState(["default"]);
   const image = chosenImage || images.data?.[0]?.fingerprint || REMOTE;
+  const [isRemoteVm, setRemoteVm] = useState(false);
+  const makesVm = image === REMOTE ? isRemoteVm : images.data?.some((one) => one.fingerprint === image && isVm(one));
+
+  const isApplication =
+    image === REGISTRY || images.data?.some((one) => one.fingerprint === image && one.properties.type === "oci");
 
   const onSubmit = (event: FormEvent<HTMLFormElement>) => {
     event.preventDefault();
     const form = new FormData(event.currentTarget);
     const text = (field: string) => String(form.get(field) ?? "");
     const name = text("name");
-    const configured = ["limits.cpu", "limits.memory", "cloud-init.user-data"].filter((key) => text(key).trim());
+    const configured = ["limits.cpu", "limits.memory", "security.secureboot", "cloud-init.user-data"].filter((key) =>
+      text(key).trim(),
+    );
+    const sources: Record<string, object> = { [REMOTE]: remoteSource(text), [REGISTRY]: registrySource(text) };
     void request.run(async () => {
       await call("POST", api(urls.instances.all, { target: text("target") }), {
         name,
-        source: image === REMOTE ? remoteSource(text) : { type: "image", fingerprint: image },
+        type: makesVm ? "virtual-machine" : "container",
+        source: sources[image] ?? { type: "image", fingerprint: image },
         profiles: chosenProfiles,
-        config: Object.fromEntries(configured.map((key) => [key, text(key)])),
+        config: Object.fromEntries([
+          ...configured.map((key) => [key, text(key)]),
+          ...environmentKeys(text("environment")),
+        ]),
         start: form.has("start"),
       });
       navigate(link(path`/instances/${name}`));
@@ -165,11 +194,24 @@ export function Launch() {
               value={image}
               onChange={(event) => setImage(event.target.value)}
               options={[
-                ...local.map((one): [string, string] => [one.fingerprint, imageLabel(one)]),
+                ...local.map((one): [string, string] => [
+                  one.fingerprint,
+                  imageLabel(one) + (isVm(one) ? " (virtual machine)" : ""),
+                ]),
                 [REMOTE, "From an image server…"],
+                [REGISTRY, "From an OCI registry…"],
               ]}
             />
+            {image === REGISTRY && <ReferenceField />}
             {image === REMOTE && <RemoteImageFields />}
+            {image === REMOTE && (
+              <Check
+                label="Create a virtual machine"
+                checked={isRemoteVm}
+                onChange={(event) => setRemoteVm(event.target.checked)}
+              />
+            )}
+            {makesVm && <Check label="Turn off Secure Boot" name="security.secureboot" value="false" />}
             <fieldset className="plain">
               <legend>Profiles</legend>
               <div className="row">
@@ -192,21 +234,31 @@ export function Launch() {
               <Select label="Member" name="target" options={[["", "Let the cluster choose"], ...targets]} />
             )}
             <div className="columns">
-              <Input label="CPU limit" name="limits.cpu" placeholder="Unlimited" help={helpText(keys["limits.cpu"])} />
+              <Input
+                label="CPU limit"
+                name="limits.cpu"
+                placeholder={makesVm ? "1" : "Unlimited"}
+                help={helpText(keys["limits.cpu"])}
+              />
               <Input
                 label="Memory limit"
                 name="limits.memory"
-                placeholder="Unlimited"
+                placeholder={makesVm ? "1GiB" : "Unlimited"}
                 help={helpText(keys["limits.memory"])}
               />
             </div>
-            <TextArea
-              label="cloud-init user data"
-              name="cloud-init.user-data"
-              rows={5}
-              placeholder="#cloud-config"
-              help={helpText(keys["cloud-init.user-data"])}
-            />
+            {isApplication && (
+              <TextArea label="Environment" name="environment" rows={3} help="One NAME=VALUE per line" />
+            )}
+            {!isApplication && (
+              <TextArea
+                label="cloud-init user data"
+                name="cloud-init.user-data"
+                rows={5}
+                placeholder="#cloud-config"
+                help={helpText(keys["cloud-init.user-data"])}
+              />
+            )}
             <Check label="Start it" name="start" defaultChecked />
             {request.error && <Notice kind="bad">{request.error}</Notice>}
             <div className="row">

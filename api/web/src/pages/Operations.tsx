@@ -1,5 +1,5 @@
-import { call, errorText } from "../api/client";
-import { useApi, useLive, useOperations } from "../api/live";
+import { call, errorText, query } from "../api/client";
+import { useApi, useLive } from "../api/live";
 import type { Operation } from "../api/types";
 import * as urls from "../api/urls";
 import { Table } from "../components/Table";
@@ -53,65 +53,70 @@ export function LatestProgress({ description, location, cancel }: LatestProps) {
   );
 }
 
-function subjectOf(operation: Operation): string {
+export function subjectOf(operation: Operation): string {
   const urls = Object.values(operation.resources ?? {}).flat();
   const names = urls.map((url) => format.shorten(decodeURIComponent(url.split("?")[0].split("/").at(-1)!)));
   const { serverName, request } = (operation.metadata ?? {}) as { serverName?: string; request?: { name?: string } };
   return [...new Set(names)].join(", ") || (serverName ?? request?.name ?? "");
 }
 
+/** Return the operations of a project, or with null of all. The server forgets finished ones after a few seconds. */
+export function useKnownOperations(project: string | null) {
+  const scope = project === null ? { "all-projects": "true" } : { project };
+  const listed = useApi<Record<string, Operation[]>>(query(urls.operations.expanded, scope));
+  const seen = [...useLive((live) => live.operations).values()].filter(
+    (one) => project === null || one.project === project,
+  );
+  const all = new Map([...Object.values(listed.data ?? {}).flat(), ...seen].map((one) => [one.id, one]));
+  return { ...listed, data: listed.data === undefined ? undefined : [...all.values()] };
+}
+
 export function Operations() {
-  const { api, isClustered, project } = useScope();
-  const seen = useOperations(project);
   return (
     <Page title="Operations">
-      <Load from={useApi<Record<string, Operation[]>>(api(urls.operations.all, { recursion: 1 }))}>
-        {(byStatus) => {
-          // The server forgets finished operations after a few seconds. Those seen in events are kept here.
-          const all = new Map([...Object.values(byStatus ?? {}).flat(), ...seen].map((one) => [one.id, one]));
-          return (
-            <Table
-              label="operations"
-              rows={[...all.values()].sort(
-                (a, b) => Number(isRunning(b)) - Number(isRunning(a)) || b.created_at.localeCompare(a.created_at),
-              )}
-              id={(row) => row.id}
-              empty={<Empty title="Nothing is running">Launches, copies and other long tasks appear here.</Empty>}
-              columns={[
-                { title: "Operation", text: (row) => `${row.description} ${subjectOf(row)}` },
-                { title: "Status", render: (row) => <Badge>{row.status}</Badge> },
-                {
-                  title: "Progress",
-                  render: (row) =>
-                    isRunning(row) && row.class === "task" ? <Progress operation={row} /> : errorText(row),
-                },
-                ...(isClustered
-                  ? [{ title: "Member", text: (row: Operation) => row.location.replace(/^none$/, ""), minor: true }]
-                  : []),
-                { title: "Started", text: (row) => format.time(row.created_at), minor: true },
-              ]}
-              actions={(row) =>
-                row.may_cancel &&
-                isRunning(row) && (
-                  <DialogAction
-                    label="Cancel"
-                    submit="Cancel operation"
-                    kind="danger"
-                    title={`Cancel "${`${row.description} ${subjectOf(row)}`.trim()}"?`}
-                    run={() => call("DELETE", api(urls.operations.one(row.id)))}
-                  >
-                    <p>
-                      {row.class === "token"
-                        ? "Its token can then no longer be used."
-                        : "It stops before it is complete."}
-                    </p>
-                  </DialogAction>
-                )
-              }
-            />
-          );
-        }}
+      <Load from={useKnownOperations(useScope().project)}>
+        {(operations) => <OperationTable operations={operations} />}
       </Load>
     </Page>
+  );
+}
+
+export function OperationTable({ operations }: { operations: Operation[] }) {
+  const { api, isClustered } = useScope();
+  return (
+    <Table
+      label="operations"
+      rows={operations.toSorted(
+        (a, b) => Number(isRunning(b)) - Number(isRunning(a)) || b.created_at.localeCompare(a.created_at),
+      )}
+      id={(row) => row.id}
+      empty={<Empty title="Nothing is running">Launches, copies and other long tasks appear here.</Empty>}
+      columns={[
+        { title: "Operation", text: (row) => `${row.description} ${subjectOf(row)}` },
+        { title: "Status", render: (row) => <Badge>{row.status}</Badge> },
+        {
+          title: "Progress",
+          render: (row) => (isRunning(row) && row.class === "task" ? <Progress operation={row} /> : errorText(row)),
+        },
+        ...(isClustered
+          ? [{ title: "Member", text: (row: Operation) => row.location.replace(/^none$/, ""), minor: true }]
+          : []),
+        { title: "Started", text: (row) => format.time(row.created_at), minor: true },
+      ]}
+      actions={(row) =>
+        row.may_cancel &&
+        isRunning(row) && (
+          <DialogAction
+            label="Cancel"
+            submit="Cancel operation"
+            kind="danger"
+            title={`Cancel "${`${row.description} ${subjectOf(row)}`.trim()}"?`}
+            run={() => call("DELETE", api(urls.operations.one(row.id)))}
+          >
+            <p>{row.class === "token" ? "Its token can then no longer be used." : "It stops before it is complete."}</p>
+          </DialogAction>
+        )
+      }
+    />
   );
 }

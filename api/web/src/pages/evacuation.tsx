@@ -70,7 +70,9 @@ function stepsOf({ instances, addresses }: EvacuationPlan) {
   ].map(({ name, project, outcome, target, volumes, reason }) => ({
     name: project === "default" ? name : `${name} (${project})`,
     outcome,
-    details: target ? `to ${target}${volumes.length ? `, with ${volumes.join(", ")}` : ""}` : reason,
+    details: [target && `to ${target}${volumes.length ? `, with ${volumes.join(", ")}` : ""}`, reason]
+      .filter(Boolean)
+      .join(". "),
   }));
 }
 

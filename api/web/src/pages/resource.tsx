@@ -18,6 +18,8 @@ interface ListProps<T> {
   /** The title within a sentence. */
   plural?: string;
   url: string;
+  /** Seconds between readings, if the rows change without an event. */
+  sample?: number;
   name: (row: T) => string;
   /** The link to a row's detail page. */
   to: (row: T) => string;
@@ -33,6 +35,7 @@ export function ListPage<T>({
   title,
   plural = title.toLowerCase(),
   url,
+  sample,
   name,
   to,
   columns,
@@ -44,7 +47,7 @@ export function ListPage<T>({
   const { api, link } = useScope();
   return (
     <Page title={title} actions={actions}>
-      <Load from={useApi<T[]>(api(url, { recursion: 1 }))}>
+      <Load from={useApi<T[]>(api(url, { recursion: 1 }), sample)}>
         {(rows) => (
           <Table
             label={plural}
@@ -155,7 +158,7 @@ export function DetailPage({
         <>
           {actions}
           {loaded.data && !editor.readOnly && (
-            <Delete noun={noun} name={name} run={remove}>
+            <Delete noun={noun} name={name} run={remove} usesTrash={noun === "volume"}>
               {consequence}
             </Delete>
           )}

@@ -7,6 +7,7 @@ import * as urls from "../api/urls";
 import { Badge, Facts, Select } from "../components/basics";
 import { useNames, useScope, useTargets } from "../context";
 import { Snapshots } from "./Snapshots";
+import { BackupsOf } from "./backups";
 import { useMemberChoice } from "./configuration";
 import { Create, DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
 
@@ -133,6 +134,7 @@ export function VolumeDetail() {
           ]}
         />
       }
+      sections={[{ label: "Backups", path: "backups", element: <BackupsOf kind="volume" name={name} pool={pool} /> }]}
       consequence="All its files and snapshots are deleted."
       below={<Snapshots url={url} noun="volume" name={name} target={target} />}
     />

@@ -1,0 +1,103 @@
+import { call } from "../api/client";
+import { useApi } from "../api/live";
+import type { TrashEntry } from "../api/types";
+import * as urls from "../api/urls";
+import { Table } from "../components/Table";
+import { Delete, DialogAction, type Values, notify } from "../components/actions";
+import { Empty, Input, Load, Page } from "../components/basics";
+import { useRetention, useScope } from "../context";
+import * as format from "../format";
+
+export function Trash() {
+  const { api, isClustered } = useScope();
+  const retention = useRetention();
+  const entries = useApi<TrashEntry[]>(api(urls.trash.expanded));
+  const restore = async ({ id }: TrashEntry, { text }: Values) => {
+    const list = (name: string) =>
+      text(name)
+        .split(",")
+        .map((item) => item.trim())
+        .filter(Boolean);
+    const { metadata } = await call("POST", api(urls.trash.one(id)), {
+      name: text("name"),
+      without_config: list("config"),
+      without_devices: list("devices"),
+      without_profiles: list("profiles"),
+    });
+    const { name, volumes, warnings } = metadata as { name: string; volumes: string[]; warnings: string[] };
+    notify("good", `Restored ${name}${volumes.length ? ` with ${volumes.join(", ")}` : ""}`);
+    warnings.forEach((warning) => notify("bad", warning));
+  };
+  const empty = (
+    <DialogAction
+      label="Empty trash"
+      kind="danger"
+      disabled={!entries.data?.length}
+      title="Empty the trash?"
+      done="Emptied the trash"
+      run={() => call("DELETE", api(urls.trash.all))}
+    >
+      <p>All deleted instances and volumes of this project are deleted permanently. This cannot be undone.</p>
+    </DialogAction>
+  );
+  return (
+    <Page title="Trash" actions={empty}>
+      <Load from={entries}>
+        {(rows) => (
+          <Table
+            label="trash entries"
+            rows={rows}
+            id={(row) => row.id}
+            searchable
+            empty={
+              <Empty title="The trash is empty">
+                {retention
+                  ? `Deleted instances and volumes are kept here for ${retention}.`
+                  : "Deleted instances and volumes are kept here while the server or the project has trash.retention."}
+              </Empty>
+            }
+            columns={[
+              { title: "Name", text: (row) => row.name },
+              { title: "Type", text: (row) => row.type },
+              { title: "Pool", text: (row) => row.pool, minor: true },
+              ...(isClustered ? [{ title: "Member", text: (row: TrashEntry) => row.location, minor: true }] : []),
+              { title: "Snapshots", text: (row) => String(row.snapshots), minor: true },
+              { title: "Deleted", text: (row) => row.deleted_at, render: (row) => format.time(row.deleted_at) },
+              {
+                title: "Expires",
+                text: (row) => row.expires_at,
+                render: (row) => format.time(row.expires_at),
+                minor: true,
+              },
+            ]}
+            actions={(row) => (
+              <>
+                <DialogAction
+                  label="Restore"
+                  name={`Restore ${row.type} ${row.name}`}
+                  title={`Restore ${row.type} ${row.name}`}
+                  run={(values) => restore(row, values)}
+                >
+                  <Input label="Name" name="name" required defaultValue={row.name} />
+                  {row.type === "instance" && (
+                    <details>
+                      <summary>Leave out what is gone or no longer allowed</summary>
+                      <div className="stack">
+                        <Input label="Without keys" name="config" help="Separate several with commas" />
+                        <Input label="Without devices" name="devices" />
+                        <Input label="Without profiles" name="profiles" />
+                      </div>
+                    </details>
+                  )}
+                </DialogAction>
+                <Delete noun={row.type} name={row.name} run={() => call("DELETE", api(urls.trash.one(row.id)))}>
+                  All its files and snapshots are deleted.
+                </Delete>
+              </>
+            )}
+          />
+        )}
+      </Load>
+    </Page>
+  );
+}

@@ -1,0 +1,244 @@
+/** The pages of the targets for off-site backups. */
+
+import { useState } from "react";
+import { useNavigate } from "react-router-dom";
+import { call, path } from "../api/client";
+import { useApi } from "../api/live";
+import type { BackupTarget, Config } from "../api/types";
+import * as urls from "../api/urls";
+import { Action, DialogAction, type Values } from "../components/actions";
+import { Badge, Check, Copyable, Facts, Input, Load, Notice, Page, Select, TextArea } from "../components/basics";
+import { KeysForm } from "../components/keys";
+import { useNames, useScope } from "../context";
+import * as format from "../format";
+import { Activity } from "./backups";
+import { ListPage } from "./resource";
+
+const ENTITY = "backup-target";
+const HOST_KEY = "ssh.host_key";
+const LOCATIONS = "/DIRECTORY, sftp://USER@HOST/PATH, s3:https://HOST/BUCKET or rest:https://HOST/PATH";
+/** The credentials and their labels, by the scheme of a location. */
+const CREDENTIALS: Record<string, Record<string, string>> = {
+  s3: { "s3.access_key": "Access key", "s3.secret_key": "Secret key" },
+  rest: { "rest.username": "User", "rest.password": "Password" },
+  sftp: { "ssh.private_key": "Private SSH key" },
+};
+
+const schemeOf = (location: string) => location.trim().split(":")[0];
+const credentialsOf = (location: string) =>
+  Object.hasOwn(CREDENTIALS, schemeOf(location)) ? Object.entries(CREDENTIALS[schemeOf(location)]) : [];
+const statusOf = (target: BackupTarget) =>
+  target.damage ? "Damaged" : target.error ? "Error" : target.verified_at ? "Verified" : "Not verified yet";
+
+/** Return the credentials that were entered. A key file needs its final newline. */
+function enteredCredentials(location: string, { text }: Values): Config {
+  const entered = credentialsOf(location).filter(([name]) => text(name));
+  return Object.fromEntries(entered.map(([name]) => [name, text(name) + (name.startsWith("ssh.") ? "\n" : "")]));
+}
+
+function generateKey(): string {
+  const text = btoa(String.fromCodePoint(...crypto.getRandomValues(new Uint8Array(32))));
+  return text.replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
+}
+
+function Credentials({ location, help }: { location: string; help?: string }) {
+  return credentialsOf(location).map(([name, label]) =>
+    name.startsWith("ssh.") ? (
+      <TextArea key={name} {...{ name, label, help }} rows={4} />
+    ) : (
+      <Input key={name} {...{ name, label, help }} type="password" autoComplete="new-password" />
+    ),
+  );
+}
+
+export function BackupTargets() {
+  return (
+    <ListPage<BackupTarget>
+      title="Backup targets"
+      url={urls.backupTargets.all}
+      name={(row) => row.name}
+      to={(row) => path`/backup-targets/${row.name}`}
+      columns={[
+        { title: "Location", text: (row) => row.location },
+        { title: "Status", text: statusOf, render: (row) => <Badge>{statusOf(row)}</Badge> },
+        { title: "Last verified", text: (row) => format.time(row.verified_at), minor: true },
+      ]}
+      purpose="A target is a place outside the cluster that keeps encrypted backups: a directory, SFTP, S3 or a restic server."
+      actions={<AddTarget />}
+    >
+      <Activity project="default" />
+    </ListPage>
+  );
+}
+
+function AddTarget() {
+  const [config, setConfig] = useState<Config>({});
+  // The key outlasts the dialog: a failed attempt may have created the repository with it.
+  const [generated, setGenerated] = useState(generateKey);
+  const add = async (values: Values) => {
+    const { text } = values;
+    await call("POST", urls.backupTargets.all, {
+      name: text("name"),
+      description: text("description"),
+      location: text("location"),
+      key: text("key") || generated,
+      config: { ...config, [HOST_KEY]: text(HOST_KEY) },
+      credentials: enteredCredentials(text("location"), values),
+    });
+    setConfig({});
+    setGenerated(generateKey());
+  };
+  return (
+    <DialogAction
+      label="Add target"
+      submit="Check and add"
+      kind="primary"
+      title="Add a backup target"
+      done="Added the target"
+      run={add}
+    >
+      <NewTargetFields generated={generated} />
+      <h3>Configuration</h3>
+      <KeysForm entity={ENTITY} config={config} onChange={setConfig} fixed={[HOST_KEY]} />
+    </DialogAction>
+  );
+}
+
+function NewTargetFields({ generated }: { generated: string }) {
+  const [location, setLocation] = useState("");
+  const [repository, setRepository] = useState("new");
+  return (
+    <>
+      <Input label="Name" name="name" required />
+      <Input label="Description" name="description" />
+      <Input
+        label="Location"
+        name="location"
+        help={LOCATIONS}
+        required
+        value={location}
+        onChange={(event) => setLocation(event.target.value)}
+      />
+      <Credentials location={location} />
+      {schemeOf(location) === "sftp" && (
+        <Input label="Host key" name={HOST_KEY} help="The server's public key, such as ssh-ed25519 AAAA…" required />
+      )}
+      <Select
+        label="Repository"
+        options={[
+          ["new", "Create a new one"],
+          ["existing", "Use an existing one"],
+        ]}
+        value={repository}
+        onChange={(event) => setRepository(event.target.value)}
+      />
+      {repository === "existing" ? (
+        <Input label="Key of the repository" name="key" type="password" autoComplete="new-password" required />
+      ) : (
+        <>
+          <Notice kind="warn">
+            The backups are encrypted with this key. It is never shown again, and without it they cannot be restored
+            after the loss of the cluster.
+          </Notice>
+          <Copyable label="Key" text={generated} rows={2} />
+          <Check label="I have saved the key outside this cluster" required />
+        </>
+      )}
+    </>
+  );
+}
+
+export function BackupTargetDetail() {
+  const [name] = useNames();
+  const { link } = useScope();
+  const navigate = useNavigate();
+  const url = urls.backupTargets.one(name);
+  const loaded = useApi<BackupTarget>(url);
+  const remove = async () => {
+    await call("DELETE", url);
+    navigate(link("/backup-targets"));
+  };
+  return (
+    <Page
+      title={name}
+      parent={["Backup targets", "/backup-targets"]}
+      badge={loaded.data && <Badge>{statusOf(loaded.data)}</Badge>}
+      actions={
+        loaded.data && (
+          <>
+            <Action label="Check" done={`Target ${name} works`} run={() => call("POST", url, { action: "check" })} />
+            <Action
+              label="Verify"
+              done={`The data in ${name} is intact`}
+              run={() => call("POST", url, { action: "verify" })}
+            />
+            <DialogAction
+              label="Prune"
+              title={`Prune ${name}?`}
+              done={`Pruned ${name}`}
+              run={() => call("POST", url, { action: "prune" })}
+            >
+              <p>The backups that its keep.* keys do not cover are deleted.</p>
+            </DialogAction>
+            <EditTarget key={JSON.stringify(loaded.data.config)} target={loaded.data} />
+            <DialogAction
+              label="Remove"
+              kind="danger"
+              title={`Remove target ${name}?`}
+              done={`Removed target ${name}`}
+              run={remove}
+            >
+              <p>
+                The backups stay in the repository, but the cluster forgets its key. Without your copy of the key they
+                are lost.
+              </p>
+            </DialogAction>
+          </>
+        )
+      }
+    >
+      <Load from={loaded}>
+        {(target) => (
+          <div className="stack">
+            {target.damage && <Notice kind="bad">Verification has found damage: {target.damage}</Notice>}
+            {target.error && <Notice kind="bad">{target.error}</Notice>}
+            <Facts
+              items={[
+                ["Description", target.description],
+                ["Location", target.location],
+                ["Credentials", target.credentials.join(", ")],
+                ["Last verified", format.time(target.verified_at) || "Never"],
+                ["Last pruned", format.time(target.pruned_at) || "Never"],
+                ...Object.entries(target.config).filter(([, value]) => !value.includes("\n")),
+              ]}
+            />
+            <Activity project="default" />
+          </div>
+        )}
+      </Load>
+    </Page>
+  );
+}
+
+function EditTarget({ target }: { target: BackupTarget }) {
+  const [config, setConfig] = useState(target.config);
+  const save = (values: Values) =>
+    call("PATCH", urls.backupTargets.one(target.name), {
+      description: values.text("description"),
+      location: values.text("location"),
+      key: values.text("key"),
+      config: { ...Object.fromEntries(Object.keys(target.config).map((key) => [key, ""])), ...config },
+      credentials: enteredCredentials(target.location, values),
+    });
+  const help = "If empty, it is unchanged";
+  return (
+    <DialogAction label="Edit" submit="Save" title={`Edit target ${target.name}`} done="Saved" run={save}>
+      <Input label="Description" name="description" defaultValue={target.description} />
+      <Input label="Location" name="location" defaultValue={target.location} required />
+      <Credentials location={target.location} help={help} />
+      <Input label="Key of the repository" name="key" help={help} type="password" autoComplete="new-password" />
+      <h3>Configuration</h3>
+      <KeysForm entity={ENTITY} config={config} onChange={setConfig} />
+    </DialogAction>
+  );
+}

@@ -1,0 +1,390 @@
+/** The pages of off-site backups: what is backed up, and the backups themselves. */
+
+import { useEffect, useState } from "react";
+import { Link, Route, Routes } from "react-router-dom";
+import { call, query, start } from "../api/client";
+import { messageOf, refresh, useApi } from "../api/live";
+import type { BackupStatus, BackupSubject, Named, OffsiteBackup, Operation, Server } from "../api/types";
+import * as urls from "../api/urls";
+import { type Column, Table } from "../components/Table";
+import { Action, Delete, DialogAction, type Values } from "../components/actions";
+import { Badge, Check, Empty, Input, Load, Notice, Page, Section, Select, Tabs } from "../components/basics";
+import { useParameter, useScope, useTargets } from "../context";
+import * as format from "../format";
+import { OperationTable, isRunning, subjectOf, useKnownOperations } from "./Operations";
+
+/** Seconds between readings of the status. A backup becomes overdue without an event. */
+const SAMPLE = 30;
+const SCHEDULE = "backups.schedule";
+const URGENCY = ["Failed", "Suspect", "Overdue", "Unscheduled", "Pending", "OK", "Excluded"];
+const NEEDS_ATTENTION = URGENCY.slice(0, 4);
+const DESCRIPTIONS = /^Backing up |backup target$|off-site backup$|^Testing backup$/;
+
+type Subject = Pick<BackupSubject, "kind" | "project" | "name" | "pool">;
+
+function nameOf({ kind, name, pool }: Subject): string {
+  if (kind === "configuration") return "configuration";
+  return `${kind} ${kind === "volume" ? `${pool}/${name}` : format.shorten(name)}`;
+}
+
+/** The configuration belongs to no project, and is listed in the default one. */
+const projectOf = (row: Subject) => row.project || "default";
+const PROJECT: Column<Subject> = { title: "Project", text: (row) => row.project };
+
+/** Return a function that limits a list's URL to the selected project, unless all are chosen. */
+function useListUrl(isAll: boolean) {
+  const { api } = useScope();
+  return (url: string) => (isAll ? query(url, { "all-projects": "true" }) : api(url));
+}
+
+export function Backups() {
+  const { isAdmin } = useScope();
+  const [linked, setLinked] = useParameter("all");
+  // The choice outlasts a change of the tab, whose link does not have it.
+  const [isAll, setAll] = useState(linked !== "");
+  return (
+    <Page
+      title="Backups"
+      actions={
+        <>
+          <Check
+            label="All projects"
+            checked={isAll}
+            onChange={({ target }) => {
+              setAll(target.checked);
+              setLinked(target.checked ? "true" : "");
+            }}
+          />
+          {isAdmin && <Schedule />}
+        </>
+      }
+    >
+      <Tabs
+        base="/backups"
+        tabs={[
+          ["Status", ""],
+          ["Stored backups", "/stored"],
+        ]}
+      />
+      <div className="stack">
+        <Activity isAll={isAll} />
+        <Routes>
+          <Route index element={<Status isAll={isAll} />} />
+          <Route path="stored" element={<Stored isAll={isAll} />} />
+        </Routes>
+      </div>
+    </Page>
+  );
+}
+
+/** The off-site backups of one instance or custom volume. */
+export function BackupsOf({ kind, name, pool }: { kind: "instance" | "volume"; name: string; pool?: string }) {
+  const isOwn = (row: Subject) => row.kind === kind && row.name === name && (kind !== "volume" || row.pool === pool);
+  const hasVolume = (row: OffsiteBackup) => row.volumes.some((one) => one.name === name && one.pool === pool);
+  return (
+    <div className="stack">
+      <Activity name={name} />
+      <Section title="Off-site backups">
+        <Status only={isOwn} />
+      </Section>
+      <Section title="Stored backups">
+        <Stored name={name} only={(row) => isOwn(row) || hasVolume(row)} />
+      </Section>
+    </div>
+  );
+}
+
+function Schedule() {
+  const current = useApi<Server>(urls.server.root).data?.config?.[SCHEDULE];
+  return (
+    <DialogAction
+      label="Set schedule"
+      submit="Save"
+      title="Schedule the backups of everything"
+      done="Saved the schedule"
+      run={({ text }) => call("PATCH", urls.server.root, { config: { [SCHEDULE]: text("schedule") } })}
+    >
+      <Input
+        label="Schedule"
+        name="schedule"
+        defaultValue={String(current ?? "")}
+        help={`A cron expression, or @hourly, @daily or @weekly. The key ${SCHEDULE} of a project, profile, instance or volume overrides it, and @never opts out`}
+      />
+    </DialogAction>
+  );
+}
+
+/** The work on backups that is running, or that has failed while this page was open. `name` selects one object's. */
+export function Activity({ isAll = false, project, name }: { isAll?: boolean; project?: string; name?: string }) {
+  const own = useScope().project;
+  const known = useKnownOperations(isAll ? null : (project ?? own)).data ?? [];
+  const shown = known
+    .filter((one) => !name || subjectOf(one) === name)
+    .filter((one) => DESCRIPTIONS.test(one.description) && (isRunning(one) || one.status_code === 400));
+  const states = shown.map((one) => one.id + one.status).join();
+  useEffect(() => refresh(...urls.OF_OFFSITE_BACKUPS), [states]);
+  return (
+    shown.length > 0 && (
+      <Section title="Activity">
+        <OperationTable operations={shown} />
+      </Section>
+    )
+  );
+}
+
+/** Start the backups without waiting for them: a browser has only a few connections. */
+async function backUp(subjects: BackupSubject[]): Promise<void> {
+  const failures: string[] = [];
+  for (const row of subjects) {
+    const target = row.kind === "volume" && row.location !== "none" ? row.location : undefined;
+    const body = { kind: row.kind, name: row.name, pool: row.pool, backup_target: row.target };
+    await start("POST", query(urls.offsiteBackups.all, { project: projectOf(row), target }), body).catch((error) =>
+      failures.push(`${nameOf(row)}: ${messageOf(error)}`),
+    );
+  }
+  if (failures.length) throw new Error(`${format.count(failures.length, "backup")} did not start. ${failures[0]}`);
+}
+
+function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject) => boolean }) {
+  const { isAdmin, link } = useScope();
+  return (
+    <Load from={useApi<BackupStatus>(useListUrl(isAll)(urls.offsiteBackups.status), SAMPLE)}>
+      {({ paused, subjects }) => {
+        const rows = subjects
+          .filter(only ?? (() => true))
+          .sort((a, b) => URGENCY.indexOf(a.status) - URGENCY.indexOf(b.status));
+        const canRun = (row: BackupSubject) => !paused && row.target !== "" && !row.operation;
+        const runnable = rows.filter((row) => canRun(row) && row.status !== "Excluded");
+        const lacking = new Set(
+          rows
+            .filter((row) => NEEDS_ATTENTION.includes(row.status))
+            .map((row) => row.project + row.location + nameOf(row)),
+        );
+        return (
+          <div className="stack">
+            {paused && <Notice kind="warn">Backups are paused until the disaster recovery is confirmed.</Notice>}
+            {rows.some((row) => !row.target) && (
+              <Notice kind="warn">
+                There is no backup target.{" "}
+                {isAdmin ? <Link to={link("/backup-targets")}>Add one.</Link> : "Ask an administrator to add one."}
+              </Notice>
+            )}
+            {!only && rows.length > 0 && (
+              <div className="row">
+                <Action
+                  label="Back up all now"
+                  kind="primary"
+                  disabled={!runnable.length}
+                  done={`Started ${format.count(runnable.length, "backup")}`}
+                  run={() => backUp(runnable)}
+                />
+                {lacking.size > 0 && (
+                  <span>Failed, overdue or unscheduled: {format.count(lacking.size, "object")}</span>
+                )}
+              </div>
+            )}
+            <Table<BackupSubject>
+              label="backup states"
+              rows={rows}
+              id={(row) => [row.project, nameOf(row), row.location, row.target].join(" ")}
+              empty={
+                <Empty title="Nothing to back up">
+                  {only ? "A volume is backed up with its instance." : "Instances and custom volumes appear here."}
+                </Empty>
+              }
+              columns={[
+                ...(only ? [] : [{ title: "Object", text: nameOf }]),
+                ...(isAll ? [PROJECT] : []),
+                { title: "Target", text: (row) => row.target, minor: true },
+                {
+                  title: "Status",
+                  render: (row) => (
+                    <>
+                      <Badge>{row.status}</Badge> {row.message}
+                    </>
+                  ),
+                },
+                { title: "Last backup", text: (row) => format.time(row.last_backup_at) || "Never" },
+                { title: "Next", text: (row) => format.time(row.next_backup_at), minor: true },
+                { title: "Tested", text: (row) => format.time(row.tested_at), minor: true },
+              ]}
+              actions={(row) => (
+                <Action
+                  label="Back up"
+                  name={`Back up ${nameOf(row)} to ${row.target || "a target"}`}
+                  disabled={!canRun(row)}
+                  done="Started the backup"
+                  run={() => backUp([row])}
+                />
+              )}
+            />
+          </div>
+        );
+      }}
+    </Load>
+  );
+}
+
+const backupUrl = (row: OffsiteBackup, url: (id: string) => string, target?: string) =>
+  query(url(row.id), { project: projectOf(row), target });
+const titleOf = (row: OffsiteBackup) => `${row.id} of ${nameOf(row)}`;
+
+function Stored({
+  isAll = false,
+  name,
+  only,
+}: {
+  isAll?: boolean;
+  name?: string;
+  only?: (row: OffsiteBackup) => boolean;
+}) {
+  const { isAdmin } = useScope();
+  const url = useListUrl(isAll)(query(urls.offsiteBackups.expanded, { name }));
+  return (
+    <Load from={useApi<OffsiteBackup[]>(url)}>
+      {(backups) => (
+        <Table<OffsiteBackup>
+          label="backups"
+          rows={backups.filter(only ?? (() => true))}
+          id={(row) => row.id}
+          searchable={!only}
+          empty={<Empty title="No backups yet">A backup appears here when it is complete.</Empty>}
+          columns={[
+            { title: "Object", text: nameOf },
+            ...(isAll ? [PROJECT] : []),
+            { title: "Taken", render: (row) => format.time(row.created_at) },
+            { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
+            { title: "Target", text: (row) => row.target, minor: true },
+            { title: "Size", render: (row) => format.bytes(row.size), minor: true },
+            { title: "ID", text: (row) => row.id, minor: true },
+          ]}
+          actions={(row) => (
+            <>
+              {row.kind !== "configuration" && row.status !== "Missing" && <Restore backup={row} />}
+              {row.kind === "instance" && row.status !== "Missing" && <Test backup={row} />}
+              {isAdmin && (
+                <Delete
+                  noun="backup"
+                  name={titleOf(row)}
+                  run={() => call("DELETE", backupUrl(row, urls.offsiteBackups.one))}
+                >
+                  It is removed from target {row.target}, even if it is the last one.
+                </Delete>
+              )}
+            </>
+          )}
+        />
+      )}
+    </Load>
+  );
+}
+
+function Restore({ backup }: { backup: OffsiteBackup }) {
+  const restore = ({ text, flag }: Values) =>
+    call("POST", backupUrl(backup, urls.offsiteBackups.restore, text("member")), {
+      ...Object.fromEntries(
+        ["name", "project", "pool", "volume", "path", "destination"].map((key) => [key, text(key)]),
+      ),
+      replace: text("mode") === "replace",
+      keep_volumes: flag("keep_volumes"),
+    });
+  return (
+    <DialogAction
+      label="Restore"
+      name={`Restore backup ${titleOf(backup)}`}
+      title={`Restore ${nameOf(backup)} as of ${format.time(backup.created_at)}`}
+      done="Restored the backup"
+      run={restore}
+    >
+      {backup.status === "Suspect" && <Notice kind="warn">The target is damaged, and this backup may be too.</Notice>}
+      {backup.kind === "image" ? <p>The image is added to its project again.</p> : <RestoreFields backup={backup} />}
+    </DialogAction>
+  );
+}
+
+function RestoreFields({ backup }: { backup: OffsiteBackup }) {
+  const [mode, setMode] = useState("new");
+  const [volume, setVolume] = useState("");
+  const members = useTargets();
+  const projects = useApi<Named[]>(urls.projects.expanded).data?.map((one) => one.name) ?? [];
+  const pools = useApi<Named[]>(useScope().api(urls.pools.expanded)).data?.map((one) => one.name) ?? [];
+  const volumes = backup.kind === "instance" ? backup.volumes.map((one) => `${one.pool}/${one.name}`) : [];
+  const noun = volume ? "volume" : backup.kind;
+  const saved = volume ? volume.slice(volume.indexOf("/") + 1) : backup.name;
+  const asBefore: [string, string] = ["", "As in the backup"];
+  return (
+    <>
+      {volumes.length > 0 && (
+        <Select
+          label="What"
+          name="volume"
+          options={[["", "The instance"], ...volumes.map((one): [string, string] => [one, `Only volume ${one}`])]}
+          value={volume}
+          onChange={(event) => setVolume(event.target.value)}
+        />
+      )}
+      <Select
+        label="How"
+        name="mode"
+        options={[
+          ["new", `As a new ${noun}`],
+          ["replace", `In place of the existing ${noun}`],
+          ["files", "Only one file or directory"],
+        ]}
+        value={mode}
+        onChange={(event) => setMode(event.target.value)}
+      />
+      <Input
+        key={saved}
+        label={mode === "new" ? "New name" : `Existing ${noun}`}
+        name="name"
+        defaultValue={saved}
+        required
+      />
+      {mode === "new" && (
+        <>
+          <Select label="Into project" name="project" options={[asBefore, ...projects]} />
+          <Select label="Pool" name="pool" options={[asBefore, ...pools]} />
+          {members.length > 0 && <Select label="Member" name="member" options={[["", "Automatic"], ...members]} />}
+        </>
+      )}
+      {mode === "files" ? (
+        <>
+          <Input label="Path" name="path" placeholder="/etc/hosts" required />
+          <Input label="Destination" name="destination" help="If empty, what is at the path is overwritten" />
+        </>
+      ) : (
+        volumes.length > 0 &&
+        !volume && <Check label="Attach the existing volumes instead of restoring them" name="keep_volumes" />
+      )}
+      {mode === "replace" && (
+        <strong>
+          Everything that has changed since the backup is lost. The {noun} must be{" "}
+          {noun === "volume" ? "unused" : "stopped"}.
+        </strong>
+      )}
+    </>
+  );
+}
+
+function Test({ backup }: { backup: OffsiteBackup }) {
+  return (
+    <DialogAction
+      label="Test"
+      name={`Test backup ${titleOf(backup)}`}
+      title={`Test the backup of ${backup.name}`}
+      run={({ text }) => call("POST", backupUrl(backup, urls.offsiteBackups.test), { command: text("command") })}
+      result={(operation: Operation) => (
+        <>
+          <p>The test has passed.</p>
+          <pre className="log card" tabIndex={0}>
+            {String(operation.metadata?.output || "(no output)")}
+          </pre>
+        </>
+      )}
+    >
+      <p>A copy is started without a network, runs the command, and is removed.</p>
+      <Input label="Command" name="command" help="If empty, the instance's backups.test.command" />
+    </DialogAction>
+  );
+}

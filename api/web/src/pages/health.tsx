@@ -1,0 +1,45 @@
+/** The health check of an instance, and the image updates of an application container. */
+
+import { call } from "../api/client";
+import type { Instance, InstanceState } from "../api/types";
+import * as urls from "../api/urls";
+import { DialogAction, notify } from "../components/actions";
+import { Badge, Check, Input } from "../components/basics";
+import { useScope } from "../context";
+import { LatestProgress } from "./Operations";
+
+export function Health({ health }: Required<Pick<InstanceState, "health">>) {
+  return (
+    <>
+      <Badge>{health.status}</Badge> {[health.message, health.output.slice(-300)].filter(Boolean).join(": ")}
+    </>
+  );
+}
+
+export function UpdateImage({ instance: { name, config } }: { instance: Instance }) {
+  const { api } = useScope();
+  if (config["image.type"] !== "oci") return null;
+  return (
+    <DialogAction
+      label="Update"
+      title={`Update ${name}?`}
+      run={async ({ text, flag }) => {
+        const { metadata } = await call("POST", api(urls.instances.update(name)), {
+          reference: text("reference"),
+          rollback_volumes: flag("volumes"),
+          discard_data: flag("discard"),
+        });
+        notify("good", metadata?.updated ? `Updated ${name}` : `${name} is up to date`);
+      }}
+    >
+      <p>
+        If the image has changed, the application is stopped and gets a snapshot and a new root file system. Unless it
+        becomes healthy, it returns to the old image.
+      </p>
+      <Input label="Image" name="reference" required defaultValue={config["image.oci.reference"]} />
+      <Check name="volumes" label="After a failure, also restore the data in its volumes" />
+      <Check name="discard" label="Discard files in the image's VOLUME paths that are not on a volume" />
+      <LatestProgress description="Updating the image of an instance" cancel="Roll back" />
+    </DialogAction>
+  );
+}
