@@ -12,6 +12,8 @@ from lxdnode.drivers.storage.keys import POOL, VOLUME, is_pool_key_of, is_volume
 from lxdnode.drivers.storage.registry import DRIVER_NAMES
 from lxdnode.node.instances.placement_groups import PLACEMENT_GROUP_KEYS
 from lxdnode.node.members.keys import MEMBER_KEYS
+from lxdnode.node.notifications import channels
+from lxdnode.node.offsite.targets import TARGET_KEYS
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.projects.keys import PROJECT_KEYS
 from lxdnode.node.settings.keys import SERVER_KEYS
@@ -45,6 +47,9 @@ ENTITIES = (
     Entity("network-load-balancer", "Load balancers", balancing.KEYS, "common"),
     Entity("storage-pool", "Storage pools", POOL, "pool-conf"),
     Entity("storage-volume", "Storage volumes", VOLUME, "volume-conf"),
+    Entity("backup-target", "Backup targets", TARGET_KEYS, "common"),
+    Entity("notification-webhook", "Notification channels: webhook", channels.KEYS["webhook"], "common"),
+    Entity("notification-email", "Notification channels: email", channels.KEYS["email"], "common"),
 )
 
 

@@ -75,8 +75,13 @@ class _HttpError(Exception):
         self.status = status
 
 
-async def serve(node: Node, images: Images, reports: StatusWriter, live: InstanceHandle, bound: socket.socket) -> None:
-    """Serve an instance's listening devlxd socket until cancelled."""
+async def serve(
+    node: Node, images: Images, reports: StatusWriter, live: InstanceHandle, bound: socket.socket | trio.abc.Stream
+) -> None:
+    """Serve an instance's listening devlxd socket until cancelled, or one authenticated connection from its agent."""
+    if isinstance(bound, trio.abc.Stream):
+        await _AgentConnection(node, images, reports, live, bound, is_root=True).run()
+        return
     listening = trio.socket.from_stdlib_socket(bound)
     for_root, for_others = trio.CapacityLimiter(MAX_CONNECTIONS), trio.CapacityLimiter(MAX_CONNECTIONS)
     root: int | None = None
@@ -90,7 +95,17 @@ async def serve(node: Node, images: Images, reports: StatusWriter, live: Instanc
             if not is_root and slots.available_tokens == 0:
                 stream.close()
                 continue
-            await nursery.start(_Connection(node, images, reports, live, stream, is_root).run, slots)
+            await nursery.start(_run_in_slot, _Connection(node, images, reports, live, stream, is_root), stream, slots)
+
+
+async def _run_in_slot(
+    connection: "_Connection", stream: Stream, slots: trio.CapacityLimiter, task_status: trio.TaskStatus[None]
+) -> None:
+    """Serve and close a connection. The task has started once it has one of the container's connection `slots`."""
+    with closing(stream):
+        async with slots:
+            task_status.started()
+            await connection.run()
 
 
 async def _root_uid(live: InstanceHandle) -> int | None:
@@ -105,7 +120,13 @@ class _Connection:
     """One devlxd connection from inside a container."""
 
     def __init__(
-        self, node: Node, images: Images, reports: StatusWriter, live: InstanceHandle, stream: Stream, is_root: bool
+        self,
+        node: Node,
+        images: Images,
+        reports: StatusWriter,
+        live: InstanceHandle,
+        stream: Stream | trio.abc.Stream,
+        is_root: bool,
     ) -> None:
         self._node = node
         self._images = images
@@ -117,23 +138,14 @@ class _Connection:
         self._http = h11_limits.Connection(h11.SERVER, _HEAD_LIMIT)
         self._sending = trio.Lock()
 
-    async def run(
-        self, slots: trio.CapacityLimiter, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
-    ) -> None:
-        """Serve devlxd requests on this connection until the client disconnects.
-
-        The task is reported as started once it has acquired one of the container's connection `slots`. Errors are
-        logged and never propagate to the daemon.
-        """
-        with closing(self._stream):
-            async with slots:
-                task_status.started()
-                try:
-                    await self._handle_requests()
-                except _DISCONNECT_ERRORS:
-                    return
-                except Exception as error:
-                    logger.error("devlxd request failed", container=self._live.running.name, exc_info=error)
+    async def run(self) -> None:
+        """Serve devlxd requests until the client disconnects. Errors are logged and never propagate to the daemon."""
+        try:
+            await self._handle_requests()
+        except _DISCONNECT_ERRORS:
+            return
+        except Exception as error:
+            logger.error("devlxd request failed", container=self._live.running.name, exc_info=error)
 
     async def _handle_requests(self) -> None:
         try:
@@ -212,10 +224,7 @@ class _Connection:
         if path.startswith("/1.0/config/"):
             return Response(_value(config, path.removeprefix("/1.0/config/")).encode(), 200, content_type=_RAW)
         if path == "/1.0/meta-data":
-            own = config.get("user.meta-data", "")
-            instance_id = cloud_init.instance_id(container)
-            text = f"#cloud-config\ninstance-id: {instance_id}\nlocal-hostname: {container.name}\n{own}"
-            return Response(text.encode(), 200, content_type=_RAW)
+            return Response(cloud_init.meta_data(container).encode(), 200, content_type=_RAW)
         if path.startswith("/1.0/images/") and path.endswith("/export"):
             return await self._export(container, path.removeprefix("/1.0/images/").removesuffix("/export"))
         raise _HttpError(404, "not found")
@@ -296,7 +305,7 @@ class _Connection:
                     await self._send_websocket(websocket, event.response())
                 if isinstance(event, CloseConnection):
                     scope.cancel()
-            data = await self._stream.receive_some(_CHUNK)
+            data = bytes(await self._stream.receive_some(_CHUNK))
             if not data:
                 scope.cancel()
                 return
@@ -310,6 +319,22 @@ class _Connection:
         while (event := self._http.next_event()) is h11.NEED_DATA:
             self._http.receive_data(bytes(await self._stream.receive_some(_CHUNK)))
         return event
+
+
+class _AgentConnection(_Connection):
+    """A connection on which a virtual machine's agent relays requests. It expects the envelope of the main API."""
+
+    async def _export(self, container: Expanded, fingerprint: str) -> Response:
+        raise _HttpError(403, "not authorized")
+
+    async def _send(self, response: Response) -> None:
+        text = await response.get_data(as_text=True)
+        if response.status_code == 200:
+            payload = msgspec.Raw(text) if response.content_type == _JSON else text
+            envelope = {"type": "sync", "status": "Success", "status_code": 200, "metadata": payload}
+        else:
+            envelope = {"type": "error", "error": text.strip(), "error_code": response.status_code}
+        await super()._send(Response(msgspec.json.encode(envelope), response.status_code, content_type=_JSON))
 
 
 def _value(config: Mapping[str, str], key: str) -> str:

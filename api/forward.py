@@ -175,12 +175,15 @@ async def _send_request(link: MemberConnection, head: h11.Request, body: Body) -
 
 
 async def _relay_response(link: MemberConnection, head: h11.Response, send: Any) -> None:
-    """Relay a member's response to the client."""
+    """Relay a member's response to the client. If it breaks off, so does the client's connection."""
     headers = [(name, value) for name, value in head.headers if name.decode() not in _DROPPED_RESPONSE_HEADERS]
     await send({"type": "http.response.start", "status": head.status_code, "headers": headers})
-    while not isinstance(event := await link.next(), h11.EndOfMessage):
-        if isinstance(event, h11.Data):
-            await send({"type": "http.response.body", "body": bytes(event.data), "more_body": True})
+    try:
+        while not isinstance(event := await link.next(), h11.EndOfMessage):
+            if isinstance(event, h11.Data):
+                await send({"type": "http.response.body", "body": bytes(event.data), "more_body": True})
+    except ConnectionBroken as error:  # It is too late for an error response.
+        raise trio.BrokenResourceError(f"the response of member {link.name} broke off") from error
     await send({"type": "http.response.body", "body": b"", "more_body": False})
 
 

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from lxdnode.api.request import ApiRequest
+from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, NETWORKS_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
@@ -99,7 +100,7 @@ async def check_restricted(permission: Permission | None, request: ApiRequest) -
     volume_type = request.arguments.get("type") if rule.feature == VOLUMES_FEATURE else None
     if volume_type == "image":  # All projects that have an image share its volume.
         request.require_admin("changing an image volume")
-    if rule.feature and volume_type != "container":  # A root volume is never inherited.
+    if rule.feature and volume_type not in INSTANCE_TYPES:  # A root volume is never inherited.
         request.require_feature(rule.feature, entitlement=rule.entitlement)
 
 

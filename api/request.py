@@ -7,7 +7,7 @@ import re
 import urllib.parse
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import cache, cached_property, partial
 from typing import Any, TypeVar, cast, get_args, get_origin
 
@@ -18,6 +18,7 @@ import trio
 from lxdnode.api.auth import RequestLimiter, Slot, identify, needs_history_budget
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute, origin
+from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
 from lxdnode.node import budgets
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.auth.identity import Caller
@@ -278,6 +279,7 @@ def headers_of(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
 
 
 INSTANCES, CONTAINERS = "/1.0/instances", "/1.0/containers"
+VIRTUAL_MACHINES = "/1.0/virtual-machines"
 """The URL prefix of instances, and its alias. Responses use the same prefix as the request."""
 SCOPE_KEY = "lxdnode.request"
 """Key of the `ApiRequest` in the ASGI scope.
@@ -304,6 +306,7 @@ class ApiRequest:
         self.headers: Mapping[str, str] = scope["lxdnode.headers"]
         self.caller = identify(self.node.trust, scope["state"]["peer"], self.headers)
         self.method: str = scope.get("method", "GET")
+        self.http_version: str = scope.get("http_version", "1.1")
         self.path: str = scope["path"]
         self.arguments = arguments
         self.query_string: bytes = scope["query_string"]
@@ -336,8 +339,13 @@ class ApiRequest:
 
     @property
     def instances_url(self) -> str:
-        """The URL prefix that this request uses for containers: /1.0/instances or /1.0/containers."""
-        return INSTANCES if self.path.startswith(INSTANCES) else CONTAINERS
+        """The URL prefix that this request uses for instances: /1.0/instances or one of its aliases."""
+        return next((url for url in (INSTANCES, VIRTUAL_MACHINES) if self.path.startswith(url)), CONTAINERS)
+
+    @property
+    def instance_type(self) -> str:
+        """The instance type that the request's path stands for, or "" for any."""
+        return CONTAINER if self.is_legacy else VIRTUAL_MACHINE if self.path.startswith(VIRTUAL_MACHINES) else ""
 
     @property
     def is_legacy(self) -> bool:
@@ -386,6 +394,10 @@ class ApiRequest:
             self._check_history_budget()
             self._body.slot = slot
             yield
+
+    def slot_released(self) -> AbstractAsyncContextManager[None]:
+        """Return a context in which the request holds no concurrency slot, for a wait of unknown length."""
+        return self._body.slot.released() if self._body.slot else nullcontext()
 
     def _check_history_budget(self) -> None:
         if (account := self.caller.account()) and needs_history_budget(self.method, self.path):

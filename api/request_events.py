@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote
 
+from lxdnode.api import backup_stream
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.types.instances import ExecPost
 from lxdnode.node.images import db as image_db
@@ -32,6 +33,10 @@ async def _command(request: ApiRequest) -> Context:
     return {"command": (await request.json(ExecPost)).command}
 
 
+async def _streamed(request: ApiRequest) -> Context:
+    return {} if backup_stream.is_requested(request) else None
+
+
 async def _console_type(_request: ApiRequest) -> Context:
     return {"type": "console"}
 
@@ -48,7 +53,8 @@ class RequestEvent:
 _INSTANCE = "/1.0/instances/<name>"
 _LOG, _BACKUP, _METADATA = f"{_INSTANCE}/logs/<file>", f"{_INSTANCE}/backups/<backup>", f"{_INSTANCE}/metadata"
 _TEMPLATES = f"{_METADATA}/templates"
-_VOLUME_BACKUP = "/1.0/storage-pools/<pool>/volumes/<type>/<name>/backups/<backup>"
+_VOLUME_BACKUPS = "/1.0/storage-pools/<pool>/volumes/<type>/<name>/backups"
+_VOLUME_BACKUP = f"{_VOLUME_BACKUPS}/<backup>"
 _IMAGE, _OPERATION, _WARNING = "/1.0/images/<fingerprint>", "/1.0/operations/<id>", "/1.0/warnings/<uuid>"
 
 REQUEST_EVENTS = {
@@ -70,6 +76,8 @@ REQUEST_EVENTS = {
     ("DELETE", _TEMPLATES): RequestEvent("instance-metadata-template-deleted", _TEMPLATES, _path),
     ("GET", f"{_BACKUP}/export"): RequestEvent("instance-backup-retrieved", _BACKUP),
     ("GET", f"{_VOLUME_BACKUP}/export"): RequestEvent("storage-volume-backup-retrieved", _VOLUME_BACKUP),
+    ("POST", f"{_INSTANCE}/backups"): RequestEvent("instance-backup-retrieved", f"{_INSTANCE}/backups", _streamed),
+    ("POST", _VOLUME_BACKUPS): RequestEvent("storage-volume-backup-retrieved", _VOLUME_BACKUPS, _streamed),
     ("GET", f"{_IMAGE}/export"): RequestEvent("image-retrieved", _IMAGE),
     ("POST", f"{_IMAGE}/export"): RequestEvent("image-retrieved", _IMAGE),
     ("POST", f"{_IMAGE}/secret"): RequestEvent("image-secret-created", _IMAGE),

@@ -20,6 +20,7 @@ from lxdnode.node.trio_util import next_slice, take_turn
 logger = structlog.get_logger(__name__)
 
 JSON = "application/json"
+BINARY = "application/octet-stream"
 _SYNC = {
     "type": "sync",
     "status": "Success",
@@ -199,7 +200,7 @@ def raw(
     body: bytes | AsyncIterable[bytes] | FileBody,
     headers: Mapping[str, str] | None = None,
     length: int | None = None,
-    content_type: str = "application/octet-stream",
+    content_type: str = BINARY,
 ) -> Response:
     """Return a 200 response without the JSON envelope, such as a file or a log.
 

@@ -10,7 +10,7 @@ from quart.wrappers import Response
 
 from lxdnode.api import request_events, responses
 from lxdnode.api.permissions import Permission
-from lxdnode.api.request import CONTAINERS, INSTANCES, ApiRequest, current_request
+from lxdnode.api.request import CONTAINERS, INSTANCES, VIRTUAL_MACHINES, ApiRequest, current_request
 from lxdnode.node.store.lifecycle_events import attribute_to
 from lxdnode.node.store.store import reverting
 from lxdnode.node.trio_util import unwrap_exception_groups
@@ -94,21 +94,21 @@ class ApiBlueprint(Blueprint):
     def api_route(self, method: str, path: str, **options: Unpack[Options]) -> Callable[[H], H]:
         """Declare the decorated function as the handler for an HTTP method and path.
 
-        A path under /1.0/instances is also served under its alias /1.0/containers, which older clients use.
+        A path under /1.0/instances is also served under its aliases /1.0/containers and /1.0/virtual-machines.
         """
 
         options.setdefault("needs_project", self._needs_project)
 
         def declare(handler: H) -> H:
-            self._add(Route(method, path, handler, **options))
-            if path.startswith(INSTANCES):
-                self._add(Route(method, CONTAINERS + path.removeprefix(INSTANCES), handler, **options))
+            self._add(Route(method, path, handler, **options), path)
+            for alias in (CONTAINERS, VIRTUAL_MACHINES) if path.startswith(INSTANCES) else ():
+                self._add(Route(method, alias + path.removeprefix(INSTANCES), handler, **options), path)
             return handler
 
         return declare
 
-    def _add(self, route: Route) -> None:
-        event = request_events.REQUEST_EVENTS.get((route.method, route.path.replace(CONTAINERS, INSTANCES)))
+    def _add(self, route: Route, declared_path: str) -> None:
+        event = request_events.REQUEST_EVENTS.get((route.method, declared_path))
 
         async def view(**_arguments: str) -> Any:
             with unwrap_exception_groups():

@@ -1,5 +1,6 @@
 """Handlers of the REST API, with one blueprint per resource. New blueprints must be added to `BLUEPRINTS`."""
 
+from lxdnode.api.request import VIRTUAL_MACHINES
 from lxdnode.api.route import Route
 from lxdnode.api.routes import (
     certificates,
@@ -19,6 +20,7 @@ from lxdnode.api.routes import (
     instance_metadata,
     instance_snapshots,
     instance_state,
+    instance_updates,
     instances,
     internal,
     internal_history,
@@ -31,15 +33,20 @@ from lxdnode.api.routes import (
     network_forwards,
     network_load_balancers,
     networks,
+    notifications,
+    offsite_backups,
+    offsite_targets,
     operations,
     placement_groups,
     profiles,
     projects,
+    registries,
     server,
     storage_pools,
     storage_volume_backups,
     storage_volume_snapshots,
     storage_volumes,
+    trash,
     ui,
     warnings,
 )
@@ -52,10 +59,14 @@ BLUEPRINTS = (
     ui.blueprint,
     projects.blueprint,
     placement_groups.blueprint,
+    registries.blueprint,
+    offsite_backups.blueprint,
+    offsite_targets.blueprint,
     profiles.blueprint,
     instances.blueprint,
     instance_snapshots.blueprint,
     instance_state.blueprint,
+    instance_updates.blueprint,
     failover.blueprint,
     instance_metadata.blueprint,
     instance_backups.blueprint,
@@ -73,10 +84,12 @@ BLUEPRINTS = (
     storage_volume_backups.blueprint,
     storage_volume_snapshots.blueprint,
     storage_volumes.blueprint,
+    trash.blueprint,
     cluster.blueprint,
     cluster_evacuation.blueprint,
     cluster_groups.blueprint,
     warnings.blueprint,
+    notifications.blueprint,
     internal.blueprint,
     internal_moves.blueprint,
     internal_recovery.blueprint,
@@ -89,5 +102,6 @@ BLUEPRINTS = (
 
 
 def declarations() -> list[Route]:
-    """Return all API routes, including the /1.0/containers aliases."""
-    return [route for blueprint in BLUEPRINTS for route in blueprint.routes.values()]
+    """Return all API routes, with the /1.0/containers aliases. Those of /1.0/virtual-machines add no behaviour."""
+    routes = (route for blueprint in BLUEPRINTS for route in blueprint.routes.values())
+    return [route for route in routes if not route.path.startswith(VIRTUAL_MACHINES)]

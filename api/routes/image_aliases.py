@@ -9,6 +9,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.images import Alias, AliasesPost, AliasPost, AliasPut
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.errors import not_found
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.records import ALIASES, IMAGES, image_group
@@ -24,7 +25,7 @@ async def list_aliases(request: ApiRequest) -> Response:
     """List the image aliases sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
     aliases = [record for _id, record in view.in_project(ALIASES, _project(request))]
-    return sync_list(_render(record) if request.recursion else _url(request, record.name) for record in aliases)
+    return sync_list(_render(view, record) if request.recursion else _url(request, record.name) for record in aliases)
 
 
 @blueprint.api_route(
@@ -48,7 +49,7 @@ async def show_alias(request: ApiRequest) -> Response:
     record = image_db.find_alias(view, _project(request), request.arguments["name"])[1]
     if not request.caller.trusted and not _is_public(view, record):
         raise not_found("Image alias", record.name)
-    return sync(_render(record), etag=etag_of(_render(record)))
+    return sync(_render(view, record), etag=etag_of(_render(view, record)))
 
 
 @blueprint.api_route(
@@ -93,12 +94,13 @@ async def delete_alias(request: ApiRequest) -> Response:
 
 async def _change(request: ApiRequest, *, merges: bool) -> Response:
     name = request.arguments["name"]
-    request.check_etag_early(etag_of(_render(image_db.find_alias(await request.view(), _project(request), name)[1])))
+    view = await request.view()
+    request.check_etag_early(etag_of(_render(view, image_db.find_alias(view, _project(request), name)[1])))
     body = await request.json(AliasPut)
 
     def rule(tx: Tx) -> None:
         record = image_db.find_alias(tx, _project(request), name)[1]
-        request.check_etag(etag_of(_render(record)))
+        request.check_etag(etag_of(_render(tx.peek, record)))
         target, description = body.target, body.description
         if merges:
             target = record.target if target is None else target
@@ -122,5 +124,6 @@ def _url(request: ApiRequest, name: str) -> str:
     return with_project(f"/1.0/images/aliases/{quote(name)}", _project(request))
 
 
-def _render(record: Record) -> Alias:
-    return Alias(record.description, record.target, record.name)
+def _render(view: View, record: Record) -> Alias:
+    image = view.get(IMAGES, record.target, image_group(record.project))
+    return Alias(record.description, record.target, record.name, image.type if image else CONTAINER)

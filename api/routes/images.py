@@ -19,6 +19,7 @@ from lxdnode.api.types.images import AliasName, Image, ImageExportPost, ImagePut
 from lxdnode.api.types.images import Source as Asked
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures, number
+from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES, VIRTUAL_MACHINE
 from lxdnode.node import budgets
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, TooLarge
@@ -28,7 +29,7 @@ from lxdnode.node.images import pushes
 from lxdnode.node.images.downloads import DownloadOptions
 from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.images.images import UploadOptions
-from lxdnode.node.images.records import USES, ImageUse, Remote, image_group
+from lxdnode.node.images.records import USES, ImageUse, Remote, image_group, secret_of
 from lxdnode.node.images.records import Image as Record
 from lxdnode.node.images.remotes import url as remote_url
 from lxdnode.node.images.remotes.base import is_fingerprint
@@ -169,14 +170,14 @@ def _import(
 
 async def _create_from_source(request: ApiRequest, body: ImagesPost) -> Response:
     source = body.source
-    if source.type == "instance":
+    if source.type in ("instance", VIRTUAL_MACHINE):
         source.type = "container"
     if source.mode == "push" and not source.type:
         return operation(_create_push_token(request, body))
     if source.type not in ("container", "snapshot", "image", "url"):
         raise NodeError("Invalid images JSON")
-    if source.image_type not in ("", "container"):
-        raise Invalid(f'Cannot add an image of type "{source.image_type}": lxd-node supports containers only')
+    if source.image_type not in ("", *INSTANCE_TYPES):
+        raise Invalid(f'Cannot add an image of type "{source.image_type}": use "container" or "virtual-machine"')
     if source.type in ("container", "snapshot"):  # Otherwise the project is one on the other server.
         request.require(Entitlement.FILES, source.project)
     else:
@@ -211,7 +212,7 @@ def _create_push_token(request: ApiRequest, body: ImagesPost) -> Operation:
 
 def _download(request: ApiRequest, body: ImagesPost) -> Operation:
     """Start the operation that downloads an image from another server and applies the requested properties."""
-    images, requestor, secret = request.services.images, request.caller.author, body.source.secret
+    images, requestor, secret = request.services.images, request.caller.author, secret_of(body.source)
     kept = DownloadOptions(
         auto_update=body.auto_update,
         public=body.public,
@@ -257,7 +258,7 @@ async def _remote(request: ApiRequest, source: Asked) -> Remote:
     if source.type == "image":
         if not (source.alias or source.fingerprint):
             raise NodeError("must specify one of alias or fingerprint for init from image")
-        return Remote.from_request(source, restricted=restricted)
+        return Remote.from_request(source, restricted=restricted, type=source.image_type, project=request.project)
     if not source.url:
         raise NodeError(with_remedy("Missing URL", "An image source of type url needs source.url"))
     options = request.services.downloads.connection_options(restricted=restricted)
@@ -548,4 +549,5 @@ def _render(request: ApiRequest, view: View, fingerprint: str, record: Record) -
 
 
 def _source(source: Remote) -> UpdateSource:
-    return UpdateSource(source.alias, source.certificate, source.protocol, source.server)
+    kind = "" if source.type == CONTAINER else source.type
+    return UpdateSource(source.alias, source.certificate, source.protocol, source.server, kind)

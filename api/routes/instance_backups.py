@@ -5,11 +5,13 @@ Any member can list backups. Other requests are forwarded to the member that has
 
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
 from quart.wrappers import Response
 
+from lxdnode.api import backup_stream
 from lxdnode.api.image_transfer import send_file
 from lxdnode.api.instance_json import render_backup
 from lxdnode.api.permissions import Permission
@@ -45,7 +47,11 @@ async def list_backups(request: ApiRequest) -> Response:
 
 @blueprint.api_route("POST", _PATH, permission=Permission.BACKUPS, extension=_EXTENSION, body=BackupsPost)
 async def create_backup(request: ApiRequest) -> Response:
-    """Create a backup of a running or stopped container."""
+    """Create a backup of a running or stopped container.
+
+    With `Accept: application/octet-stream`, nothing is stored, and the response is the tarball.
+    """
+    is_direct = backup_stream.is_requested(request)
     container = await find_local_container(request)
     body = await request.json(BackupsPost)
     name = body.name or backup_db.instances.next_name(request.node.store.view(), container.id)
@@ -58,10 +64,12 @@ async def create_backup(request: ApiRequest) -> Response:
         container_only=body.container_only or body.instance_only,
         optimized_storage=body.optimized_storage,
     )
-    resources = {
-        "containers": [instance_db.url(container.project, container.name)],
-        "backups": [f"/1.0/backups/{quote(backup.name, safe='')}"],
-    }
+    resources = {"containers": [instance_db.url(container.project, container.name)]}
+    if is_direct:
+        backup_stream.check_unnamed(body.name)
+        pack = partial(request.services.containers.backups.stream, container.id, backup, body.compression_algorithm)
+        return await backup_stream.respond(request, "Backing up instance", resources, pack)
+    resources["backups"] = [f"/1.0/backups/{quote(backup.name, safe='')}"]
     create, requestor, compressor = (
         request.services.containers.backups.create,
         request.caller.author,

@@ -4,10 +4,11 @@ from quart.wrappers import Response
 
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import empty, operation, raw
+from lxdnode.api.responses import empty, operation, raw, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container
-from lxdnode.api.types.instances import ConsolePost
+from lxdnode.api.types.instances import ConsolePost, Output
+from lxdnode.drivers.config import is_true
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.sessions import console
 
@@ -18,10 +19,10 @@ blueprint = ApiBlueprint("instance_console", __name__)
     "POST", "/1.0/instances/<name>/console", permission=Permission.EXEC, extension="console", body=ConsolePost
 )
 async def attach_console(request: ApiRequest) -> Response:
-    """Attach to a container's console, with one websocket for the terminal and one for control messages."""
+    """Attach to an instance's console or screen, with one websocket for the data and one for control messages."""
     container = await find_local_container(request)
     body = await request.json(ConsolePost)
-    session = console.ConsoleSession(request.services.containers.runner, container, body.width, body.height)
+    session = console.new_session(request.services.containers.runner, container, body.type, body.width, body.height)
     return operation(
         request.node.operations.create(
             project=request.project,
@@ -43,6 +44,17 @@ async def show_console_log(request: ApiRequest) -> Response:
     """Get a container's console log."""
     container = await find_local_container(request)
     return raw(await console.read_log(request.services.containers.runner, container))
+
+
+@blueprint.api_route(
+    "GET", "/1.0/instances/<name>/console/output", permission=Permission.EXEC, long_running=True, response=Output
+)
+async def show_output(request: ApiRequest) -> Response:
+    """Get the part of the console log that follows `cursor`, or the oldest part. `wait=true` waits up to 10 seconds."""
+    instance = await find_local_container(request)
+    cursor = request.query.get("cursor", "")
+    wait = is_true(request.query.get("wait"))
+    return sync(Output(*await console.read_output(request.services.containers.runner, instance, cursor, wait=wait)))
 
 
 @blueprint.api_route("DELETE", "/1.0/instances/<name>/console", permission=Permission.EXEC, extension="console")

@@ -1,4 +1,4 @@
-"""The /1.0/instances/NAME/files endpoints, for running and stopped containers.
+"""The /1.0/instances/NAME/files endpoints, for running and stopped containers and running virtual machines.
 
 The runtime driver confines path resolution to the container's root file system.
 """
@@ -23,6 +23,7 @@ from lxdnode.api.responses import Upgrade, empty, raw, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container
 from lxdnode.drivers.errors import DriverError, with_remedy
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.linux import capabilities
 from lxdnode.drivers.linux.blocking_io import close, open_files, thread_limiter
 from lxdnode.drivers.linux.files import RAMFS, TMPFS, Attributes, Root, Status, file_system_type
@@ -37,6 +38,7 @@ from lxdnode.node.instances.files import (
     serve_sftp,
     write_to_memory,
 )
+from lxdnode.node.instances.guest_files import GuestFile
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.timeutil import to_datetime
 
@@ -59,7 +61,10 @@ async def stat_file(request: ApiRequest) -> Response:
     container = await find_local_container(request)
     path = _path(request)
     try:
-        status = await _in_root(request, container, lambda root: root.status(path))
+        if remote := _guest_file(request, container):
+            status = await remote.status()
+        else:
+            status = await _in_root(request, container, lambda root: root.status(path))
     except (FileNotFoundError, NotADirectoryError):
         raise NotFound(with_remedy("Not Found", f"File '{path}' not found")) from None
     return raw(b"", _headers(status), status.size if status.type == "file" else 0)
@@ -72,10 +77,14 @@ async def read_file(request: ApiRequest) -> Response:
     path = _path(request)
     runner = request.services.containers.runner
     is_limited = has_memory_limit(live := runner.live(container.id))
+    content: list[str] | str | bytes | int | None
     try:
-        status, content = await _in_root(
-            request, container, lambda root: _read(root, path, is_limited), _open_descriptors
-        )
+        if remote := _guest_file(request, container):
+            status, content = await remote.read()
+        else:
+            status, content = await _in_root(
+                request, container, lambda root: _read(root, path, is_limited), _open_descriptors
+            )
     except (FileNotFoundError, NotADirectoryError):
         raise NotFound(with_remedy("Not Found", f"File '{path}' not found")) from None
     headers = _headers(status)
@@ -92,6 +101,9 @@ async def read_file(request: ApiRequest) -> Response:
     )
     if isinstance(content, bytes):
         return byte_range.to_response(content[byte_range.first : byte_range.first + byte_range.length], headers)
+    if content is None:
+        chunks = GuestFile(runner, container, path).stream(byte_range.first, byte_range.length)
+        return byte_range.to_response(chunks, headers)
     guard = release_at_stop(runner, container.id, live, content)
     return byte_range.to_response(_stream(container.id, content, byte_range.first, byte_range.length, guard), headers)
 
@@ -204,7 +216,9 @@ async def write_file(request: ApiRequest) -> Response:
         raise Invalid(f"Bad file write mode: {write}")
     check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
     try:
-        if kind == "file":
+        if remote := _guest_file(request, container):
+            await _write_in_guest(request, remote, kind, write)
+        elif kind == "file":
             await _write(request, container, path, attributes, write == "append")
         elif kind == "directory":
             await _in_root(
@@ -225,6 +239,23 @@ async def write_file(request: ApiRequest) -> Response:
         raise NodeError(f"File '{path}' cannot be written: {error.strerror}") from None
     check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
     return empty()
+
+
+def _guest_file(request: ApiRequest, instance: Expanded) -> GuestFile | None:
+    """Return the requested file of a virtual machine, or None for a container."""
+    runner = request.services.containers.runner
+    return GuestFile(runner, instance, _path(request)) if instance.type == VIRTUAL_MACHINE else None
+
+
+async def _write_in_guest(request: ApiRequest, file: GuestFile, kind: str, mode: str) -> None:
+    if kind == "file":
+        await file.write(_pieces(request.stream()), _attributes(request), mode)
+    elif kind == "directory":
+        await file.make_directory(_attributes(request))
+    elif kind == "symlink":
+        await file.make_symlink(await request.body())
+    else:
+        raise Invalid(f"Bad file type: {kind}")
 
 
 def _effective(request: ApiRequest, root: Root, requested: Attributes, default_mode: int | None = None) -> Attributes:
@@ -300,7 +331,10 @@ async def delete_file(request: ApiRequest) -> Response:
     path = _path(request)
     check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
     try:
-        await _in_root(request, container, lambda root: root.delete(path))
+        if remote := _guest_file(request, container):
+            await remote.delete()
+        else:
+            await _in_root(request, container, lambda root: root.delete(path))
     except (FileNotFoundError, NotADirectoryError):
         raise NotFound(with_remedy("Not Found", f"File '{path}' not found")) from None
     check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)

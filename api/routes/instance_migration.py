@@ -16,6 +16,7 @@ from lxdnode.api.auth import identity_headers
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import operation as answer
 from lxdnode.api.types.instances import Source, Target
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.client import pin
@@ -149,6 +150,8 @@ async def receive_container(request: ApiRequest, source: Source, wanted: instanc
     if stored and source.type != "copy":
         restrictions.check_action(request.node.store.view(), wanted.project, restrictions.LOWLEVEL)
     live = stored and (source.mode == "push" or CRIU_SOCKET in source.secrets)
+    if live and wanted.type == VIRTUAL_MACHINE:
+        raise Invalid(migration_manager.NO_LIVE_VM)
     if live:
         request.services.containers.migrations.require_criu("destination")
     if source.type != "copy":  # Cluster members have the same pools.

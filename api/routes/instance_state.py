@@ -22,7 +22,7 @@ from lxdnode.node.instances import states
 from lxdnode.node.instances.availability import policy as failover_policy
 from lxdnode.node.instances.failover import status as failover_status
 from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Instance, Status
+from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Instance, Status, update_error
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import with_project
@@ -70,6 +70,8 @@ async def show_state(request: ApiRequest) -> Response:
     state, view = await states.read(request.services.containers.runner, container), request.node.store.view()
     if failover_policy.is_requested(view, container.container):
         state["failover"] = failover_status.status_of(view, container, request.node.members)
+    if error := update_error(view, container.id, container.container):
+        state["update_error"] = error
     return sync(state)
 
 

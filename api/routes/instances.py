@@ -28,10 +28,10 @@ from lxdnode.api.types.instances import (
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import canonical, number
-from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES, VIRTUAL_MACHINE
+from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
-from lxdnode.node.images.records import Remote
+from lxdnode.node.images.records import is_remote
 from lxdnode.node.instances import (
     creation,
     name_reservations,
@@ -44,7 +44,7 @@ from lxdnode.node.instances import (
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.evacuation.manager import Job
-from lxdnode.node.instances.evacuation.policy import LIVE_MIGRATE, needs_restart
+from lxdnode.node.instances.evacuation.policy import LIVE_MIGRATE, live_obstacle, moves_saved_state, needs_restart
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.moves import volumes as move_volumes
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
@@ -97,8 +97,8 @@ def _listed_type(request: ApiRequest) -> str:
     """Return the instance type that a listing is limited to, or "" for all. Raises NodeError if it is invalid."""
     kind = request.query.get("instance-type", "")
     if kind not in ("", *INSTANCE_TYPES):
-        raise NodeError('Invalid instance type: lxd-node supports only "container"')
-    return kind or (CONTAINER if request.is_legacy else "")
+        raise NodeError('Invalid instance type: use "container" or "virtual-machine"')
+    return request.instance_type or kind
 
 
 async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> Iterator[WithList]:
@@ -142,10 +142,9 @@ async def create_container(request: ApiRequest) -> Response:
         return await _import(request)
     body = await request.json(InstancesPost)
     _authorize_source(request, body.source)
-    if body.type == VIRTUAL_MACHINE and body.type not in request.services.containers.runner.drivers:
-        raise Invalid("lxd-node supports containers only: create the virtual machine on another server")
+    body.type = body.type or request.instance_type
     if body.type not in ("", *INSTANCE_TYPES):
-        raise Invalid('Invalid instance type: lxd-node supports only "container"')
+        raise Invalid('Invalid instance type: use "container" or "virtual-machine"')
     if body.name:
         validation.check_name(body.name)
     view = await request.view()
@@ -162,14 +161,14 @@ async def create_container(request: ApiRequest) -> Response:
         return forward(request, member)
     wanted, origin = creation.resolve_request(view, request.node, request.project, body)
     if refreshed := creation.container_to_refresh(view, request.project, body):
-        origin.check_type(expand(view, refreshed).type)
+        replace(origin, type=origin.type or body.type).check_type(expand(view, refreshed).type)
         return await _refresh(request, refreshed, body, origin)
     if body.source.type == "migration" or isinstance(origin, source.RemoteCopySource):
         if body.start:  # A migrated container that was running is started.
             wanted = replace(wanted, config={**wanted.config, "volatile.last_state.power": "RUNNING"})
         return await receive_container(request, body.source, wanted)
     if isinstance(origin, source.RemoteImageSource):
-        origin = replace(origin, source=Remote.from_request(body.source, restricted=not request.caller.is_admin))
+        origin = _for_caller(request, origin)
     parts, requestor = request.services, request.caller.author
     sources = (instance_db.url(body.source.project or request.project, name) for name in origin.resources)
 
@@ -213,9 +212,9 @@ async def rebuild_container(request: ApiRequest) -> Response:
     _authorize_source(request, body.source)
     parts, requestor = request.services, request.caller.author
     parts.containers.refreshes.check_stopped(container.id, "rebuild")
-    requested = creation.rebuild_source(request.node.store.view(), request.project, body.source)
+    requested = creation.rebuild_source(request.node.store.view(), request.project, body.source, container.type)
     if isinstance(requested, source.RemoteImageSource):
-        requested = replace(requested, source=Remote.from_request(body.source, restricted=not request.caller.is_admin))
+        requested = _for_caller(request, requested)
 
     async def rebuild(operation: Operation) -> None:
         origin = requested
@@ -224,6 +223,10 @@ async def rebuild_container(request: ApiRequest) -> Response:
         await parts.containers.refreshes.rebuild(container.id, origin, requestor)
 
     return start_operation(request, "Rebuilding instance", container.name, rebuild, deferred_cancel=True)
+
+
+def _for_caller(request: ApiRequest, origin: source.RemoteImageSource) -> source.RemoteImageSource:
+    return replace(origin, source=msgspec.structs.replace(origin.source, restricted=not request.caller.is_admin))
 
 
 def _resolve_target(request: ApiRequest, view: View, workload: placement.Workload) -> int:
@@ -236,7 +239,7 @@ def _resolve_target(request: ApiRequest, view: View, workload: placement.Workloa
 
 def _authorize_source(request: ApiRequest, requested: Source) -> None:
     """Raise Forbidden if the caller may not create a container from a source."""
-    if requested.type == "image" and requested.server:  # The image is downloaded into the project.
+    if requested.type == "image" and is_remote(requested):  # The image is downloaded into the project.
         request.require_feature(IMAGES_FEATURE)
     elif requested.type == "copy" or requested.project:
         request.require(Entitlement.FILES, requested.project)
@@ -246,6 +249,8 @@ def _authorize_source(request: ApiRequest, requested: Source) -> None:
 
 async def _import(request: ApiRequest) -> Response:
     """Create a container from an uploaded backup tarball, on the member `target` or on this one.
+
+    A disk image in place of the tarball becomes a virtual machine.
 
     X-LXD-name and X-LXD-pool override the backup's name and pool. A configuration that grants host privileges requires
     `trusted=true` or the `backups.trusted` setting, and an administrator.
@@ -501,13 +506,16 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
             "Unable to perform container live migration. CRIU isn't installed on the source server. Install the "
             "package criu, or use --stateless to restart the container on the target"
         )
+    if is_running and live and (reason := live_obstacle(container)):
+        raise Invalid(f"{reason}. To restart it on the target instead, use --stateless")
     _check_new_name(view, container, container.project, name)
     if backups := ", ".join(backup.name for _id, backup in backup_db.instances.list_backups(view, container.id)):
         raise Invalid(f"Instance has backups, which a move would delete: download and delete them first ({backups})")
 
     async def move(operation: Operation) -> None:
-        if is_running and not live:
-            await own.evacuations.move_with_restart(Job(requestor, lambda _text: None), container.id, target, name)
+        if is_running and (not live or moves_saved_state(view, container)):
+            job = Job(requestor, lambda _text: None)
+            await own.evacuations.move_with_restart(job, container.id, target, name, stateful=live)
         else:
             await own.move_source.send(container.id, target, name, operation.id, requestor, live_migration=is_running)
 
@@ -523,7 +531,7 @@ async def delete_container(request: ApiRequest) -> Response:
         request,
         "Deleting instance",
         container.name,
-        lambda _op: request.services.containers.lifecycle.delete(container.id, request.caller.author),
+        lambda _op: request.services.containers.lifecycle.delete(container.id, request.caller.author, to_trash=True),
     )
 
 

@@ -1,7 +1,9 @@
 """Internal endpoints that cluster members use to move containers and volumes. Only members may call them."""
 
 import re
+from contextlib import suppress
 
+import trio
 from quart.wrappers import Response
 
 from lxdnode.api.permissions import Permission
@@ -9,6 +11,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, raw
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.errors import Forbidden, Invalid
+from lxdnode.node.instances.moves import live_machine
 from lxdnode.node.instances.moves.target import HandoverRequest
 from lxdnode.node.store.lifecycle_events import attribute_to
 
@@ -32,13 +35,17 @@ async def receive_container(request: ApiRequest) -> Response:
 async def send_volume(request: ApiRequest) -> Response:
     """Stream the volume of a container that is being moved, or that of its snapshot `snapshot`.
 
-    `custom` selects a custom volume that moves along. It and `snapshot` are then IDs.
+    `custom` selects a custom volume that moves along. It and `snapshot` are then IDs. `disk=1` selects only the disk
+    image, without its holes.
     """
     if request.caller.member is None:
         raise Forbidden()
     return raw(
         request.services.containers.move_source.stream_volume(
-            request.arguments["id"], request.query.get("snapshot", ""), request.query.get("custom", "")
+            request.arguments["id"],
+            request.query.get("snapshot", ""),
+            request.query.get("custom", ""),
+            disk=request.query.get("disk") == "1",
         )
     )
 
@@ -48,7 +55,7 @@ async def send_files(request: ApiRequest) -> None:
     """Send the volume of a container that is being moved, or that of its snapshot `snapshot`, by rsync.
 
     `last=1` marks the final pass over these files. `in_place=1` means that the caller overwrites changed files.
-    `custom` selects a custom volume that moves along.
+    `custom` selects a custom volume that moves along. `no_disk=1` leaves out its disk image.
     """
     if request.caller.member is None:
         raise Forbidden()
@@ -60,7 +67,21 @@ async def send_files(request: ApiRequest) -> None:
         request.query.get("custom", ""),
         is_last=request.query.get("last") == "1",
         in_place=request.query.get("in_place") == "1",
+        no_disk=request.query.get("no_disk") == "1",
     )
+
+
+@blueprint.api_route("GET", "/internal/containers/<id>/machine", permission=Permission.ADMIN, websocket=True)
+async def connect_machine(request: ApiRequest) -> None:
+    """Connect the calling member to a `channel` of the virtual machine that waits here for the live move `move`."""
+    if request.caller.member is None:
+        raise Forbidden()
+    async with await request.services.containers.move_target.open_channel(
+        request.arguments["id"], request.query.get("move", ""), request.query.get("channel", "")
+    ) as stream:
+        with suppress(trio.BrokenResourceError):  # The source has gone, and the move's recovery ends the machine.
+            await request.socket.accept()
+            await live_machine.relay(stream, request.socket)
 
 
 @blueprint.api_route("GET", "/internal/containers/<id>/volumes", permission=Permission.ADMIN)

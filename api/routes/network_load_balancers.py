@@ -21,9 +21,10 @@ from lxdnode.api.types.load_balancers import (
 )
 from lxdnode.node.networks import load_balancers
 from lxdnode.node.networks.external import moves
+from lxdnode.node.networks.external.backend_health import ONLINE, UNKNOWN, of_instances, worst
 from lxdnode.node.networks.external.records import LOAD_BALANCERS, LoadBalancer, find_service, holding_of
 from lxdnode.node.networks.external.status import location_of
-from lxdnode.node.networks.external.translator import UNKNOWN, endpoint_of
+from lxdnode.node.networks.external.translator import endpoint_of
 from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("network_load_balancers", __name__)
@@ -110,10 +111,12 @@ async def show_load_balancer_state(request: ApiRequest) -> Response:
     if holder not in (0, request.node.member):
         return forward(request, holder)
     health = request.services.external_addresses.health(service.address)
+    instances = await of_instances(view, service)
     backends = {backend.name: BackendHealth(backend.target_address, []) for backend in record.backends}
     probed = ((target.description, endpoint_of(target)) for target in service.distribution().targets)
     for name, endpoint in dict.fromkeys(probed):
-        backends[name].ports.append(PortHealth(endpoint.protocol, endpoint.port, health.get(endpoint, UNKNOWN)))
+        status = worst(health.get(endpoint, UNKNOWN), instances.get(endpoint.address, ONLINE))
+        backends[name].ports.append(PortHealth(endpoint.protocol, endpoint.port, status))
     return sync(NetworkLoadBalancerState(backends))
 
 

@@ -72,7 +72,7 @@ class _InfoCache:
         key = (
             (node.log, node.log.state.index, node.store.exclusion_reason, node.server_keypair.fingerprint),
             (addresses_of(node.settings.get("core.https_address")), socket.gethostname()),
-            request.services.containers.runner.drivers[CONTAINER].version,
+            [driver.version for driver in request.services.containers.runner.drivers.values()],
             (request.caller.is_admin, request.project, _is_incus(request)),
         )
         if key != self._key:
@@ -102,7 +102,7 @@ def _environment(request: ApiRequest) -> dict[str, Any]:
         node.server_keypair,
         node.settings.get("core.https_address"),
         services.storage.driver_versions(),
-        services.containers.runner.drivers[CONTAINER].version,
+        {type: driver.version for type, driver in services.containers.runner.drivers.items() if driver.version},
         services.containers.runner.drivers[CONTAINER].features,
         node.store.exclusion_reason,
     )

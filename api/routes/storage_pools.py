@@ -10,9 +10,10 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.storage import Inodes, Pool, PoolPut, PoolsPost, Resources, Space
+from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import NotFound
-from lxdnode.node.projects import limits, restrictions
+from lxdnode.node.projects import limits, restrictions, trash
 from lxdnode.node.projects.records import find_project, profile_url
 from lxdnode.node.storage import pools_db, volumes_db
 from lxdnode.node.storage.records import POOLS, custom_volume_url
@@ -121,14 +122,15 @@ async def delete_pool(request: ApiRequest) -> Response:
     """Delete an unused storage pool from all members."""
     name = request.arguments["name"]
 
-    def remove(tx: Tx) -> tuple[Record, str]:
-        return tx.get_by_name(POOLS, name)[1], pools_db.remove(tx, name)
+    def remove(tx: Tx) -> tuple[Record, str, list[HostVolume]]:
+        id, record = tx.get_by_name(POOLS, name)
+        return record, pools_db.remove(tx, name), list(trash.volumes_in_pool(tx.peek, id))
 
     async def delete() -> None:
         # Wait for the outcome: a retry would no longer find the record of a shared pool's backing storage.
-        record, id = await request.transact(remove, waits=True)
+        record, id, trashed = await request.transact(remove, waits=True)
         await request.services.storage.await_removed(id)
-        await request.services.storage.shared.remove(record)
+        await request.services.storage.shared.remove(record, trashed)
 
     await request.view()
     leave_witness(request)

@@ -7,6 +7,7 @@ from urllib.parse import quote
 
 from quart.wrappers import Response
 
+from lxdnode.api import backup_stream
 from lxdnode.api.forward import OnOtherMember
 from lxdnode.api.image_transfer import send_file
 from lxdnode.api.permissions import Permission
@@ -48,12 +49,18 @@ async def list_volume_backups(request: ApiRequest) -> Response:
 
 @_route("POST", _ALL, permission=Permission.VOLUME_BACKUPS, body=VolumeBackupsPost)
 async def create_volume_backup(request: ApiRequest) -> Response:
-    """Create a backup of a custom volume. With `optimized_storage`, it holds the send streams of btrfs or ZFS."""
+    """Create a backup of a custom volume. With `optimized_storage`, it holds the send streams of btrfs or ZFS.
+
+    With `Accept: application/octet-stream`, nothing is stored, and the response is the tarball.
+    """
+    is_direct = backup_stream.is_requested(request)
     view = await request.view()
     member, volume = _locate_volume(request, view)
     if member != request.node.member:
         raise OnOtherMember(member)
     body = await request.json(VolumeBackupsPost)
+    if is_direct:
+        backup_stream.check_unnamed(body.name)
     name = body.name or backup_db.volumes.next_name(view, volume)
     restrictions.check_action(view, request.project_for(VOLUMES_FEATURE), restrictions.BACKUPS)
     backup_db.volumes.check_name_available(view, volume, name)
@@ -68,6 +75,10 @@ async def create_volume_backup(request: ApiRequest) -> Response:
         optimized_storage=body.optimized_storage,
     )
     key = await signing.ensure_key(request.node.store) if body.optimized_storage else b""
+    if is_direct:
+        stream = request.services.storage.backups.stream
+        pack = partial(stream, volume, backup, body.compression_algorithm, key, request.caller.author)
+        return await backup_stream.respond(request, "Creating custom volume backup", _resources(request), pack)
     create = partial(request.services.storage.backups.create, volume, backup, body.compression_algorithm, key)
     return _start_operation(request, "Creating", name, create, deferred_cancel=True)
 
@@ -125,15 +136,17 @@ def _render(backup: Record) -> VolumeBackup:
     return VolumeBackup(backup.name, created_at, expires_at, backup.volume_only, backup.optimized_storage)
 
 
+def _resources(request: ApiRequest) -> dict[str, list[str]]:
+    return {"storage_volumes": [f"/1.0/storage_volumes/{quote(request.arguments['name'], safe='')}"]}
+
+
 def _start_operation(
     request: ApiRequest, verb: str, name: str, work: Callable[[str], Awaitable[None]], deferred_cancel: bool = False
 ) -> Response:
     """Start an operation on the backup `name`, and return its 202 response. `work` takes the requestor."""
     requestor = request.caller.author
-    resources = {  # `lxc` reads the name of a new backup from this URL.
-        "storage_volumes": [f"/1.0/storage_volumes/{quote(request.arguments['name'], safe='')}"],
-        "backups": [f"/1.0/backups/{quote(name, safe='')}"],
-    }
+    # `lxc` reads the name of a new backup from this URL.
+    resources = _resources(request) | {"backups": [f"/1.0/backups/{quote(name, safe='')}"]}
     return operation(
         request.node.operations.create(
             project=request.project,

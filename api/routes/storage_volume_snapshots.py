@@ -14,6 +14,7 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import send_volume
 from lxdnode.api.routes.storage_volumes import find, locate, url
 from lxdnode.api.types.storage import VolumeSnapshot, VolumeSnapshotPost, VolumeSnapshotPut, VolumeSnapshotsPost
+from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.node.errors import Invalid, not_found
 from lxdnode.node.instances import snapshot_db as container_db
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS
@@ -132,7 +133,7 @@ async def delete_volume_snapshot(request: ApiRequest) -> Response:
 
 
 async def _change(request: ApiRequest, body: VolumeSnapshotPut) -> Response:
-    if request.arguments["type"] == "container":
+    if request.arguments["type"] in INSTANCE_TYPES:
         find(request, await request.view())
         await request.transact(partial(_change_root_snapshot, request, body))
         return empty()

@@ -26,11 +26,12 @@ from lxdnode.api.types.storage import (
 )
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import with_remedy
+from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.auth.grants import Entitlement
-from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, NotImplementedHere, not_found
+from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, NotImplementedHere, not_found
 from lxdnode.node.images import db as image_db
-from lxdnode.node.instances import placement
+from lxdnode.node.instances import placement, vm_disks
 from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.instances.root_volume import root_size
@@ -71,7 +72,8 @@ async def list_volumes(request: ApiRequest) -> Response:
 )
 async def list_volumes_of_type(request: ApiRequest) -> Response:
     """List a pool's volumes of one type on all members."""
-    kind = volumes_db.check_type(request.arguments["type"])
+    kind = request.arguments["type"]
+    volumes_db.check_type(kind)
     view = await request.view()
     volumes = await _all(request, view, *view.get_by_name(POOLS, request.arguments["pool"]))
     return await _list(request, [volume for volume in volumes if volume.type == kind])
@@ -180,7 +182,8 @@ async def _choose_member(request: ApiRequest, view: View, source: VolumeSource |
 
 
 async def _import(request: ApiRequest) -> Response:
-    """Create a custom volume from an uploaded backup tarball. X-LXD-name overrides the backup's name."""
+    """Create a custom volume from an uploaded backup tarball, ISO image or disk image. X-LXD-name is its name."""
+    kind = request.headers.get("x-lxd-type") or request.headers.get("x-incus-type", "")
     view, pool, requestor = await request.view(), request.arguments["pool"], request.caller.author
     view.get_by_name(POOLS, pool)
     if (member := await _choose_member(request, view)) != request.node.member:
@@ -192,14 +195,23 @@ async def _import(request: ApiRequest) -> Response:
         request.stream(),
         limit_decompression(request),
         limit_upload(request),
+        is_iso=kind == "iso",
     )
     async with Rollback() as undo:
         undo.add("remove the upload", tarball.discard)
         name = request.headers.get("x-lxd-name", "")
-        target, index = await backups.prepare_import(tarball.path, pool, project, name, requestor)
+        if tarball.disk:
+            volumes_db.check_new("custom", name)
+        else:
+            target, index = await backups.prepare_import(tarball.path, pool, project, name, requestor)
+            name = target.volume.name
 
     async def run(_operation: Operation) -> None:
         try:
+            if tarball.disk:
+                volume = _new_record(VolumesPost(name=name), project, member)
+                await request.services.storage.volumes.import_disk(pool, volume, tarball.disk, requestor)
+                return
             plain = await tarball.decompress()
             await importer.check_volume_streams(view, tarball, plain, is_trusted=is_trusted)
             await backups.restore(plain, target, index)
@@ -211,7 +223,7 @@ async def _import(request: ApiRequest) -> Response:
             project=request.project,
             kind="task",
             description="Restoring custom volume backup",
-            resources={"storage_volumes": [f"/1.0/storage_volumes/{quote(target.volume.name, safe='')}"]},
+            resources={"storage_volumes": [f"/1.0/storage_volumes/{quote(name, safe='')}"]},
             run=run,
             deferred_cancel=True,
             requestor=requestor,
@@ -286,10 +298,8 @@ async def show_volume_state(request: ApiRequest) -> Response:
     used = await request.services.storage.driver(request.arguments["pool"]).usage(to_driver_volume(volume))
     size = volume.config.get("size", "")
     if volume.kind == "container":
-        size = (
-            root_size(expand(view, view.get_by_name(CONTAINERS, volume.name.partition("/")[0], volume.project)[0]))
-            or size
-        )
+        instance = expand(view, view.get_by_name(CONTAINERS, volume.name.partition("/")[0], volume.project)[0])
+        size = str(vm_disks.disk_size(instance)) if volume.is_block else root_size(instance) or size
     return sync(VolumeState(None if used is None else VolumeUsage(used, parse_size(size or "0"))))
 
 
@@ -398,14 +408,14 @@ def _move(request: ApiRequest, id: str, pool: str, project: str, name: str) -> O
 )
 async def delete_volume(request: ApiRequest) -> Response:
     """Delete an unused custom volume, or an image volume, which is recreated on demand."""
-    kind = volumes_db.check_type(request.arguments["type"])
-    if kind == "container":
+    kind = request.arguments["type"]
+    if volumes_db.check_type(kind) == "container":
         raise Invalid(f'Storage volumes of type "{kind}" cannot be deleted with the storage API')
     view = await request.view()
     member, id = locate(request, view)
     if member != request.node.member:
         return forward(request, member)
-    await request.services.storage.volumes.delete(request.arguments["pool"], id, request.caller.author)
+    await request.services.storage.volumes.delete(request.arguments["pool"], id, request.caller.author, to_trash=True)
     return empty()
 
 
@@ -432,8 +442,13 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
 
     if volume.kind == "container":
         await request.transact(change_root, pure=True)
-    else:
-        await request.services.storage.volumes.update(pool, id, content, request.caller.author)
+        return empty()
+    if volume.is_block and content(volume)[1].get("size") != volume.config.get("size"):
+        try:  # As in LXD. The guest would not notice.
+            request.services.containers.runner.check_volume_not_in_use(id)
+        except NodeError:
+            raise Invalid(f'Cannot resize block volume "{volume.name}" while it is in use. Detach it first') from None
+    await request.services.storage.volumes.update(pool, id, content, request.caller.author)
     return empty()
 
 
@@ -500,7 +515,7 @@ def find(request: ApiRequest, view: View) -> Record:
     else:
         candidates = volumes_db.root_volumes(view, pool.name)
     for volume in candidates:
-        if volume.name == name and _is_visible(request, view, volume):
+        if (volume.api_type, volume.name) == (request.arguments["type"], name) and _is_visible(request, view, volume):
             return volume
     raise not_found("Storage pool volume", name)
 
@@ -537,7 +552,7 @@ def _render(request: ApiRequest, view: View, pool: str, volume: Record) -> Volum
         volume.config,
         volume.description,
         volume.name,
-        volume.kind,
+        volume.api_type,
         request.caller.visible_urls(used_by),
         location,
         volume.content_type,
@@ -557,7 +572,7 @@ def _listed_url(request: ApiRequest, volume: Volume) -> str:
     """Return a volume's URL in a list. It has a `target` if other members can have a volume with the same name."""
     pool = volume.pool if isinstance(volume, PoolVolume) else request.arguments["pool"]
     path = url(pool, volume.type, volume.name, volume.project)
-    if volume.type == "container" or volume.location in ("", STANDALONE):
+    if volume.type in INSTANCE_TYPES or volume.location in ("", STANDALONE):
         return path
     return f"{path}{'&' if '?' in path else '?'}target={quote(volume.location, safe='')}"
 

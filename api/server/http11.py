@@ -43,6 +43,7 @@ _MAX_MERGED_CHUNKS = 256
 _MIN_DRAIN_COST = 16 * 2**10
 """Minimum size counted for each discarded body message."""
 _HOST = (b"host", b"lxd-node")
+_DOWNLOAD = (b"content-type", responses.BINARY.encode())
 _PROTOCOL = b"sec-websocket-protocol"
 _UI_PROTOCOL = (_PROTOCOL, b"lxd-node")
 _LOGIN_OFFER = re.compile(rb"lxd-node, *bearer\.([\w.-]+)")
@@ -282,6 +283,8 @@ class Protocol:
         """ASGI `send`: write the response, sending its headers together with the first part of the body."""
         if message["type"] == "http.response.start":
             headers = [*message["headers"], date()]
+            if _DOWNLOAD in headers:
+                self._client.begin_download()
             if self._client.peer.kind == "tls":
                 present = {name for name, _value in headers}
                 headers += [header for header in _INERT if header[0] not in present]

@@ -106,6 +106,12 @@ class Connection:
         self._is_mutating = method != b"GET"
         self._deadline = math.inf
 
+    def begin_download(self) -> None:
+        """Mark the response as data, to which a client has no claim once it is no longer trusted."""
+        self._is_mutating = False
+        if self._is_last_request:
+            self.distrust()
+
     def end_request(self) -> None:
         """Mark the connection as idle and restart its idle timeout, or close it if the server is shutting down."""
         self.idle = True

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 import msgspec
 
 from lxdnode.api.types.bounds import Name, ProfileNames
+from lxdnode.node.instances.driver.handle import HealthState
 from lxdnode.node.instances.failover.status import FailoverStatus
 
 Devices = dict[str, dict[str, str]]
@@ -39,6 +40,17 @@ class RebuildPost(msgspec.Struct):
     """Request to rebuild a container from an image, or without files if the source's type is `none`."""
 
     source: Source = msgspec.field(default_factory=Source)
+
+
+class UpdatePost(msgspec.Struct):
+    """Request to update an application container, to the image `reference` or by default to its own tag.
+
+    `rollback_volumes` and `discard_data` turn on the `updates.*` keys of the same names for this update.
+    """
+
+    reference: str = ""
+    rollback_volumes: bool = False
+    discard_data: bool = False
 
 
 class InstancesPost(msgspec.Struct):
@@ -134,8 +146,12 @@ class ExecPost(msgspec.Struct, rename={"wait_for_websocket": "wait-for-websocket
 
 
 class ConsolePost(msgspec.Struct):
-    """Request to attach to a container's console, with the size of the client's terminal."""
+    """Request to attach to an instance's console, with the size of the client's terminal.
 
+    `type` is `console`, or for the screen of a virtual machine `vga` (SPICE) or `vnc`.
+    """
+
+    type: str = ""
     width: int = 0
     height: int = 0
 
@@ -217,6 +233,8 @@ class Snapshot(msgspec.Struct):
 class State(msgspec.Struct):
     """A container's runtime state and resource usage. `network` is null if it is not running.
 
+    `exit_status` tells how an application ended last, with 128 + N for signal N.
+    `health` is present while it runs with a health check, and `update_error` if its last image update has failed.
     `failover` is present only with `cluster.failover=true`.
     """
 
@@ -229,6 +247,16 @@ class State(msgspec.Struct):
     processes: int
     cpu: dict[str, int]
     failover: FailoverStatus | msgspec.UnsetType = msgspec.UNSET
+    health: HealthState | msgspec.UnsetType = msgspec.UNSET
+    update_error: str | msgspec.UnsetType = msgspec.UNSET
+    exit_status: int | msgspec.UnsetType = msgspec.UNSET
+
+
+class Output(msgspec.Struct):
+    """A part of an instance's console log, and the `cursor` with which to request the next."""
+
+    output: str
+    cursor: str
 
 
 class FailoverPost(msgspec.Struct):

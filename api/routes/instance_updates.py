@@ -1,0 +1,46 @@
+"""The endpoint that updates an application container to the current image of its tag."""
+
+from dataclasses import replace
+
+from quart.wrappers import Response
+
+from lxdnode.api.permissions import Permission
+from lxdnode.api.request import ApiRequest
+from lxdnode.api.route import ApiBlueprint
+from lxdnode.api.routes.instances import find_local_container, start_operation
+from lxdnode.api.types.instances import UpdatePost
+from lxdnode.node.instances.updates.updater import UpdateRequest
+from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE
+
+blueprint = ApiBlueprint("instance_updates", __name__)
+
+
+@blueprint.api_route("POST", "/1.0/instances/<name>/update", permission=Permission.EDIT, body=UpdatePost)
+async def update_image(request: ApiRequest) -> Response:
+    """Update an application container if its tag has a new image, and roll back unless it becomes healthy.
+
+    The finished operation's metadata has `updated`, and the name of the `snapshot` with the old version. Cancelling
+    the operation rolls back.
+    """
+    container = await find_local_container(request)
+    body = await request.json(UpdatePost)
+    request.require_feature(IMAGES_FEATURE)
+    if body.rollback_volumes:
+        request.require_feature(VOLUMES_FEATURE)
+    updater = request.services.containers.updater
+    wanted = UpdateRequest(
+        requestor=request.caller.author,
+        reference=body.reference,
+        rollback_volumes=body.rollback_volumes,
+        discard_data=body.discard_data,
+        restricted=not request.caller.is_admin,
+    )
+    updater.check(container.id, wanted)
+
+    async def update(operation: Operation) -> None:
+        snapshot = await updater.update(container.id, replace(wanted, report=operation.progress("update_progress")))
+        operation.update(metadata={"updated": bool(snapshot), "snapshot": snapshot})
+
+    description = "Updating the image of an instance"
+    return start_operation(request, description, container.name, update, deferred_cancel=True, delays_shutdown=False)

@@ -1,0 +1,348 @@
+"""The /1.0/offsite-backups and /1.0/backup-status endpoints."""
+
+from collections.abc import Collection
+from functools import partial
+
+from quart.wrappers import Response
+
+from lxdnode.api.forward import forward
+from lxdnode.api.permissions import Permission
+from lxdnode.api.request import ApiRequest
+from lxdnode.api.responses import operation, sync, sync_list
+from lxdnode.api.route import ApiBlueprint
+from lxdnode.api.types.offsite import (
+    BackupStatus,
+    BackupSubject,
+    BackupVolume,
+    OffsiteBackup,
+    OffsiteBackupsPost,
+    OffsiteRestorePost,
+    OffsiteTestPost,
+)
+from lxdnode.node.auth.grants import Entitlement
+from lxdnode.node.errors import Invalid, NotFound, not_found
+from lxdnode.node.images import db as image_db
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import placement
+from lxdnode.node.instances.records import CONTAINERS, expand, expanded_value
+from lxdnode.node.members.db import members, name_of
+from lxdnode.node.offsite import catalog, coverage, restore_test
+from lxdnode.node.offsite.catalog import Found
+from lxdnode.node.offsite.coverage import Coverage, Subject
+from lxdnode.node.offsite.jobs import PROGRESS, check_not_paused
+from lxdnode.node.offsite.records import TARGETS, VolumeRef, is_paused
+from lxdnode.node.offsite.restore import RestoreOptions
+from lxdnode.node.offsite.restore_files import normalized
+from lxdnode.node.operations.operations import Operation, Run
+from lxdnode.node.profiles.instance_keys import PLACEMENT_GROUP
+from lxdnode.node.projects import restrictions
+from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, get_project
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store.tables import DEFAULT_PROJECT, View
+from lxdnode.node.timeutil import optional_datetime, to_datetime
+from lxdnode.node.trio_util import Sliced
+
+blueprint = ApiBlueprint("offsite_backups", __name__)
+
+_ALL = "/1.0/offsite-backups"
+_ONE = f"{_ALL}/<id>"
+_MAX_TEST_TIMEOUT = 3600
+
+
+@blueprint.api_route("GET", "/1.0/backup-status", permission=Permission.PROJECT_LIST, response=BackupStatus)
+async def show_status(request: ApiRequest) -> Response:
+    """Get the state of the backups of each instance, volume and image, and of the configuration, on each target."""
+    view = await request.view()
+    scan = request.services.offsite.coverages.scan(view, _own_projects(request))
+    subjects = [_render_coverage(view, one) async for one in scan if _includes(request, one.subject.project)]
+    subjects.sort(key=lambda one: (one.project, one.kind, one.name, one.target))
+    return sync(BackupStatus(is_paused(view), subjects))
+
+
+@blueprint.api_route("GET", _ALL, permission=Permission.PROJECT_LIST, response=list[OffsiteBackup])
+async def list_backups(request: ApiRequest) -> Response:
+    """List off-site backups, newest first, as URLs or, with `recursion`, as objects. `name` selects one object's."""
+    view = await request.view()
+    name = request.query.get("name", "")
+    found = []
+    async for series in Sliced(catalog.visible_series(view, _own_projects(request))):
+        if _includes(request, catalog.project_of(view, series)):
+            for backup in catalog.backups_of(view, series):
+                volumes = (catalog.volume_name(view, volume) for volume in backup.volumes)
+                if not name or name == catalog.name_of(view, series) or name in volumes:
+                    found.append(Found(series, backup))
+    found.sort(key=lambda one: one.backup.created_at, reverse=True)
+    return sync_list(
+        _render(request, view, one) if request.recursion else catalog.backup_url(view, one) for one in found
+    )
+
+
+@blueprint.api_route("POST", _ALL, permission=Permission.BACKUPS, body=OffsiteBackupsPost)
+async def back_up(request: ApiRequest) -> Response:
+    """Back up one object now. The operation's metadata gets the IDs of the new backups as `backups`."""
+    body = await request.json(OffsiteBackupsPost)
+    view = await request.view()
+    if not request.caller.is_admin:
+        restrictions.check_action(view, request.project, restrictions.BACKUPS)
+    subject = _find_subject(request, view, body)
+    if subject.kind in ("instance", "volume") and subject.member != request.node.member:
+        return forward(request, subject.member)
+    check_not_paused(view)
+    targets = [view.get_by_name(TARGETS, body.backup_target)[0]] if body.backup_target else [*dict(view.all(TARGETS))]
+    if not targets:
+        raise Invalid('There is no backup target. An administrator adds one with "lxd-node backup target add"')
+    backups = request.services.offsite.backups
+
+    async def run(running: Operation) -> None:
+        running.progress(PROGRESS)("Waiting for other backups")
+        async with backups.slot(subject.project):
+            await backups.run(subject, targets, running)
+
+    return _start(request, f"Backing up {subject.kind}", run, subject.url)
+
+
+@blueprint.api_route("GET", _ONE, permission=Permission.VIEW, response=OffsiteBackup)
+async def show_backup(request: ApiRequest) -> Response:
+    """Get an off-site backup."""
+    view = await request.view()
+    return sync(_render(request, view, await _find(request, view)))
+
+
+@blueprint.api_route("DELETE", _ONE, permission=Permission.ADMIN)
+async def delete_backup(request: ApiRequest) -> Response:
+    """Delete an off-site backup, even if it is the last one of its object, and prune its target."""
+    view = await request.view()
+    found = await _find(request, view)
+    maintenance = request.services.offsite.maintenance
+    target = view.get(TARGETS, found.series.target)
+    assert target is not None
+    maintenance.check_prunable(found.series.target, target)
+    run = partial(maintenance.prune, found.series.target, deleted={found.backup.id})
+    return _start(request, "Deleting off-site backup", run, catalog.backup_url(view, found))
+
+
+@blueprint.api_route("POST", f"{_ONE}/restore", permission=Permission.BACKUPS, body=OffsiteRestorePost)
+async def restore_backup(request: ApiRequest) -> Response:
+    """Restore an instance with its volumes, one volume, single files or an image, on the member `target`.
+
+    The default is the member that has what is replaced or kept, and otherwise the one that made the backup.
+    """
+    body = await request.json(OffsiteRestorePost)
+    if body.project:
+        request.require(Entitlement.EDIT, body.project)
+    view = await request.view()
+    found = await _find_restorable(request, view)
+    project = get_project(view, body.project or catalog.project_of(view, found.series)).name
+    _authorize_restore(request, found, project, body)
+    if body.destination and not body.path:
+        raise Invalid("A destination needs the path of the file or directory to restore")
+    if found.series.kind == "image" and (body.name or body.pool or body.volume or body.path or body.replace):
+        raise Invalid("An image is restored as it was. Only its project can be chosen")
+    paths = (normalized(body.path), normalized(body.destination or body.path)) if body.path else ("", "")
+    options = _options(view, found, project, body)
+    member = _choose_member(request, view, found, options, is_in_place=body.replace or bool(body.path))
+    if member != request.node.member:
+        return forward(request, member)
+    run = partial(request.services.offsite.restore, found, options, path=paths[0], destination=paths[1])
+    return _start(request, "Restoring off-site backup", run, catalog.backup_url(view, found))
+
+
+@blueprint.api_route("POST", f"{_ONE}/test", permission=Permission.BACKUPS, body=OffsiteTestPost)
+async def test_backup(request: ApiRequest) -> Response:
+    """Start a copy of a backed-up instance without a network, run a command in it, and remove it.
+
+    The operation's metadata gets the end of the command's output as `output`.
+    """
+    body = await request.json(OffsiteTestPost)
+    view = await request.view()
+    found = await _find_restorable(request, view)
+    project = get_project(view, catalog.project_of(view, found.series)).name
+    request.require(Entitlement.EXEC, project)
+    _authorize_restore(request, found, project, OffsiteRestorePost())
+    if found.series.kind != "instance":
+        raise Invalid("Only the backup of an instance can be tested")
+    if not 0 <= body.timeout <= _MAX_TEST_TIMEOUT:
+        raise Invalid(f"The timeout must be between 1 and {_MAX_TEST_TIMEOUT} seconds")
+    config = expand(view, found.series.subject).config if view.get(CONTAINERS, found.series.subject) else {}
+    config[restore_test.COMMAND] = body.command or config.get(restore_test.COMMAND, "")
+    config[restore_test.TIMEOUT] = str(body.timeout or config.get(restore_test.TIMEOUT, ""))
+    if not config[restore_test.COMMAND]:
+        raise Invalid(f"A restore test needs a command. Give one, or set {restore_test.COMMAND} on the instance")
+    member = _choose_member(request, view, found, RestoreOptions(project), is_in_place=False)
+    if member != request.node.member:
+        return forward(request, member)
+    offsite = request.services.offsite
+
+    async def run(running: Operation) -> None:
+        async with offsite.backups.slot(project):
+            await offsite.tests.run(found, config, running)
+
+    return _start(request, "Testing backup", run, catalog.backup_url(view, found))
+
+
+def _own_projects(request: ApiRequest) -> Collection[str] | None:
+    """Return the projects to which a restricted client's request is confined, or None for an administrator."""
+    if request.caller.is_admin:
+        return None
+    return [project for project in request.caller.grants.projects if request.includes(project)]
+
+
+def _includes(request: ApiRequest, project: str) -> bool:
+    """Return whether a list has the backups of a project. Administrators see the configuration's in `default`."""
+    return request.includes(project or DEFAULT_PROJECT) and (bool(project) or request.caller.is_admin)
+
+
+async def _find(request: ApiRequest, view: View) -> Found:
+    return await catalog.find(view, request.arguments["id"], None if request.caller.is_admin else [request.project])
+
+
+async def _find_restorable(request: ApiRequest, view: View) -> Found:
+    found = await _find(request, view)
+    if found.series.kind == "configuration":
+        raise Invalid('A backup of the configuration is restored on a new server, with "lxd-node backup recover"')
+    if found.backup.is_missing:
+        raise Invalid(f"Backup {found.backup.id} has disappeared from the repository. Choose another one")
+    return found
+
+
+def _find_subject(request: ApiRequest, view: View, body: OffsiteBackupsPost) -> Subject:
+    if body.kind == "configuration":
+        request.require_admin("backing up the configuration")
+        return coverage.configuration_subject(view, request.node)
+    if body.kind == "instance":
+        instance = expand(view, instance_db.find(view, request.project, body.name))
+        return coverage.instance_subject(view, instance.id, instance.container)
+    feature = IMAGES_FEATURE if body.kind == "image" else VOLUMES_FEATURE
+    request.require_feature(feature, entitlement=Entitlement.BACKUPS)
+    project = request.project_for(feature)
+    if body.kind == "image":
+        return coverage.image_subject(view, request.node, project, image_db.find(view, project, body.name)[0])
+    holders = volumes_db.ids_by_member(view, view.get_by_name(POOLS, body.pool)[0], project, body.name)
+    member = _holder(request, view, holders, body.name)
+    if member is None:
+        raise not_found("Storage pool volume", body.name)
+    volume = volumes_db.locate(view, holders[member])[1]
+    volumes_db.check_not_reserved(volume)
+    return coverage.volume_subject(view, holders[member], body.pool, volume)
+
+
+def _holder(request: ApiRequest, view: View, holders: Collection[int], name: str) -> int | None:
+    """Return the member with the volume that a request means, or None if there is none."""
+    if (target := request.target(view)) is not None:
+        return target if target in holders else None
+    if len(holders) > 1:
+        raise Invalid(f'Several members have a volume "{name}". Choose one with --target')
+    return next(iter(holders), None)
+
+
+def _authorize_restore(request: ApiRequest, found: Found, project: str, body: OffsiteRestorePost) -> None:
+    request.require(Entitlement.FILES if body.path else Entitlement.EDIT, project)
+    if found.series.kind == "image":
+        request.require_feature(IMAGES_FEATURE, project)
+    if found.backup.volumes and not (body.path and found.series.kind == "instance" and not body.volume):
+        request.require_feature(VOLUMES_FEATURE, project)
+
+
+def _options(view: View, found: Found, project: str, body: OffsiteRestorePost) -> RestoreOptions:
+    """Return the options of a restore, in which an object that was renamed since the backup has its present name."""
+    volumes = found.backup.volumes
+    names = {volume.id: catalog.volume_name(view, volume) for volume in volumes}
+    chosen = [one.id for one in volumes if body.volume in (one.id, names[one.id], f"{one.pool}/{names[one.id]}")]
+    if body.volume and len(chosen) != 1:
+        known = ", ".join(f"{one.pool}/{names[one.id]}" for one in volumes) or "none"
+        raise NotFound(f'Backup {found.backup.id} does not have exactly one volume "{body.volume}". It has: {known}')
+    is_instance = found.series.kind == "instance" and not body.volume
+    present = catalog.name_of(view, found.series)
+    is_copy = body.name not in ("", present)
+    if body.name and not is_instance:
+        names = dict.fromkeys(names, body.name)
+    elif is_copy and not body.keep_volumes:
+        names = {id: f"{body.name}-{name}" for id, name in names.items()}
+    return RestoreOptions(
+        project=project,
+        name=body.name or present if is_instance else "",
+        pool=body.pool,
+        replace=body.replace,
+        keep_volumes=body.keep_volumes,
+        keep_addresses=body.keep_addresses or not is_copy,
+        volume=chosen[0] if body.volume else "",
+        volume_names=names | body.volume_names,
+    )
+
+
+def _choose_member(request: ApiRequest, view: View, found: Found, options: RestoreOptions, *, is_in_place: bool) -> int:
+    node = request.node
+    instance = view.get(CONTAINERS, found.series.subject)
+    # Only the chosen member reads the saved configuration, and checks the group that it names.
+    is_copy = options.name and not options.keep_addresses
+    group = expanded_value(view, instance, PLACEMENT_GROUP) if instance and is_copy else ""
+    workload = placement.Workload(options.project, config={PLACEMENT_GROUP: group} if group else {})
+    if is_in_place and options.name and (id := view.find(CONTAINERS.kind, options.name, options.project)):
+        return expand(view, id).container.member
+    if request.caller.member is not None:
+        return node.member  # The forwarding member has chosen.
+    if target := request.query.get("target"):
+        if not request.caller.is_admin:
+            restrictions.check_action(view, options.project, restrictions.TARGET)
+        return placement.resolve_target(view, node, workload, target)
+    original = next((member.number for member in members(view) if member.name == found.backup.location), 0)
+    for volume in found.backup.volumes if is_in_place or options.keep_volumes else ():
+        if options.volume in ("", volume.id):
+            name = options.volume_names[volume.id]
+            holders = volumes_db.ids_for_disk(view, options.project, {"pool": volume.pool, "source": name})
+            own = next((member for member, id in holders.items() if id == volume.id), original)
+            if (member := own if own in holders else _holder(request, view, holders, name)) is not None:
+                return member
+    is_reachable = original in node.members.reachable() | {node.member}
+    if is_reachable and not group and placement.accepts(view, options.project, original):
+        return original
+    return placement.choose_member(view, node, workload)
+
+
+def _start(request: ApiRequest, description: str, run: Run, resource: str) -> Response:
+    return operation(request.services.offsite.start(description, request.project, run, request.caller.author, resource))
+
+
+def _render(request: ApiRequest, view: View, found: Found) -> OffsiteBackup:
+    series, backup = found
+    target = view.get(TARGETS, series.target)
+    return OffsiteBackup(
+        id=backup.id,
+        target=target.name if target else "",
+        kind=series.kind,
+        project=catalog.project_of(view, series),
+        name=catalog.name_of(view, series),
+        pool=series.pool,
+        location=backup.location,
+        created_at=to_datetime(backup.created_at),
+        size=backup.size,
+        added=backup.added if request.caller.is_admin else 0,  # It would tell what other projects have stored.
+        volumes=[_render_volume(view, volume, backup.location) for volume in backup.volumes],
+        status=catalog.condition(view, found),
+    )
+
+
+def _render_volume(view: View, volume: VolumeRef, location: str) -> BackupVolume:
+    if present := catalog.present_volume(view, volume):
+        return BackupVolume(volume.id, volume.pool, present.name, name_of(view, present.member))
+    return BackupVolume(volume.id, volume.pool, volume.name, location)
+
+
+def _render_coverage(view: View, state: Coverage) -> BackupSubject:
+    subject = state.subject
+    return BackupSubject(
+        kind=subject.kind,
+        project=subject.project,
+        name=subject.name,
+        pool=subject.pool,
+        location=name_of(view, subject.member) if subject.member else "",
+        target=state.target.name if state.target else "",
+        schedule=subject.schedule,
+        status=state.state,
+        message=state.message,
+        last_backup_at=optional_datetime(state.last.created_at if state.last else 0),
+        next_backup_at=optional_datetime(state.due),
+        tested_at=optional_datetime(state.series.test.succeeded_at),
+        operation=state.job.operation if state.job else "",
+    )

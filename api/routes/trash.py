@@ -1,0 +1,139 @@
+"""The /1.0/trash endpoints, for deleted instances and custom volumes. LXD has no equivalent."""
+
+from functools import partial
+
+import msgspec
+from quart.wrappers import Response
+
+from lxdnode.api.forward import forward, leave_witness
+from lxdnode.api.permissions import Permission
+from lxdnode.api.request import ApiRequest
+from lxdnode.api.responses import empty, operation, sync, sync_list
+from lxdnode.api.route import ApiBlueprint
+from lxdnode.api.types.trash import TrashEntry, TrashEntryFull, TrashEntryPost
+from lxdnode.node.auth.grants import Entitlement
+from lxdnode.node.instances import undelete
+from lxdnode.node.instances.records import Status
+from lxdnode.node.members.db import name_of
+from lxdnode.node.members.records import settings_of
+from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects import trash
+from lxdnode.node.projects.records import project_names
+from lxdnode.node.store.tables import View, in_batches
+from lxdnode.node.timeutil import to_datetime
+from lxdnode.node.trio_util import Sliced
+
+blueprint = ApiBlueprint("trash", __name__)
+
+_ALL = "/1.0/trash"
+_ONE = f"{_ALL}/<id>"
+
+
+@blueprint.api_route("GET", _ALL, response=list[TrashEntry], permission=Permission.PROJECT_LIST)
+async def list_entries(request: ApiRequest) -> Response:
+    """List a project's trash, or with `all-projects` all, newest first, as URLs or, with `recursion`, as objects."""
+    view = await request.view()
+    entries = [
+        (project, id, entry)
+        async for project in Sliced(filter(request.includes, project_names(view)))
+        for id, entry in trash.restorable(view, project)
+    ]
+    entries.sort(key=lambda item: -item[2].deleted_at)
+    return sync_list(
+        _render(request, view, id, entry) if request.recursion else trash.url(project, id)
+        for project, id, entry in entries
+    )
+
+
+@blueprint.api_route("DELETE", _ALL, permission=Permission.EDIT)
+async def empty_trash(request: ApiRequest) -> Response:
+    """Delete all entries of a project's trash permanently. Their members free the space in the background."""
+    for ids in in_batches(id for id, _entry in trash.restorable(await request.view(), request.project)):
+        await request.transact(partial(trash.discard_settled, ids=ids, reason="deleted"), pure=True)
+    return empty()
+
+
+@blueprint.api_route("GET", _ONE, response=TrashEntryFull, permission=Permission.VIEW)
+async def show_entry(request: ApiRequest) -> Response:
+    """Get a trash entry with the configuration of its instance or volume."""
+    view = await request.view()
+    id = request.arguments["id"]
+    entry, contents = trash.get(view, request.project, id)
+    saved = contents.instance or contents.volume
+    assert saved is not None, "a restorable entry has contents"
+    return sync(
+        TrashEntryFull(
+            **msgspec.structs.asdict(_render(request, view, id, entry)),
+            description=saved.description,
+            config=saved.config | (contents.status or Status()).volatile,
+            devices=contents.instance.devices if contents.instance else {},
+            profiles=contents.profiles,
+        )
+    )
+
+
+@blueprint.api_route("POST", _ONE, body=TrashEntryPost, permission=Permission.EDIT)
+async def restore_entry(request: ApiRequest) -> Response:
+    """Restore an instance or volume with its snapshots. An instance's attached volumes in the trash are restored too.
+
+    The operation's metadata has the object's `name`, the names of those `volumes`, and `warnings`.
+    """
+    body = await request.json(TrashEntryPost)
+    view = await request.view()
+    id = request.arguments["id"]
+    entry = trash.get(view, request.project, id)[0]
+    if entry.member != request.node.member:
+        is_shared = request.services.storage.shared.is_shared(trash.pool_name(view, entry))
+        is_available = (
+            entry.member in request.node.members.reachable() and not settings_of(view, entry.member).evacuated
+        )
+        if not is_shared or (is_available and request.caller.member is None):
+            return forward(request, entry.member)
+        leave_witness(request)
+    wanted = undelete.Request(
+        project=request.project,
+        id=id,
+        requestor=request.caller.author,
+        may_edit=partial(request.caller.grants.allows, Entitlement.EDIT),
+        **msgspec.structs.asdict(body),
+    )
+    restorer = request.services.containers.undelete
+    await restorer.check(wanted)
+
+    async def run(own: Operation) -> None:
+        result = await restorer.restore(wanted, own.id)
+        own.update(metadata={"name": result.name, "volumes": [*result.volumes.values()], "warnings": result.warnings})
+
+    return operation(
+        request.node.operations.create(
+            project=request.project,
+            kind="task",
+            description=f"Restoring {entry.type} from the trash",
+            resources={"trash": [trash.url(request.project, id)]},
+            run=run,
+            requestor=request.caller.author,
+        )
+    )
+
+
+@blueprint.api_route("DELETE", _ONE, idempotent=True, permission=Permission.EDIT)
+async def delete_entry(request: ApiRequest) -> Response:
+    """Delete a trash entry permanently. Its member frees the space in the background."""
+    await request.transact(lambda tx: trash.delete(tx, request.project, request.arguments["id"]), pure=True)
+    return empty()
+
+
+def _render(request: ApiRequest, view: View, id: str, entry: trash.Entry) -> TrashEntry:
+    return TrashEntry(
+        id=id,
+        type=entry.type,
+        name=entry.name,
+        project=trash.project_name(view, entry),
+        pool=trash.pool_name(view, entry),
+        location=name_of(view, entry.member),
+        size=entry.size,
+        snapshots=len(view.raw_records(trash.snapshot_table(entry).name, id)),
+        deleted_at=to_datetime(entry.deleted_at),
+        deleted_by=entry.deleted_by if request.caller.owns(entry.deleted_by) else "",
+        expires_at=to_datetime(entry.expires_at),
+    )

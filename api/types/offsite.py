@@ -1,0 +1,164 @@
+"""Request and response types for off-site backups. Sizes are in bytes."""
+
+from datetime import datetime
+from typing import Literal
+
+import msgspec
+
+from lxdnode.node.offsite.catalog import Condition
+from lxdnode.node.offsite.coverage import State
+from lxdnode.node.offsite.records import Kind
+
+
+class BackupTargetPatch(msgspec.Struct):
+    """Changes to a backup target. `config` and `credentials` are merged, and an empty value removes its key."""
+
+    description: str | None = None
+    location: str = ""
+    key: str = ""
+    config: dict[str, str] = {}
+    credentials: dict[str, str] = {}
+
+
+class BackupTargetsPost(BackupTargetPatch):
+    """A new backup target. The client chooses the key of a new repository, and must keep it: no response has it."""
+
+    name: str = ""
+
+
+class BackupTargetPost(msgspec.Struct):
+    """Maintenance of a backup target."""
+
+    action: Literal["check", "verify", "prune"]
+
+
+class BackupTarget(msgspec.Struct):
+    """A backup target.
+
+    Attributes:
+        credentials: The names of the credentials that are set.
+        damage: What the last verification has found, or "".
+        error: Why the last verification or pruning has failed, or "".
+    """
+
+    name: str
+    description: str
+    location: str
+    config: dict[str, str]
+    credentials: list[str]
+    verified_at: datetime | None
+    pruned_at: datetime | None
+    damage: str
+    error: str
+
+
+class BackupVolume(msgspec.Struct):
+    """A custom volume in a backup. It has its present name and member if it still exists."""
+
+    id: str
+    pool: str
+    name: str
+    location: str
+
+
+class OffsiteBackup(msgspec.Struct):
+    """A complete off-site backup.
+
+    Attributes:
+        name: The object's present name, or its last one if it has been deleted.
+        location: The member that had the object.
+        added: The size of the data that was new to the repository. It is 0 for restricted clients.
+    """
+
+    id: str
+    target: str
+    kind: Kind
+    project: str
+    name: str
+    pool: str
+    location: str
+    created_at: datetime
+    size: int
+    added: int
+    volumes: list[BackupVolume]
+    status: Condition
+
+
+class OffsiteBackupsPost(msgspec.Struct):
+    """A request to back up one object now. `pool` is that of a volume, and `backup_target` is "" for all targets."""
+
+    kind: Kind = "instance"
+    name: str = ""
+    pool: str = ""
+    backup_target: str = ""
+
+
+class OffsiteRestorePost(msgspec.Struct):
+    """A request to restore a backup. By default, everything gets its last name, and its saved project and pool.
+
+    Attributes:
+        replace: Overwrite an existing, stopped instance and its volumes, or an unused volume.
+        keep_volumes: Attach the volumes that exist, instead of restoring them.
+        keep_addresses: Keep an instance's MAC and overlay addresses although it gets another `name`.
+        volume: Restore only this volume of an instance's backup, by its name or ID.
+        volume_names: New names for volumes, by their IDs in the backup.
+        path: Restore only this file or directory, into the existing instance or volume.
+        destination: Another path for it.
+    """
+
+    name: str = ""
+    project: str = ""
+    pool: str = ""
+    replace: bool = False
+    keep_volumes: bool = False
+    keep_addresses: bool = False
+    volume: str = ""
+    volume_names: dict[str, str] = {}
+    path: str = ""
+    destination: str = ""
+
+
+class OffsiteTestPost(msgspec.Struct):
+    """A request for a restore test. The defaults are the instance's `backups.test.*` keys. `timeout` is in seconds."""
+
+    command: str = ""
+    timeout: int = 0
+
+
+class BackupSubject(msgspec.Struct):
+    """The state of an object's backups on one target. `operation` is the URL of a running backup, or ""."""
+
+    kind: Kind
+    project: str
+    name: str
+    pool: str
+    location: str
+    target: str
+    schedule: str
+    status: State
+    message: str
+    last_backup_at: datetime | None
+    next_backup_at: datetime | None
+    tested_at: datetime | None
+    operation: str
+
+
+class BackupStatus(msgspec.Struct):
+    """The state of all objects' backups. They are `paused` while a disaster recovery is unconfirmed."""
+
+    paused: bool
+    subjects: list[BackupSubject]
+
+
+class RecoveryPost(BackupTargetPatch):
+    """The repository for a disaster recovery.
+
+    Attributes:
+        before: Unix time after which backups are ignored, or 0.
+        members: New members by the names of old ones.
+        configuration: ID of the backup of the database to restore, as the plan has it.
+    """
+
+    before: float = 0.0
+    members: dict[str, str] = {}
+    configuration: str = ""
