@@ -25,7 +25,7 @@ _PROGRAMS = {"node": (str(Path(sys.executable).with_name("lxd-node")), "daemon")
 _PORTS = {"local": 8443, "other": 8444}
 _TICK = 0.05
 _TICKER = f"while :; do echo $$EPOCHREALTIME >> /run/ticks; sleep {_TICK}; done"
-_WAIT_UNTIL_READY = "until lxc exec db -- pg_isready -q; do sleep 0.1; done"
+WAIT_UNTIL_READY = "until lxc exec db -- pg_isready -q; do sleep 0.1; done"
 
 
 class Benchmark:
@@ -60,7 +60,7 @@ class Benchmark:
         """Create the database guest `db` with pgbench's `scale`, and `history`: 200 MiB in five unchanged snapshots."""
         self._time("image_import", f"lxc image import {debian()} --alias debian")
         self._time("first_create", "lxc init debian first")
-        self._time("launch_until_ready", f"lxc launch debian db; {_WAIT_UNTIL_READY}")
+        self._time("launch_until_ready", f"lxc launch debian db; {WAIT_UNTIL_READY}")
         self._pgbench(f"-q -i -s {scale}")
         self._run(f"lxc exec db -- systemd-run bash -c '{_TICKER}'")
         self._time_with_pause("snapshot", "lxc snapshot db s")
@@ -90,7 +90,7 @@ class Benchmark:
         self._run("rm db.tar.gz; lxc delete back other:db; lxc image delete golden")
 
     def measure_restore(self) -> None:
-        self._time("restore_until_ready", f"lxc restore db s; {_WAIT_UNTIL_READY}")
+        self._time("restore_until_ready", f"lxc restore db s; {WAIT_UNTIL_READY}")
 
     def _copy_snapshots(self) -> None:
         self._run("lxc storage create other:empty btrfs size=4GiB")
@@ -143,7 +143,7 @@ class Benchmark:
         return done.stdout
 
 
-def _mount_new_file_system(directory: Path) -> None:
+def mount_new_file_system(directory: Path) -> None:
     """Put ext4 on a loop file, as a btrfs pool is. On the host's, a program would pay for the other's deleted files."""
     script = """truncate --size 24G "$0/disk"
         mkfs.ext4 -q -E lazy_itable_init=1,lazy_journal_init=1 "$0/disk"
@@ -154,7 +154,7 @@ def _mount_new_file_system(directory: Path) -> None:
 
 def _measure(side: str, driver: str, directory: Path, options: argparse.Namespace) -> None:
     if driver == "dir":
-        _mount_new_file_system(directory)
+        mount_new_file_system(directory)
     benchmark = Benchmark(side, driver, directory)
     benchmark.start_servers()
     benchmark.create_guests(options.scale)

@@ -10,9 +10,10 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from statistics import median
 
 from scripts.lib.busybox import assemble, find_busybox, unified
+from tests.bench.api.measure import Results
+from tests.bench.tables import services_tables
 from tests.harness import failover
 from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.namespaces import run
@@ -20,6 +21,7 @@ from tests.harness.servers import host_of
 from tests.harness.workloads.service import ADDRESS, NAME, Service
 
 Row = tuple[str, list[float]]
+"""The name of a measurement, and its figure in each round."""
 _THRESHOLD = 15
 _FILL = "create table ballast as select n, repeat(md5(n::text), 30) from generate_series(1, 1000000) n"
 """Makes 1 GB."""
@@ -45,13 +47,13 @@ def _outages(cluster: Cluster, rounds: int) -> Iterator[Row]:
         service.query(_FILL)
         service.query("checkpoint")
         api.command("failover", "replicate", NAME)
-        yield "Restart in place, s", [outage(partial(api.lxc, "restart", NAME)) for _ in range(rounds)]
-        yield "Move with a replica, s", [outage(move) for _ in range(rounds)]
+        yield "restart_s", [outage(partial(api.lxc, "restart", NAME)) for _ in range(rounds)]
+        yield "move_with_replica_s", [outage(move) for _ in range(rounds)]
         api.lxc("config", "unset", NAME, "cluster.failover")
-        yield "Move without a replica, s", [outage(move) for _ in range(rounds)]
+        yield "move_without_replica_s", [outage(move) for _ in range(rounds)]
         assert not service.lost_rows(service.wait_for_rows())
         api.lxc("config", "set", NAME, "cluster.failover=true")
-        yield "Death of the host, s", [_host_death(cluster, service) for _ in range(rounds)]
+        yield "host_death_s", [_host_death(cluster, service) for _ in range(rounds)]
     api.lxc("stop", "--force", NAME)
 
 
@@ -91,12 +93,12 @@ def _throughput(cluster: Cluster, rounds: int) -> Iterator[Row]:
     within(30, "the guests are connected", lambda: api.lxc("exec", "tcp1", "--", "ping", "-c1", "-W1", "10.78.0.12"))
     guests = [["nsenter", "--net", f"--target={api.get(f'/1.0/instances/tcp{n}/state')['pid']}"] for n in (1, 2)]
     paths = {
-        "plain VXLAN between hosts": (host_of(cluster[1]).enter, host_of(cluster[2]).enter, "10.80.0.2"),
-        "plain VXLAN between guests": (guests[0], guests[1], "10.79.0.2"),
-        "the overlay": (guests[0], guests[1], "10.78.0.12"),
+        "hosts": (host_of(cluster[1]).enter, host_of(cluster[2]).enter, "10.80.0.2"),
+        "guests": (guests[0], guests[1], "10.79.0.2"),
+        "overlay": (guests[0], guests[1], "10.78.0.12"),
     }
     results = [{name: _gigabits(*path) for name, path in paths.items()} for _ in range(rounds)]
-    yield from ((f"TCP over {name}, Gbit/s", [result[name] for result in results]) for name in paths)
+    yield from ((f"tcp_{name}_Gbit_per_s", [result[name] for result in results]) for name in paths)
     api.lxc("delete", "--force", "tcp1", "tcp2")
 
 
@@ -123,7 +125,7 @@ def _ports(cluster: Cluster, rounds: int) -> Iterator[Row]:
         for number in range(before // _NICS_PER_FILLER, count // _NICS_PER_FILLER):
             fill(number)
         time.sleep(5)
-        yield f"Adding a NIC to {count:,}, ms", [1000 * _add_nic(api) for _ in range(3 * rounds)]
+        yield f"add_nic_{count}_ms", [1000 * _add_nic(api) for _ in range(3 * rounds)]
     api.lxc("delete", "--force", "probe", "peer")
 
 
@@ -145,20 +147,25 @@ _SUITES = {"tcp": _throughput, "outages": _outages, "ports": _ports}
 
 
 def main() -> None:
-    """Run the benchmark and print a Markdown table."""
+    """Run the benchmark and print its Markdown tables."""
     parser = argparse.ArgumentParser(prog="scripts/bench services", description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--suites", nargs="+", choices=list(_SUITES), default=list(_SUITES))
+    parser.add_argument("--out", type=Path, help="directory for services.json")
     options = parser.parse_args()
+    results = Results(lambda: 0.0)
     directory = Path(tempfile.mkdtemp(prefix="lxdn-bench-", dir="/tmp"))
     directory.chmod(0o711)
     cluster = Cluster(directory, 3, f"lb{os.getpid():x}")
-    print("| Measurement | Median | Range |\n|---|--:|--:|")
     try:
         with failover.failover_cluster(cluster, unified(assemble(find_busybox())), _THRESHOLD):
             for suite in options.suites:
                 for name, values in _SUITES[suite](cluster, options.rounds):
-                    print(f"| {name} | {median(values):.1f} | {min(values):.1f} to {max(values):.1f} |", flush=True)
+                    results.add(name, [round(value, 2) for value in values])
+        if options.out:
+            options.out.mkdir(parents=True, exist_ok=True)
+            results.save(options.out / "services.json", directory)
+        print(services_tables(results.values))
     finally:
         shutil.rmtree(directory, ignore_errors=True)
 

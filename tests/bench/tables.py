@@ -3,10 +3,12 @@
 A table is the text between the lines `<!-- results: NAME -->` and `<!-- end -->`. `_TABLES` has the names.
 """
 
+import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from tests.bench.api.report import Comparison, format_cells, format_figure, format_table
@@ -32,6 +34,32 @@ _SCALE_ROWS = {
     "member_memory_MiB": "Memory of a follower, MiB",
     "elections": "Elections",
 }
+_SERVICE_ROWS = {
+    "restart_s": "Outage of a restart in place, s",
+    "move_with_replica_s": "Outage of a move with a replica, s",
+    "move_without_replica_s": "Outage of a move without a replica, s",
+    "host_death_s": "Outage after the death of the host, s",
+    "tcp_hosts_Gbit_per_s": "TCP over plain VXLAN between hosts, Gbit/s",
+    "tcp_guests_Gbit_per_s": "TCP over plain VXLAN between guests, Gbit/s",
+    "tcp_overlay_Gbit_per_s": "TCP over the overlay, Gbit/s",
+    "add_nic_50_ms": "Adding a NIC to 50, ms",
+    "add_nic_5000_ms": "Adding a NIC to 5,000, ms",
+}
+_BACKUP_ROWS = {
+    "guest_MiB": "Files of the guest, MiB",
+    "first_s": "First backup, s",
+    "restic_first_s": "The same with restic alone, s",
+    "first_MiB": "Stored by the first backup, MiB",
+    "second_s": "Backup after the change, s",
+    "restic_second_s": "The same with restic alone, s",
+    "lxd_export_s": "`lxc export` with LXD 5.0.2, s",
+    "second_MiB": "Stored after the change, MiB",
+}
+_BACKUP_GOALS = (
+    ("first backup, relative to restic alone", "first_s", "restic_first_s", 1.2),
+    ("stored after the change, relative to the guest", "second_MiB", "guest_MiB", 0.05),
+    ("time after the change, relative to `lxc export`", "second_s", "lxd_export_s", 0.2),
+)
 
 
 def _machine() -> str:
@@ -47,7 +75,7 @@ def _machine() -> str:
 
 def _runs() -> str:
     files = {mode: sorted((RESULTS / mode).glob("node-*.json")) for mode in MODES}
-    files |= {mode: [RESULTS / f"{mode}.json"] for mode in ("store", "scale", "soak")}
+    files |= {mode: sorted(RESULTS.glob(f"{mode}.json")) for mode in ("store", "scale", "soak", "services", "backup")}
     rows = (
         [f"`{mode}`", (run := load(str(paths[0])))["date"], run["commit"]] for mode, paths in files.items() if paths
     )
@@ -123,6 +151,64 @@ def _soak() -> str:
     )
 
 
+def services_tables(results: Mapping[str, Sequence[float]]) -> str:
+    """Return the targets and the figures of `scripts/bench services`, given each row's figure in each round."""
+    medians = {name: median(results.get(name, [math.nan])) for name in _SERVICE_ROWS}
+    restart = medians["restart_s"]
+    overlay = medians["tcp_overlay_Gbit_per_s"]
+    goals = (
+        ("Move with a replica, s more than a restart", medians["move_with_replica_s"] - restart, "at most", 3),
+        ("Move without a replica, s more than a restart", medians["move_without_replica_s"] - restart, "at most", 3),
+        ("Longest outage after the death of the host, s", max(results.get("host_death_s", [math.nan])), "at most", 30),
+        ("TCP, relative to plain VXLAN between guests", overlay / medians["tcp_guests_Gbit_per_s"], "at least", 0.8),
+        ("TCP, relative to plain VXLAN between hosts", overlay / medians["tcp_hosts_Gbit_per_s"], "at least", 0.8),
+        ("Adding a NIC to 5,000, relative to 50", medians["add_nic_5000_ms"] / medians["add_nic_50_ms"], "at most", 2),
+    )
+    table = format_table(["Measurement", "Result", "Target", ""], (_service_goal(*goal) for goal in goals))
+    rows = [
+        [title, format_figure(medians[name]), f"{format_figure(min(values))} to {format_figure(max(values))}"]
+        for name, title in _SERVICE_ROWS.items()
+        if (values := results.get(name))
+    ]
+    return f"{table}\n\n{format_table(['Measurement', 'Median', 'Range'], rows)}" if rows else table
+
+
+def _service_goal(title: str, figure: float, bound: str, limit: float) -> list[str]:
+    if math.isnan(figure):
+        return [title, format_figure(None), f"{bound} {limit}", "not measured"]
+    is_met = figure <= limit if bound == "at most" else figure >= limit
+    return [title, format_figure(figure), f"{bound} {limit}", "met" if is_met else "**missed**"]
+
+
+def _services() -> str:
+    return services_tables(load("services.json")["results"] if (RESULTS / "services.json").exists() else {})
+
+
+def backup_tables(results: Mapping[str, Sequence[float]]) -> str:
+    """Return the targets and the figures of `scripts/bench backup`, given each row's figure in each round."""
+    drivers = ("btrfs", "dir")
+    medians = {name: median(figures) for name, figures in results.items()}
+
+    def figure(driver: str, row: str) -> float:
+        return medians.get(f"{driver}.{row}", math.nan)
+
+    goals = (
+        _service_goal(f"{driver}: {title}", figure(driver, row) / figure(driver, base), "at most", limit)
+        for driver in drivers
+        for title, row, base, limit in _BACKUP_GOALS
+    )
+    table = format_table(["Measurement", "Result", "Target", ""], goals)
+    rows = (
+        [title, *(format_figure(medians.get(f"{driver}.{row}")) for driver in drivers)]
+        for row, title in _BACKUP_ROWS.items()
+    )
+    return f"{table}\n\n{format_table(['Median', *drivers], rows)}" if results else table
+
+
+def _backup() -> str:
+    return backup_tables(load("backup.json")["results"] if (RESULTS / "backup.json").exists() else {})
+
+
 _TABLES: dict[str, Callable[[], str]] = {
     "machine": _machine,
     "runs": _runs,
@@ -134,6 +220,8 @@ _TABLES: dict[str, Callable[[], str]] = {
     "scale-members": partial(_scale, lambda point: point["containers"] in (0, 10_000)),
     "leader-loads": _leader_loads,
     "soak": _soak,
+    "services": _services,
+    "backup": _backup,
     **{mode: partial(_all_rows, mode) for mode in MODES},
 }
 
