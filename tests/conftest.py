@@ -32,7 +32,16 @@ _CLONE_NEWNS = 0x20000
 os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin"
 
 _TESTS = Path(__file__).parent
-_LONGEST_FIRST = ("integration/faults", "integration/cluster", "integration", "security", "compat", "drivers", "unit")
+_LONGEST_FIRST = (
+    "integration/vms",
+    "integration/faults",
+    "integration/cluster",
+    "integration",
+    "security",
+    "compat",
+    "drivers",
+    "unit",
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -51,6 +60,12 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(ResultRecorder(config))
     if not config.option.markexpr and [Path(arg).resolve() for arg in config.args] == [_TESTS / "unit"]:
         config.option.markexpr = "not slow and not release"
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Leave the cases that a test's `ci_cases` does not name to the release check."""
+    if (cases := item.get_closest_marker("ci_cases")) and item.name.partition("[")[2][:-1] not in cases.args:
+        item.add_marker(pytest.mark.release)
 
 
 @pytest.hookimpl(trylast=True)

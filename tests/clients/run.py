@@ -125,18 +125,24 @@ def _ansible(member: Daemon, directory: Path) -> bool:
     return first and second and b"from-ansible" in info.stdout
 
 
+def incus_client(suite: str) -> Path:
+    """Return the incus client of a Debian release. The first use downloads it."""
+    root = KEPT / f"incus-{suite}"
+    if not (root / "usr/bin/incus").exists():
+        unpack = 'source "$0/scripts/lib/environment"; unpack_debian_package "$1" incus-client "$2"'
+        subprocess.run(["bash", "-c", unpack, ROOT, suite, root], check=True)
+    return root / "usr/bin/incus"
+
+
 def _incus(member: Daemon, directory: Path) -> bool:
     """Run everyday commands with each release of Debian's incus client. The script ends at the first failure."""
     results = []
     for suite in INCUS_SUITES:
-        root, home = KEPT / f"incus-{suite}", directory / f"incus-{suite}"
-        if not (root / "usr/bin/incus").exists():
-            unpack = 'source "$0/scripts/lib/environment"; unpack_debian_package "$1" incus-client "$2"'
-            subprocess.run(["bash", "-c", unpack, ROOT, suite, root], check=True)
+        home = directory / f"incus-{suite}"
         home.mkdir()
         (home / "image.tar").write_bytes(unified(assemble(find_busybox())))
         script = ROOT / "tests/clients/incus.sh"
-        results.append(_run(member, home, script, root / "usr/bin/incus", member.socket, member.address, cwd=home))
+        results.append(_run(member, home, script, incus_client(suite), member.socket, member.address, cwd=home))
     return all(results)
 
 

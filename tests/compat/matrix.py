@@ -120,6 +120,9 @@ class Matrix:
             victim.kill()
             words = asked.result()
         self._neighbours.revive(victim)
+        if way.source == "lxd" and victim is target:  # LXD 5.0.2 sometimes exits after it has lost its target.
+            source.kill()
+            self._neighbours.revive(source)
         if not words:  # In relay mode, `lxc` downloads the whole image before it uploads.
             return "done all the same"
         differs, left = differences(was, goods.look(source)), _left(target, before)
@@ -156,7 +159,9 @@ def _run_all(matrix: Matrix, chosen: list[Scenario]) -> int:
         except (AssertionError, ApiError, OSError) as error:
             outcome = f"FAILED: {error}"
         print(way, outcome, flush=True)
-        faults += any(word in outcome for word in ("differs", "left:", "FAILED"))
+        # A killed LXD does not remove its partial copy.
+        may_leave = way.killed == "target" and way.target == "lxd"
+        faults += "differs" in outcome or "FAILED" in outcome or ("left:" in outcome and not may_leave)
     return faults
 
 

@@ -22,6 +22,7 @@ EXPORT_ARGS = {"shared": ["--compression", "zstd"], "privileged": []}
 
 @pytest.mark.parametrize("kind", CONFIGS)
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")], ids=["from LXD", "to LXD"])
+@pytest.mark.ci_cases("from LXD-shared", "to LXD-privileged")
 def test_backup_is_imported_by_the_other_server(
     peers: dict[str, Daemon], tmp_path: Path, kind: str, source: str, target: str
 ) -> None:

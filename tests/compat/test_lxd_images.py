@@ -54,6 +54,7 @@ def test_image_is_downloaded(neighbours: InteropPair, tmp_path: Path, source: st
 @pytest.mark.parametrize("mode", ["push", "relay"])
 @pytest.mark.parametrize("kind", ["split", "unified"])
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")], ids=["from LXD", "to LXD"])
+@pytest.mark.ci_cases("from LXD-split-push", "from LXD-unified-relay", "to LXD-split-relay", "to LXD-unified-push")
 def test_image_is_pushed(
     neighbours: InteropPair, tmp_path: Path, source: str, target: str, kind: str, mode: str
 ) -> None:

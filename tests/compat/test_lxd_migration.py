@@ -39,6 +39,7 @@ def test_copy_is_identical_on_target(matrix: Matrix, way: Scenario) -> None:
 
 
 @pytest.mark.parametrize("killed", ["source", "target"])
+@pytest.mark.ci_cases("target")
 def test_interrupted_copy_leaves_source_unchanged(matrix: Matrix, killed: str) -> None:
     result = matrix.run_scenario(Scenario("container", "stopped", "lxd", "pull", killed))
     assert result == "nothing left, the source as it was; again: equal"
@@ -46,6 +47,7 @@ def test_interrupted_copy_leaves_source_unchanged(matrix: Matrix, killed: str) -
 
 @pytest.mark.parametrize("kind", ["instance", "volume"])
 @pytest.mark.parametrize("driver", ["dir", "btrfs"])
+@pytest.mark.ci_cases("dir-volume", "btrfs-instance")
 def test_snapshots_from_lxd_are_exact_and_sent_once(neighbours: InteropPair, kind: str, driver: str) -> None:
     """LXD compares only sizes and times, by which the snapshots' file `version` is unchanged."""
     lxd = neighbours.lxd

@@ -73,6 +73,7 @@ async def test_deleted_image_is_removed_with_its_last_clone(images: RbdImages) -
 
 
 @pytest.mark.parametrize("clone_format", ["1", "2"])
+@pytest.mark.release
 async def test_protected_snapshots_of_lxd_are_converted(ceph: Ceph, images: RbdImages, clone_format: str) -> None:
     image = f"image_{'0' * 64}_ext4"
     await images.create(image, MIB)
@@ -98,6 +99,7 @@ async def test_protected_snapshots_of_lxd_are_converted(ceph: Ceph, images: RbdI
     assert await images.names() == ["lxd_p1"]
 
 
+@pytest.mark.release
 async def test_image_is_deletable_after_interrupted_clone(ceph: Ceph, images: RbdImages) -> None:
     await images.create("a", MIB)
     ceph.run("rbd", "snap", "create", "--no-progress", "p1/a@left")
@@ -114,6 +116,7 @@ def remove_header(ceph: Ceph, name: str) -> None:
     ceph.run("rados", "-p", "p1", "rm", f"rbd_header.{image}")
 
 
+@pytest.mark.release
 async def test_partial_image_is_deletable(ceph: Ceph, images: RbdImages) -> None:
     await images.create("a", MIB)
     remove_header(ceph, "a")
@@ -121,6 +124,7 @@ async def test_partial_image_is_deletable(ceph: Ceph, images: RbdImages) -> None
     assert await images.names() == ["lxd_p1"]
 
 
+@pytest.mark.release
 async def test_name_left_by_interrupted_rename_is_reusable(ceph: Ceph, images: RbdImages) -> None:
     await images.create("a", MIB)
     for name in "bcde":
@@ -133,6 +137,7 @@ async def test_name_left_by_interrupted_rename_is_reusable(ceph: Ceph, images: R
     assert [await images.size(name) for name in "cde"] == [2 * MIB, 2 * MIB, MIB]
 
 
+@pytest.mark.release
 async def test_image_is_deletable_after_its_watcher_is_killed(images: RbdImages) -> None:
     await images.create("a", MIB)
     with watching("a"):
@@ -156,6 +161,7 @@ async def test_member_cleans_up_its_own_crash_leftovers(ceph: Ceph, images: RbdI
     assert [one["name"] for one in await ACCESS.rbd_json("snap", "ls", "p1/a")] == ["another.1"]
 
 
+@pytest.mark.release
 async def test_clone_chain_is_flattened_before_kernel_limit(images: RbdImages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_MAX_CLONE_DEPTH", 1)
     await images.create("0", MIB)
@@ -313,6 +319,7 @@ async def test_volume_shows_current_data_after_takeover(ceph: Ceph, tmp_path: Pa
     await one.delete()
 
 
+@pytest.mark.release
 async def test_osd_pool_is_kept_while_it_has_foreign_volumes(images: RbdImages) -> None:
     await images.create("container_theirs", MIB)
     await OsdPool(ACCESS).release({PRISTINE: "true"})
@@ -330,6 +337,7 @@ async def test_osd_pool_is_kept_while_it_has_foreign_volumes(images: RbdImages) 
     assert not await images.has_pool()
 
 
+@pytest.mark.release
 async def test_error_names_unreachable_cluster(ceph: Ceph, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "away.conf").write_text(ceph.settings.replace("mon host = 127.0.0.1", "mon host = 127.0.0.2"))
     monkeypatch.setenv("CEPH_CONF", str(tmp_path / "away.conf"))

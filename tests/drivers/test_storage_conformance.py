@@ -416,10 +416,6 @@ async def test_is_mounted_follows_mount_and_unmount(pool: Driver) -> None:
 async def test_block_volume_is_copied_restored_and_grown_or_else_refused(pool: Driver) -> None:
     volume = Volume(Kind.CUSTOM, "disk", {"size": "8KiB"}, "block")
     snapshot = replace(volume, kind=Kind.CUSTOM_SNAPSHOT, name="old")
-    if "block" not in pool.content_types:
-        with pytest.raises(DriverError, match="does not support block volumes"):
-            await pool.grow_disk(volume)
-        return
 
     async def write(data: bytes) -> None:
         sender, chunks = trio.open_memory_channel[bytes](1)

@@ -12,7 +12,7 @@ from typing import Literal
 
 from playwright.sync_api import Browser, ConsoleMessage, Locator, Page, expect, sync_playwright
 
-from tests.harness.daemons import Cluster, Daemon, scaled_timeout
+from tests.harness.daemons import Cluster, Daemon, scaled_timeout, within
 from tests.harness.namespaces import run
 
 WEB = Path(__file__).parents[2] / "api" / "web"
@@ -22,6 +22,7 @@ _AXE = WEB / "node_modules" / "axe-core" / "axe.min.js"
 _RUN_AXE = """async () => (await axe.run({resultTypes: ["violations"]})).violations
     .filter((rule) => ["serious", "critical"].includes(rule.impact))
     .flatMap((rule) => rule.nodes.map((node) => `${rule.id}: ${node.html}: ${node.failureSummary}`))"""
+_IS_RENDERED = """() => location.pathname === `/ui${document.querySelector("main:has(h1)")?.dataset.path}`"""
 _GO = """(url) => { history.pushState(null, "", url); dispatchEvent(new PopStateEvent("popstate")); }"""
 
 
@@ -87,6 +88,7 @@ class Ui:
         """Open the `path` of a login link, and wait for the first page."""
         self.page.goto(self.origin + path)
         expect(self.page.get_by_label("Theme")).to_be_attached()
+        self._wait_for_page()  # The redirect to that page would undo an earlier navigation.
 
     def load(self, path: str) -> None:
         """Load the page at a path below /ui, as from a bookmark."""
@@ -95,9 +97,16 @@ class Ui:
     def go(self, path: str) -> None:
         """Show the page at a path below /ui without loading the scripts again, and wait for its data."""
         self.page.evaluate(_GO, f"/ui{path}")
-        self.page.evaluate("() => new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
-        expect(self.page.get_by_role("heading", level=1)).to_be_visible()
+        self._wait_for_page()
         expect(self.page.locator(".skeleton")).to_have_count(0)
+
+    def follow(self, link: str | Locator) -> None:
+        """Click a link, and wait for its page. After a plain click, locators may still match the previous page."""
+        (self.link(link) if isinstance(link, str) else link).click()
+        self._wait_for_page()
+
+    def _wait_for_page(self) -> None:
+        within(60, "the page of the current address is shown", lambda: self.page.evaluate(_IS_RENDERED))
 
     def button(self, name: str) -> Locator:
         return self.page.get_by_role("button", name=name, exact=True)
@@ -112,10 +121,10 @@ class Ui:
         """Wait until the page shows a text."""
         expect(self.page.locator("body")).to_contain_text(text)
 
-    def fill(self, fields: dict[str, str], within: Locator | None = None) -> None:
+    def fill(self, fields: dict[str, str], parent: Locator | None = None) -> None:
         """Set inputs and selections by their labels."""
         for label, value in fields.items():
-            field = within.get_by_label(label, exact=True) if within else self.field(label)
+            field = parent.get_by_label(label, exact=True) if parent else self.field(label)
             if field.evaluate("(element) => element.tagName") == "SELECT":
                 field.select_option(value)
             else:
@@ -129,7 +138,7 @@ class Ui:
         self.fill(fields or {}, dialog)
         dialog.get_by_role("button").last.click()
         expect(dialog.filter(has_not=self.page.get_by_role("alert"))).to_have_count(0)
-        assert not dialog.all_inner_texts(), dialog.all_inner_texts()
+        assert not dialog.all_inner_texts(), dialog.get_by_role("alert").all_inner_texts()
         return title
 
     def save(self) -> None:
@@ -157,13 +166,14 @@ class Ui:
 def page_paths(member: Daemon, instance: str, volume: str) -> list[str]:
     """Return a path for each page of the UI. The cluster needs an image, a certificate, `lxdbr0` and these objects."""
     image, certificate = (member.get(f"/1.0/{kind}")[0].removeprefix("/1.0") for kind in ("images", "certificates"))
-    tabs = ("", "/terminal", "/console", "/logs", "/snapshots", "/devices", "/configuration", "/history")
+    tabs = ("", "/terminal", "/console", "/logs", "/snapshots", "/backups", "/devices", "/configuration", "/history")
     return [
         *("/cluster", f"/cluster/{member.name}", "/instances", "/launch"),
         *(f"/instances/{instance}{tab}" for tab in tabs),
         *("/images", image, "/profiles", "/profiles/default", "/profiles/default/used-by"),
         *("/networks", "/networks/lxdbr0", "/pools", "/pools/default"),
-        *("/networks/lxdbr0/forwards", "/acls", "/addresses", "/placement-groups"),
+        *("/networks/lxdbr0/forwards", "/acls", "/addresses", "/placement-groups", "/trash"),
         *("/volumes", f"/volumes/default/{member.name}/{volume}", "/projects", "/projects/default"),
-        *("/certificates", certificate, "/operations", "/history", "/settings", "/no-such-page"),
+        *("/backups", "/backups/stored", "/backup-targets"),
+        *("/certificates", certificate, "/operations", "/notifications", "/history", "/settings", "/no-such-page"),
     ]

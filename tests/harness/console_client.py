@@ -12,14 +12,14 @@ from tests.harness.daemons import Daemon
 
 
 class Client:
-    """An `lxc console` process on its own pseudoterminal."""
+    """An `lxc console` process, or another `command` of lxc, on its own pseudoterminal."""
 
-    def __init__(self, member: Daemon, name: str) -> None:
+    def __init__(self, member: Daemon, name: str, *options: str, command: str = "console") -> None:
         self._ours, theirs = pty.openpty()
         termios.tcsetwinsize(self._ours, (33, 99))
         assert member.host is not None
         self.process = subprocess.Popen(
-            [*member.host.enter, "lxc", "console", name],
+            [*member.host.enter, "lxc", command, name, *options],
             env=member.environment,
             stdin=theirs,
             stdout=theirs,

@@ -1,16 +1,30 @@
 """A cluster and a standalone server between which tests copy containers and custom volumes."""
 
-from contextlib import ExitStack
+import shlex
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Literal
 
+import pytest
+
 from tests.harness import guest_files
-from tests.harness.daemons import Daemon, within
+from tests.harness.block import mounted_with_project_quotas
+from tests.harness.ceph import Ceph
+from tests.harness.daemons import PASSWORD, Cluster, Daemon, within
 from tests.harness.guest_files import Description
-from tests.harness.servers import PREFIX
+from tests.harness.offsite import TARGETS, add_target
+from tests.harness.requirements import require_ceph, require_thin_pools, require_zfs
+from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
+from tests.harness.workloads.criu_counter import without_criu
 
 SIZE_MIB = 32
 POOLS = "/1.0/storage-pools"
+LAB_DRIVERS = ("prjquota", "lvm", "zfs", "ceph")
+"""`prjquota` is the driver `dir` on a file system that can enforce sizes."""
+REQUIREMENTS = {"lvm": require_thin_pools, "zfs": require_zfs, "ceph": require_ceph}
+DRIVERS = ["dir", "btrfs", *(pytest.param(name, marks=pytest.mark.lab) for name in LAB_DRIVERS)]
 
 
 @dataclass(frozen=True)
@@ -60,6 +74,22 @@ class Site:
         ):
             if word in commands and f"{POOLS}/{name}" not in members[0].get(POOLS):
                 create_pool(self.pools, members, name, driver)
+
+    def follow(self, way: Way, kind: str, file: Path) -> None:
+        """Delete earlier copies, and run the commands of a way for an `instance` or a `volume`."""
+        self.delete_all(keep=("original", "reader"))
+        self.create_pools(way.commands)
+        if self.driver == "zfs" and "--optimized-storage" in way.commands:  # Another cluster's streams need that.
+            self.server(way).lxc("config", "set", "backups.trusted", "true")
+        if "lxd-node backup" in way.commands and not self.near.get(TARGETS):
+            add_target(self.near, "vault", self.near.directory.with_name("vault"))
+        prefix = ["storage", "volume"] if kind == "volume" else []
+        for command in way.commands.replace("FILE", str(file)).split(";"):
+            words = shlex.split(command)
+            if words[0] == "lxd-node":
+                self.second.command(*words[1:])
+                continue
+            self.near.lxc(*(words[1:] if words[0] == "lxc" else prefix + words))
 
     def reader(self, way: Way) -> str:
         """Return the name of a running container next to a copied volume. On other hosts, it has another ID map."""
@@ -112,3 +142,41 @@ def create_pool(stack: ExitStack, members: list[Daemon], name: str, driver: str)
     stack.callback(first.delete, f"{POOLS}/{name}")
     for member in members:
         within(30, f"{member.name} has {name}", lambda member=member: member.get(f"{POOLS}/{name}/resources"))
+
+
+@contextmanager
+def running_site(driver: str, directory: Path, image: bytes) -> Iterator[Site]:
+    """Yield a site with the pool `main`, the image `busybox` and the restricted project `tenant`."""
+    if driver in REQUIREMENTS:
+        REQUIREMENTS[driver]()
+    hosts = Cluster(directory / driver, 3, PREFIX + "t")
+    near, second, far = hosts.members
+    ceph = Ceph(directory / "osd", hosts.switch.host(4)) if driver == "ceph" else None
+    for host in hosts.members:
+        host.extra |= without_criu() | (ceph.environment if ceph else {})
+        if driver == "dir":  # Shift the owners on disk, as on ZFS 2.1, so that every host tests both methods.
+            host.extra["LXD_IDMAPPED_MOUNTS_DISABLE"] = "true"
+    with ExitStack() as stack:
+        if driver == "prjquota":
+            stack.enter_context(mounted_with_project_quotas(directory / "quotas"))
+        stack.callback(hosts.stop)
+        hosts.start()
+        if ceph:
+            hosts.switch.up(4)
+            stack.callback(ceph.down)
+            ceph.up()
+        near.bootstrap(storage_pools=[POOL], profiles=[ROOT_ALONE])
+        hosts.join(second)
+        far.patch("/1.0", {"config": {"core.https_address": far.address, "core.trust_password": PASSWORD}})
+        far.post(POOLS, POOL)
+        far.put("/1.0/profiles/default", ROOT_ALONE)
+        for name, server in ("near", near), ("far", far):
+            near.lxc("remote", "add", name, server.address, "--accept-certificate", f"--password={PASSWORD}")
+            fingerprint = server.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
+            server.post("/1.0/images/aliases", {"name": "busybox", "target": fingerprint})
+        tenant = {"features.images": "false", "features.profiles": "false", "restricted": "true"}
+        near.post("/1.0/projects", {"name": "tenant", "config": tenant | {"restricted.snapshots": "allow"}})
+        created = Site(driver, near, second, far, stack.enter_context(ExitStack()))
+        created.create_pools("main")
+        stack.callback(created.delete_all)
+        yield created

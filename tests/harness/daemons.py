@@ -15,6 +15,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, ClassVar
 
+from lxdnode.drivers.linux import cgroup
+from lxdnode.drivers.qemu import machine
 from tests.harness.fork_server import ForkedProcess, ForkServers
 from tests.harness.namespaces import Host, Switch, run
 
@@ -312,7 +314,7 @@ class Daemon:
         """Kill the daemon with SIGKILL and wait for it to exit."""
         self.signal(signal.SIGKILL)
         assert self.process is not None
-        self.process.wait(10)
+        self.process.wait(scaled_timeout(10))
 
     def terminate(self) -> None:
         """Stop the daemon with SIGTERM, as an upgrade does. Its containers keep running."""
@@ -343,6 +345,8 @@ class Daemon:
                 os.kill(pid, signal.SIGKILL)
             except ProcessLookupError:
                 continue
+        for runtime in self.directory.glob("devices/*/qemu"):
+            machine.clean(runtime, cgroup.detect())
         mounts = [line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines()]
         for mount in sorted((m for m in mounts if m.startswith(f"{self.directory}/")), reverse=True):
             run("umount", "-l", mount, check=False)

@@ -265,18 +265,17 @@ def _replace_streams(streams: list[int]) -> None:
 
 
 def _run_program(argv: list[str]) -> None:
+    # These are the only values that lxd-node generates at import and that must differ between processes.
+    staging = vars(sys.modules["lxdnode.drivers.storage.btrfs.staging"])
+    staging["_OWN_PREFIX"] = f"{staging['_PREFIX']}{uuid.uuid4().hex}-"
+    transfer = vars(sys.modules["lxdnode.node.storage.transfer"])
+    transfer["_OWN_SCRATCH"] = f"{transfer['SCRATCH']}{uuid.uuid4().hex[:8]}-"
     if argv[1:2] == ["-c"]:
-        # A launcher may patch a name before another module imports it, so only the libraries stay imported.
-        for name in [name for name in sys.modules if name.partition(".")[0] == "lxdnode"]:
-            del sys.modules[name]
         sys.argv = ["-c", *argv[3:]]
         sys.path.insert(0, "")
         sys.modules["__main__"] = module = types.ModuleType("__main__")
         exec(compile(argv[2], "<string>", "exec"), vars(module))
         return
-    # This is the only value that lxd-node generates at import and that must differ between processes.
-    staging = vars(sys.modules["lxdnode.drivers.storage.btrfs.staging"])
-    staging["_OWN_PREFIX"] = f"{staging['_PREFIX']}{uuid.uuid4().hex}-"
     sys.argv = argv
     runpy.run_path(argv[0], run_name="__main__")
 

@@ -15,7 +15,6 @@ import trio
 from lxdnode.api.routes import operations
 from lxdnode.drivers import command
 from lxdnode.drivers.storage.btrfs import nesting
-from lxdnode.node.cli import main
 from lxdnode.node.instances import lifecycle
 
 BTRFS_SNAPSHOT = "btrfs-snapshot"
@@ -67,9 +66,9 @@ def _gated_snapshot(source: Path, target: Path) -> bool:
     return _snapshot(source, target)
 
 
-if __name__ == "__main__":
+def install_gate() -> None:
+    """Patch a daemon for `closed_gate`."""
     command.running = _gated_running  # type: ignore[assignment]  # The wrapper forwards all options.
     nesting.snapshot = _gated_snapshot
     # These waits always time out while the gate is closed.
     lifecycle._LOCK_TIMEOUT = operations._ROLLBACK_WAIT = 0.05
-    main()

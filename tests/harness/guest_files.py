@@ -20,9 +20,9 @@ Description = dict[str, str]
 _PROGRAM = "/usr/bin/guest-files"
 
 
-def _compile() -> bytes:
-    """Return the guest's program. It is kept beside the bytecode, because the lab has no compiler."""
-    source = Path(__file__).with_suffix(".c")
+def compiled(name: str) -> bytes:
+    """Return a static program for guests from NAME.c. It is kept beside the bytecode, because the lab has no gcc."""
+    source = Path(__file__).with_name(f"{name}.c")
     program = source.with_name("__pycache__") / f"{source.stem}.{zlib.crc32(source.read_bytes()):08x}"
     if not program.exists():
         program.parent.mkdir(exist_ok=True)
@@ -35,7 +35,7 @@ def _compile() -> bytes:
 def install(server: Daemon, instance: str, project: str = "default") -> None:
     """Put the program that `GuestFiles` needs into a container."""
     url = f"/1.0/instances/{instance}/files?path={_PROGRAM}&project={project}"
-    server.call("POST", url, _compile(), {"X-LXD-mode": "0755"})
+    server.call("POST", url, compiled("guest_files"), {"X-LXD-mode": "0755"})
 
 
 @dataclass(frozen=True)
@@ -92,4 +92,5 @@ def _parse(output: str) -> Description:
 
 
 if __name__ == "__main__":
-    _compile()
+    compiled("guest_files")
+    compiled("unix_request")

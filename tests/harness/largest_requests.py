@@ -41,6 +41,7 @@ _SUBNETS = {"ipv4.address": "10.50.0.1/24", "ipv6.address": "none"}
 _PLACEMENT = {"policy": "spread", "rigor": "strict"}
 _LISTEN_ADDRESSES = {"forwards": "10.94.0.128", "load-balancers": "10.94.0.129"}
 _PROFILE_USERS = 10
+_FIXED_SIZE = (inspect.BoolType, inspect.IntType, inspect.FloatType, inspect.DateTimeType, inspect.LiteralType)
 _LIST = bounds.MAXIMUMS[bounds.LIST_ENTRIES]
 
 
@@ -115,7 +116,7 @@ def _leaves(kind: inspect.Type, path: tuple[str, ...] = ()) -> Iterator[tuple[tu
     if isinstance(kind, inspect.StructType):
         for one in kind.fields:
             yield from _leaves(one.type, (*path, one.encode_name))
-    elif not isinstance(kind, inspect.BoolType | inspect.IntType | inspect.FloatType | inspect.DateTimeType):
+    elif not isinstance(kind, _FIXED_SIZE):
         yield path, kind
 
 
@@ -199,6 +200,10 @@ class Tenant:
         for parent in (_INSTANCE, f"{VOLUMES}/{NAME}"):
             for kind in ("snapshots", "backups"):
                 member.post(f"{parent}/{kind}{query}", {"name": NAME})
+        member.patch(f"/1.0/projects/{PROJECT}", {"config": {"trash.retention": "1d"}})
+        member.post(f"/1.0/instances{here}", {"name": "deleted", "source": {"type": "none"}})
+        member.delete(f"/1.0/instances/deleted{query}")
+        self._trashed = member.get(f"/1.0/trash{query}&recursion=1")[0]["id"]
 
     def inputs(self, route: Route) -> Iterator[Input]:
         """Yield the largest inputs of a route. Each must be sent before the next one is requested."""
@@ -294,6 +299,7 @@ class Tenant:
     def _path(self, route: Route) -> str:
         path = route.path.replace("/storage-pools/<name>", "/storage-pools/<pool>")
         path = path.replace("/projects/<name>", f"/projects/{PROJECT}")
+        path = path.replace("/trash/<id>", f"/trash/{self._trashed}")
         for kind, address in _LISTEN_ADDRESSES.items():
             path = path.replace(f"/{kind}/<address>", f"/{kind}/{address}")
         fingerprint = self.client.fingerprint if "/certificates/" in path else self._image

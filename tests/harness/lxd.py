@@ -6,7 +6,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tests.harness.daemons import PASSWORD, Cluster, Daemon, scaled_timeout, within
@@ -62,8 +62,9 @@ class Lxd(Daemon):
     def kill(self) -> None:
         """Kill the init of LXD's PID namespace, and with it everything that LXD started."""
         assert self.process is not None
-        for pid in self.init_pids():
-            os.kill(pid, signal.SIGKILL)
+        with suppress(ProcessLookupError):  # It has just exited.
+            for pid in self.init_pids():
+                os.kill(pid, signal.SIGKILL)
         self.process.wait(scaled_timeout(10))
 
     def stop(self) -> None:

@@ -71,7 +71,8 @@ class Switch:
         """Create the switch and `count` hosts, keeping any that already exist."""
         if not _exists(self._name):
             run("ip", "netns", "add", self._name)
-            run("ip", "-n", self._name, "link", "add", "switch", "type", "bridge")
+            # A new port could otherwise change the address, which hosts have cached for a server on the switch.
+            run("ip", "-n", self._name, "link", "add", "switch", "address", "02:00:00:00:ff:ff", "type", "bridge")
             run("ip", "-n", self._name, "link", "set", "switch", "up")
             run("ip", "-n", self._name, "link", "set", "lo", "up")
         hosts = [self.host(number) for number in range(1, count + 1)]

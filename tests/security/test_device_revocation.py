@@ -148,6 +148,7 @@ def test_device_rule_is_not_restored_for_different_usb_device(guest: Guest, prof
     assert guest.run(": </dev/bus/usb/001/005")[0] != 0
 
 
+@pytest.mark.release
 def test_device_unplugged_while_liblxc_is_blocked_is_denied_later(guest: Guest, node: Path) -> None:
     """A console client or any host user can block liblxc."""
     guest.add_devices(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"})

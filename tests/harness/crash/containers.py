@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 from tests.harness.crash.fixture import CrashFixture, Scenario, noop
 from tests.harness.crash.points import scratch_directory
-from tests.harness.crash.volumes import VOLUMES
+from tests.harness.crash.volumes import VOLUMES, trash_scenarios
 
 
 def _on(
@@ -73,6 +73,12 @@ def _ephemeral() -> Scenario:
     return Scenario(CrashFixture.stop, begin, begin, end)
 
 
+def _make_marked(ground: CrashFixture) -> None:
+    ground.create(ground.name)
+    ground.add("snapshots", "one")
+    ground.mark("kept")
+
+
 SCENARIOS: Mapping[str, Scenario] = {
     "create": Scenario(lambda g: g.create(g.name), CrashFixture.delete),
     "create empty": Scenario(lambda g: g.create(g.name, source={"type": "none"}), CrashFixture.delete, starts=False),
@@ -113,6 +119,7 @@ SCENARIOS: Mapping[str, Scenario] = {
     "plug": _on(lambda g: g.plug(True), lambda g: g.plug(False), running=True),
     "unplug": _on(lambda g: g.plug(False), lambda g: g.plug(True), running=True),
     "delete": Scenario(CrashFixture.delete, CrashFixture.make, CrashFixture.make, CrashFixture.delete),
+    **trash_scenarios("container", _make_marked, CrashFixture.delete),
     **VOLUMES,
 }
 """Scenarios by name. Renaming a running container is absent because the API rejects it."""

@@ -19,6 +19,7 @@ StateSnapshot = Counter[str]
 _RANDOM = (
     (re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"), "UUID"),
     (re.compile(r"\b[0-9a-f]{64}\b"), "FINGERPRINT"),
+    (re.compile(r"trash-[0-9a-f]{12}"), "TRASH"),
     (re.compile(r"\bveth[0-9A-Za-z]+"), "VETH"),
     (re.compile(r"\b([0-9a-f]{2}:){5}[0-9a-f]{2}\b"), "MAC"),
     (re.compile(r"(lxd-node\.[\w.-]+)\.[0-9a-f]{8}\.\d+$"), r"\1.ID"),
@@ -82,6 +83,8 @@ def _api_state(server: Daemon, containers: list[dict[str, Any]]) -> Iterator[str
         yield from (f"{name}: interface {one}" for one in container["state"]["network"] or {})
     for image in server.get("/1.0/images?recursion=1"):
         yield f"image {image['properties']} {[alias['name'] for alias in image['aliases']]}"
+    for entry in server.get("/1.0/trash?recursion=1"):
+        yield f"trash has {entry['type']} {entry['name']} with {entry['snapshots']} snapshots"
     # Finished operations stay listed for a few seconds.
     yield f"operations {server.get('/1.0/operations').get('running')}"
     yield f"unknown {server.get('/internal/cluster/status')['unknown']}"

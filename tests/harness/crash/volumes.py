@@ -6,6 +6,8 @@ from typing import Any
 
 from lxdnode.drivers.linux.fsync import sync_file_system
 from tests.harness.crash.fixture import CrashFixture, Scenario
+from tests.harness.daemons import within
+from tests.harness.metrics import scrape
 
 _SECOND = "/1.0/storage-pools/second"
 _VOLUMES = "/1.0/storage-pools/default/volumes"
@@ -114,6 +116,32 @@ def _unpack(ground: CrashFixture) -> None:
     ground.delete()
 
 
+def trash_scenarios(
+    noun: str, make: Callable[[CrashFixture], None], delete: Callable[[CrashFixture], None]
+) -> dict[str, Scenario]:
+    """Return the scenarios in which an object goes to the trash, is restored from it, and is deleted from it."""
+
+    def enable(ground: CrashFixture) -> None:
+        ground.server.patch("/1.0", {"config": {"trash.retention": "1d"}})
+
+    def disable(ground: CrashFixture) -> None:
+        ground.server.patch("/1.0", {"config": {"trash.retention": ""}})
+
+    def restore(ground: CrashFixture) -> None:
+        ground.server.post(ground.server.get("/1.0/trash")[0], {})
+
+    def empty(ground: CrashFixture) -> None:
+        ground.server.delete("/1.0/trash")
+        within(30, "the data is deleted", lambda: not scrape(ground.server).value("lxd_node_trash_pending_deletions"))
+
+    fill = _both(make, delete)
+    return {
+        f"{noun} to the trash": Scenario(delete, restore, _both(enable, make), _both(disable, delete)),
+        f"{noun} from the trash": Scenario(restore, delete, _both(enable, fill), _both(disable, empty)),
+        f"{noun} purge": Scenario(empty, fill, _both(enable, fill), _both(disable, empty)),
+    }
+
+
 VOLUMES: Mapping[str, Scenario] = {
     "create and unpack": Scenario(lambda g: g.create(g.name), _delete_with_image, _delete_image_volume, stop=_unpack),
     "volume create": Scenario(_make, _delete),
@@ -127,6 +155,7 @@ VOLUMES: Mapping[str, Scenario] = {
     "volume change": Scenario(lambda g: _change(g, "20MiB"), lambda g: _change(g, "10MiB"), _fill, _delete),
     "volume change of the pool": _between_pools(),
     "volume delete": Scenario(_delete, _fill, _fill, _delete),
+    **trash_scenarios("volume", _fill, _delete),
     "pool create": Scenario(lambda g: g.make_pool("second"), _delete_pool),
     "pool delete": Scenario(
         _delete_pool, lambda g: g.make_pool("second"), lambda g: g.make_pool("second"), _delete_pool

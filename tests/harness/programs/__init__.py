@@ -16,6 +16,9 @@ def python_call(function: Callable[P, object], *args: P.args, **kwargs: P.kwargs
 
 
 def patched_daemon(patch: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> list[str]:
-    """Return a `Daemon.program` that calls `patch` and then runs `lxd-node`."""
+    """Return a `Daemon.program` that calls `patch` and then runs `lxd-node`.
+
+    A forked daemon has already imported its modules, so `patch` must replace a name where it is looked up.
+    """
     *python, code = python_call(patch, *args, **kwargs)
     return [*python, f"{code}; from lxdnode.node.cli import main; main()"]

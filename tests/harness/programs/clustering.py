@@ -154,7 +154,7 @@ def remove_liblxc() -> None:
 
 def imitate_other_host() -> None:
     """Behave like an s390x host without cgroup controllers."""
-    platform.machine = lambda: "s390x"
+    patch.object(platform, "uname", return_value=platform.uname()._replace(machine="s390x")).start()
     patch.object(
         start_settings, cgroup.detect.__name__, lambda: cgroup.Layout({}, Path("/sys/fs/cgroup"), frozenset())
     ).start()

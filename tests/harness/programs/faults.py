@@ -15,35 +15,46 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import blocking_io, netlink
 from lxdnode.drivers.linux.idmap import supports_idmapped_mount
-from lxdnode.drivers.storage.base import Volume
+from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.btrfs import streams
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.images import auto_update
 from lxdnode.node.images.images import Images
-from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances import idmap_shift, snapshot_db
 from lxdnode.node.instances.failover.planned_moves import PlannedMoves
 from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.lxc import idmap_shift
 from lxdnode.node.instances.moves.target import MoveTarget
 from lxdnode.node.instances.records import STOPPED, expand
 from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight, status_writer
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
 from lxdnode.node.instances.snapshots import scheduler
+from lxdnode.node.projects import trash
 from lxdnode.node.reconcile import schedules
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import Pool
 from lxdnode.node.storage.shared_pools import SharedPools
+from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
 from lxdnode.raft.consensus.raw_node import RawNode
 from lxdnode.raft.storage.disk import Directory
 from lxdnode.raft.storage.log import Batch
 from lxdnode.raft.storage.wal import WriteAheadLog
-from tests.harness.programs.steps import POLL_INTERVAL, after, before, disk_full, flag, held, held_once, wait_while
+from tests.harness.programs.steps import (
+    POLL_INTERVAL,
+    after,
+    before,
+    delayed,
+    disk_full,
+    flag,
+    held,
+    held_once,
+    wait_while,
+)
 
 
 def hold_steps() -> None:
@@ -73,6 +84,11 @@ def hold_steps() -> None:
     Lifecycle._delete = held_once(Lifecycle._delete, "condemn")
     patch.object(idmap_shift, supports_idmapped_mount.__name__, can_map).start()
     _stall_or_fill_log()
+
+
+def hold_volume_restores() -> None:
+    """Provide a flag for `paused_steps.at` before a custom volume's files are replaced."""
+    VolumeSnapshots.restore_locked = held_once(VolumeSnapshots.restore_locked, "replace")
 
 
 def hold_moves() -> None:
@@ -149,7 +165,7 @@ def hold_transactions() -> None:
         if "user.refused" in expand(node.store.view(), id).config:
             raise DriverError("the host refuses")
 
-    async def remove(self: SharedPools, pool: Pool) -> None:
+    async def remove(self: SharedPools, pool: Pool, trashed: object) -> None:
         print("what it stood on is removed:", pool.name, flush=True)
 
     hold_syncs()
@@ -185,6 +201,25 @@ def hold_volume_directories() -> None:
 def hold_after_rename() -> None:
     """Wait after a volume's rename while the flag `renamed` exists."""
     Dir.rename_volume = after(Dir.rename_volume, lambda *_args: wait_while("renamed"))
+
+
+def hold_or_fail_snapshot_renames() -> None:
+    """Between the renames of a container's snapshot and its volume, wait for the flag `renamed`, or fail for `fail`."""
+
+    async def hook(_driver: Dir, volume: Volume, *_args: object) -> None:
+        if volume.kind is Kind.CONTAINER and flag("fail").exists():
+            raise DriverError("the volume is busy")
+        if volume.kind is Kind.CONTAINER and flag("renamed").exists():
+            flag("renamed").write_text("held")
+            await wait_while("renamed")
+
+    Dir.rename_volume = before(Dir.rename_volume, hook)
+
+
+def keep_few_trash_entries() -> None:
+    """Let a restricted project keep two entries, and provide the flags of `hold_or_fail_snapshot_renames`."""
+    trash.RESTRICTED_ENTRIES = 2
+    hold_or_fail_snapshot_renames()
 
 
 def hold_after_name_is_free() -> None:
@@ -231,6 +266,16 @@ def shift_and_report_late() -> None:
     """Shift files instead of mapping mounts, and retry status reports rarely."""
     patch.object(idmap_shift, supports_idmapped_mount.__name__, lambda path: False).start()
     status_writer._RETRY_INTERVAL = 6.0
+
+
+def queue_reports_late() -> None:
+    """Prolong the end of a start without quorum, during which the container already shows as running."""
+    StatusWriter.enqueue = delayed(StatusWriter.enqueue, 1)
+
+
+def hold_reports() -> None:
+    """Provide the flag `report`, which holds the next report of an instance's state."""
+    StatusWriter.report = held_once(StatusWriter.report, "report")
 
 
 def refuse_updates_slowly() -> None:

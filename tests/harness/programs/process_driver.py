@@ -76,7 +76,7 @@ class _Handle(InstanceHandle):
     """Reports the applied value of `user.memory` as its memory usage."""
 
     restrict_devices = _skip
-    host_ids = charge_memory = open_terminal = environment = exec = attach_console = resize_console = _refuse
+    host_ids = charge_memory = environment = exec = attach_console = resize_console = _refuse
 
     def usage(self) -> Usage:
         return Usage(memory=int(self.applied.get("user.memory", 0)), processes=1)

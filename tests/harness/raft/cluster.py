@@ -46,6 +46,7 @@ class Cluster:
         self.nursery = nursery
         self.logs: dict[int, RaftNode] = {}
         self.scopes: dict[int, trio.CancelScope] = {}
+        self._ended: dict[int, trio.Event] = {}
         self.isolated: set[int] = set()
         self.not_listening: set[int] = set()  # Members that refuse incoming connections.
 
@@ -77,15 +78,20 @@ class Cluster:
         await within(5, lambda: self.leader is not None)
 
     async def start(self, number: int) -> RaftNode:
+        if number in self._ended.keys() - self.scopes.keys():  # `stop` does not wait for the directory's lock.
+            await self._ended[number].wait()
         return await self.add(RaftNode.open(self.directory / str(number), self.dial(number)))
 
     async def add(self, log: RaftNode) -> RaftNode:
         number = log.identity.member
         self.logs[number] = log
+        ended = trio.Event()
+        self._ended[number] = ended
 
         async def run(task_status: trio.TaskStatus[None]) -> None:
             with trio.CancelScope() as self.scopes[number]:
                 await log.run(task_status)
+            ended.set()
 
         await self.nursery.start(run)
         return log

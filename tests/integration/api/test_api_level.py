@@ -135,8 +135,8 @@ def test_image_and_server_fields(api: Daemon, cluster_fingerprint: str) -> None:
     assert api.get("/1.0/images/aliases/typed")["type"] == "container"
     api.delete("/1.0/images/aliases/typed")
     assert api.get("/1.0/images?filter=type+eq+virtual-machine") == []
-    with pytest.raises(ApiError, match="containers only"):
-        api.post("/1.0/images", {"source": {"type": "image", "alias": "a", "image_type": "virtual-machine"}})
+    with pytest.raises(ApiError, match="Cannot add an image of type"):
+        api.post("/1.0/images", {"source": {"type": "image", "alias": "a", "image_type": "other"}})
     assert {"Name": "dir", "Version": "1", "Remote": False} in api.get("/1.0")["environment"][
         "storage_supported_drivers"
     ]

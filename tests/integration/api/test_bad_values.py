@@ -17,7 +17,10 @@ INSTANCE_AND_PROFILE = ("/1.0/instances/bad", "/1.0/profiles/bad")
 URLS = {
     "server": ("/1.0",),
     "cluster": ("/1.0/cluster/members/@member",),
+    "device-tpm": ("/1.0/instances/bad-vm", "/1.0/profiles/bad"),
     "placement-group": ("/1.0/placement-groups/bad",),
+    "notification-email": ("/1.0/notification-channels/email",),
+    "notification-webhook": ("/1.0/notification-channels/webhook",),
     "project": ("/1.0/projects/bad",),
     "network-bridge": ("/1.0/networks/bad-bridge",),
     "network-macvlan": ("/1.0/networks/bad-macvlan",),
@@ -43,6 +46,7 @@ CLUSTER_LAST = sorted(ENTITIES, key=lambda entity: entity.name == "cluster")
 @pytest.fixture(scope="module")
 def objects(server: Daemon) -> None:
     server.post("/1.0/instances", {"name": "bad", "source": {"type": "none"}})
+    server.post("/1.0/instances", {"name": "bad-vm", "type": "virtual-machine", "source": {"type": "none"}})
     for collection in ("/1.0/profiles", "/1.0/projects", f"{POOL}/volumes/custom"):
         server.post(collection, {"name": "bad"})
     addresses = {"ipv4.address": "10.93.0.1/24", "ipv6.address": "fd42:93::1/64"}
@@ -52,6 +56,9 @@ def objects(server: Daemon) -> None:
     server.post("/1.0/networks", {"name": "bad-overlay", "type": "overlay", "config": addresses})
     server.post(BALANCERS, {"listen_address": LISTEN_ADDRESS})
     server.post("/1.0/placement-groups", {"name": "bad", "config": {"policy": "spread", "rigor": "strict"}})
+    mail = {"smtp.host": "127.0.0.1", "email.from": "a@example.com", "email.to": "b@example.com"}
+    for kind, config in (("email", mail), ("webhook", {"webhook.url": "http://127.0.0.1/"})):
+        server.post("/1.0/notification-channels", {"name": kind, "type": kind, "config": config})
 
 
 def patches(entity: Entity) -> Iterator[dict[str, Any]]:

@@ -266,7 +266,7 @@ GONE = "The device path doesn't exist on the host and major/minor wasn't specifi
     disk("Storage volumes cannot be specified as absolute paths", pool="default"),
     disk("Using container storage volumes is not supported", pool="default", source="container/off"),
     disk("Using image storage volumes is not supported", pool="default", source="image/x"),
-    disk('Unknown storage type prefix "other" found', pool="default", source="other/x"),
+    disk('Invalid path in a volume: use at most 32 names, and no "." or ".."', pool="default", source="other/../x"),
     ErrorCase(
         "PATCH",
         OFF,

@@ -71,9 +71,9 @@ def test_request_for_unknown_project_is_rejected(cluster: Cluster) -> None:
 DEVICE = {"type": "none", "user.managed-by": "terraform"}
 
 
-def test_virtual_machines_are_rejected(cluster: Cluster) -> None:
-    with pytest.raises(ApiError, match="containers only"):
-        cluster[1].post("/1.0/instances", {"name": "v", "type": "virtual-machine", "source": {"type": "none"}})
+def test_unknown_instance_type_is_rejected(cluster: Cluster) -> None:
+    with pytest.raises(ApiError, match="Invalid instance type"):
+        cluster[1].post("/1.0/instances", {"name": "v", "type": "other", "source": {"type": "none"}})
 
 
 @pytest.mark.extension("container_exec_user_group_cwd")

@@ -5,7 +5,6 @@ import ssl
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import product
 
 import pytest
 
@@ -65,8 +64,10 @@ def cost(member: Daemon, request: str) -> float:
         return time.clock_gettime(clock) - before
 
 
-def test_repetitive_input_uses_little_cpu(cluster: Cluster) -> None:
-    for repeat, end in product(REPEATS, ENDS):
+@pytest.mark.parametrize("end", ENDS, ids=["backslash", "control"])
+@pytest.mark.ci_cases("backslash")
+def test_repetitive_input_uses_little_cpu(cluster: Cluster, end: str) -> None:
+    for repeat in REPEATS:
         for request in places(repeat * (LENGTH // len(repeat)) + end):
             # One slow attempt may be an import or a garbage collection.
             assert any(cost(cluster[1], request) < MOST for _ in range(2)), request[:200]

@@ -96,6 +96,7 @@ def test_join_succeeds_while_leader_key_is_pending(half_changed: Cluster) -> Non
     half_changed.join(half_changed[3])
 
 
+@pytest.mark.release
 def test_resync_succeeds_while_leader_key_is_pending(half_changed: Cluster) -> None:
     lost = half_changed[2]
     lost.post("/1.0/profiles", {"name": "marker"})
@@ -105,6 +106,7 @@ def test_resync_succeeds_while_leader_key_is_pending(half_changed: Cluster) -> N
     assert lost.get("/1.0/profiles/marker")
 
 
+@pytest.mark.release
 def test_half_installed_key_stays_trusted_after_retry(directory: Path) -> None:
     two = Cluster(directory / "again", 2, PREFIX + "j")
     two[2].program = patched_daemon(clustering.fill_disk_during_key_write)

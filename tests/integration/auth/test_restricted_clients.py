@@ -53,7 +53,8 @@ WITHOUT_PROJECT = re.compile(
     r"|GET /(ui.*|1\.0/(identity|logins|projects))|POST /1\.0/logins|DELETE /1\.0/logins/.*"
 )
 IN_PROJECT = re.compile(
-    r"\w+ /1\.0/(instances|images|placement-groups|profiles|storage-pools/<pool>/volumes).*"
+    r"(GET|POST) /1\.0/(backup-status|offsite-backups.*)"
+    r"|\w+ /1\.0/(instances|images|placement-groups|profiles|registries|storage-pools/<pool>/volumes|trash).*"
     r"|GET /1\.0/networks(?!/<name>/(forwards|load-balancers)).*"
     r"|GET /1\.0/(storage-pools|storage-volumes|projects|operations|events|metrics).*"
     r"|GET /1\.0/network-allocations"

@@ -88,6 +88,7 @@ def test_raft_connection_with_own_identity_is_ignored(two: Cluster) -> None:
 
 
 @pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.ci_cases("1")
 def test_same_key_pair_cannot_serve_member_and_cluster(directory: Path, order: int) -> None:
     """Otherwise a forced removal would replace only the cluster's copy, and allow impersonation."""
     pair, two = keypair.generate(), Cluster(directory / f"both{order}", 2, PREFIX + "k")

@@ -112,7 +112,7 @@ def test_questions_set_up_storage_network_and_https(fresh: Daemon) -> None:
     storage = ("yes", "fast", "btrfs", "yes", "no", "big", "1")
     network = ("yes", "eth0", "br7", "10.93.7.1", "10.93.7.1/24", "no", "none")
     https = ("yes", "all", "18444", PASSWORD, PASSWORD)
-    output = _answer(fresh, "no", *storage, "no", *network, *https, "no", "yes")
+    output = _answer(fresh, "no", *storage, "no", *network, *https, "no", "yes", "3", "yes")
     for complaint in ("Enter a whole number of GiB", 'name "eth0" is already in use', "with its prefix length"):
         assert complaint in output
     assert _stored_in(fresh, "fast")[0] == "btrfs"
@@ -121,12 +121,12 @@ def test_questions_set_up_storage_network_and_https(fresh: Daemon) -> None:
     assert fresh.get("/1.0/networks/br7")["config"] == bridge
     assert fresh.get("/1.0/profiles/default")["devices"]["eth0"]["network"] == "br7"
     config = {"core.https_address": "[::]:18444", "core.trust_password": True, "images.auto_update_interval": "0"}
-    assert fresh.get("/1.0")["config"] == config
+    assert fresh.get("/1.0")["config"] == config | {"trash.retention": "3d"}
     assert yaml.safe_load(output[output.index("\nconfig:") :])["networks"][0]["config"] == bridge
 
 
 def test_questions_offer_macvlan_on_an_existing_interface(fresh: Daemon) -> None:
-    _answer(fresh, "no", "no", "no", "no", "yes", "missing", "eth0", "no", "yes", "no")
+    _answer(fresh, "no", "no", "no", "no", "yes", "missing", "eth0", "no", "yes", "no", "no")
     nic = {"type": "nic", "nictype": "macvlan", "parent": "eth0", "name": "eth0"}
     assert fresh.get("/1.0/profiles/default")["devices"] == {"eth0": nic}
     assert fresh.get("/1.0/storage-pools") == []
@@ -221,7 +221,7 @@ def test_questions_offer_an_overlay_for_a_new_cluster(directory: Path) -> None:
         server = created.start()[1]
         cluster = ("yes", server.address, "no", "first", "no")
         overlay = ("", "", "10.5.0.1", "10.5.0.1/24", "")
-        assert "with its prefix length" in _answer(server, *cluster, "no", "no", *overlay, "yes", "no")
+        assert "with its prefix length" in _answer(server, *cluster, "no", "no", *overlay, "yes", "no", "no")
         network = server.get("/1.0/networks/overlay0")
         assert (network["type"], network["config"]["ipv4.address"]) == ("overlay", "10.5.0.1/24")
         assert server.get("/1.0/profiles/default")["devices"]["eth0"]["network"] == "overlay0"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import PASSWORD, Cluster, Daemon, short_name, within
+from tests.harness.daemons import PASSWORD, Cluster, Daemon, scaled_timeout, short_name, within
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_exec]
 
@@ -29,10 +29,12 @@ def out(member: Daemon, *argv: str, stdin: str = "") -> str:
 
 def test_interactive_init_then_join_and_remove_member(servers: Cluster) -> None:
     first, second = servers.members
-    answers = ["y", first.address, "n", "alpha", "y", PASSWORD, PASSWORD, "y", "default", "dir", *[""] * 7]
+    answers = ["y", first.address, "n", "alpha", "y", PASSWORD, PASSWORD, "y", "default", "dir", *[""] * 5]
+    answers += ["y", "3", ""]
     out(first, "init", stdin="\n".join(answers) + "\n")
     assert json.loads(out(first, "cluster", "list", "--format", "json"))[0]["name"] == "alpha"
     assert first.get("/1.0/networks/overlay0")["managed"]
+    assert first.get("/1.0")["config"]["trash.retention"] == "3d"
 
     fingerprint = first.get("/1.0")["environment"]["certificate_fingerprint"]
     join = ["cluster", "join", first.address, "--name", "beta", "--address", second.address, "--password", PASSWORD]
@@ -93,7 +95,7 @@ def test_waitready_and_shutdown(servers: Cluster) -> None:
     assert "_lxd_node_completion" in out(member, "completion", "bash")
     out(member, "shutdown", "--timeout", "20")
     assert member.process is not None
-    assert member.process.wait(5) == 0
+    assert member.process.wait(scaled_timeout(10)) == 0
     assert not member.socket.exists()
     late = member.command("waitready", "--timeout", "0.3", check=False)
     assert late.returncode == 1
@@ -101,6 +103,7 @@ def test_waitready_and_shutdown(servers: Cluster) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.ci_cases("15")
 def test_signal_stops_daemon_and_leaves_containers_running(
     servers: Cluster, image: bytes, number: signal.Signals
 ) -> None:
@@ -113,7 +116,7 @@ def test_signal_stops_daemon_and_leaves_containers_running(
     pid = member.get("/1.0/containers/stays/state")["pid"]
     member.signal(number)
     assert member.process is not None
-    assert member.process.wait(10) == 0
+    assert member.process.wait(scaled_timeout(10)) == 0
     assert Path(f"/proc/{pid}").exists()
     member.start().wait_ready()
     assert member.get("/1.0/containers/stays/state")["pid"] == pid

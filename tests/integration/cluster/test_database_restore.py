@@ -68,6 +68,7 @@ def test_volume_pending_in_backup_keeps_its_data(two: Cluster) -> None:
     assert two[1].get(f"{_VOLUMES}/work")
 
 
+@pytest.mark.release
 def test_snapshot_pending_in_backup_keeps_its_data(two: Cluster) -> None:
     two[1].post(_CONTAINERS, _EMPTY)
     _write(two[1], "default/containers/work/rootfs")
@@ -77,6 +78,7 @@ def test_snapshot_pending_in_backup_keeps_its_data(two: Cluster) -> None:
     assert two[1].get(f"{_CONTAINERS}/work/snapshots/first")
 
 
+@pytest.mark.release
 def test_volume_snapshot_pending_in_backup_keeps_its_data(two: Cluster) -> None:
     two[1].post(_VOLUMES, {"name": "work"})
     _write(two[1], "default/custom/default_work")
@@ -95,6 +97,7 @@ def test_container_recreated_after_backed_up_delete_keeps_data(two: Cluster) -> 
     assert two[1].get(f"{_CONTAINERS}/work")
 
 
+@pytest.mark.release
 def test_pool_recreated_after_backed_up_delete_keeps_data(two: Cluster) -> None:
     pool = {"name": "other", "driver": "dir"}
     two[1].post(_POOLS, pool)
@@ -114,6 +117,7 @@ def test_container_moving_in_backup_is_not_left_busy(two: Cluster) -> None:
     two[1].delete(f"{_CONTAINERS}/work")
 
 
+@pytest.mark.release
 def test_container_whose_move_was_undone_since_backup_is_not_left_busy(two: Cluster) -> None:
     two[1].post(_POOLS, {"name": "other", "driver": "dir"})
     two[1].post(_CONTAINERS, _EMPTY)

@@ -115,6 +115,7 @@ def test_container_that_cannot_start_elsewhere_keeps_running(cluster: Cluster, m
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", ["source", "target"])
+@pytest.mark.ci_cases("source")
 def test_evacuation_is_finished_after_a_daemon_was_killed(cluster: Cluster, members: Members, victim: str) -> None:
     """The daemon dies while the guest shuts down, and the guest finishes that under the next daemon."""
     config = MIGRATE | {"boot.autostart": "false", "boot.host_shutdown_timeout": "300"}
@@ -179,7 +180,7 @@ def test_processes_move_if_they_can_be_checkpointed(members: Members) -> None:
     assert members.run("c", "cat /root/all").split().count("1") == 1, "the counter was restarted"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_running_container_on_btrfs_keeps_sharing_data_with_snapshots(cluster: Cluster, members: Members) -> None:
     for member in cluster.members:
         members.api.lxc("storage", "create", "cow", "btrfs", "size=1GiB", "--target", member.name)

@@ -12,6 +12,7 @@ import pytest
 from tests.harness import failover, snapshot_history
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.failover import PATIENT, forget_orphans, shorten_lease
+from tests.harness.receivers import receivers
 from tests.harness.servers import PREFIX
 
 NAME = f"web{os.getpid()}"
@@ -59,6 +60,23 @@ def replicate(api: Daemon) -> None:
 
 def warnings(api: Daemon) -> str:
     return json.dumps([item for item in api.get("/1.0/warnings?recursion=1") if item["status"] == "new"])
+
+
+@pytest.mark.release
+def test_failover_is_notified_once(cluster: Cluster, web: Daemon, tmp_path: Path) -> None:
+    with receivers(tmp_path / "receivers", cluster.switch.up(4)[3]) as remote:
+        config = {"webhook.url": remote.url("ops"), "interval": "0", "severity": "high"}
+        web.post("/1.0/notification-channels", {"name": "ops", "type": "webhook", "config": config})
+        shorten_lease(web, cluster[1])
+        failover.power_off(cluster[1])
+        try:
+            [item] = remote.wait("ops", "Container has failed over")
+        finally:
+            failover.set_threshold(web, PATIENT)
+            cluster[1].start().wait_ready()
+            web.delete("/1.0/notification-channels/ops")
+    assert (item["status"], item["location"], item["entity_url"]) == ("event", "m2", URL)
+    forget_orphans(cluster[1])
 
 
 def test_unchanged_snapshots_are_replicated_once(cluster: Cluster, web: Daemon) -> None:
@@ -208,7 +226,7 @@ def check_unusable_standby(api: Daemon) -> None:
     wait_for(status="Protected", standby="m2")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_offline_standby_is_reported(cluster: Cluster, web: Daemon) -> None:
     owner = cluster[1]
     failover.wait_for_voters(cluster)

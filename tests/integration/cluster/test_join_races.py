@@ -58,6 +58,7 @@ def _fail_to_join(two: Cluster) -> None:
     assert not two[2].get("/1.0/cluster")["enabled"]
 
 
+@pytest.mark.release
 def test_join_with_late_final_commit_is_not_rolled_back(two: Cluster) -> None:
     first, joiner = two.members
     slow = Path(f"{first.directory}.slow")
@@ -80,6 +81,7 @@ def test_failed_join_keeps_existing_pool_data(two: Cluster) -> None:
     assert data.read_text() == "precious"
 
 
+@pytest.mark.release
 def test_failed_join_keeps_existing_pool(two: Cluster) -> None:
     two[2].post("/1.0/storage-pools", POOL)
     _fail_to_join(two)
@@ -103,6 +105,7 @@ def test_sigterm_during_database_exchange_keeps_own_database(two: Cluster) -> No
     assert "/1.0/profiles/mine" in joiner.get("/1.0/profiles")
 
 
+@pytest.mark.release
 def test_failed_sync_of_database_exchange_keeps_own_database(two: Cluster) -> None:
     joiner = two[2]
     joiner.post("/1.0/profiles", {"name": "mine"})
@@ -131,6 +134,7 @@ def test_server_with_custom_volume_cannot_join(two: Cluster) -> None:
         two[2].put("/1.0/cluster", two.join_request(two[2]))
 
 
+@pytest.mark.release
 def test_removal_with_late_first_commit_is_rolled_back(two: Cluster) -> None:
     """Regression: the member must not stay in the leaving phase, where it never votes."""
     first, second = two.members
@@ -174,6 +178,7 @@ def _fail_to_bootstrap(two: Cluster, word: str, error: str) -> None:
         two[2].put("/1.0/cluster", {"enabled": True, "server_name": "own"})
 
 
+@pytest.mark.release
 def test_join_during_in_doubt_bootstrap_is_rejected(two: Cluster) -> None:
     _fail_to_bootstrap(two, "slow", "outcome unknown")
     with ThreadPoolExecutor() as threads:
@@ -186,6 +191,7 @@ def test_join_during_in_doubt_bootstrap_is_rejected(two: Cluster) -> None:
 
 
 @pytest.mark.parametrize(("word", "error"), [("slow", "outcome unknown"), ("key-fails", "the host refuses")])
+@pytest.mark.ci_cases("key-fails-the host refuses")
 def test_joiner_never_receives_first_member_key(two: Cluster, word: str, error: str) -> None:
     """After an interrupted bootstrap, a shared key would let a removed member impersonate the first."""
     joiner, first = two.members
@@ -199,6 +205,7 @@ def test_joiner_never_receives_first_member_key(two: Cluster, word: str, error: 
     assert (joiner.directory / "cluster.key").read_text() != (first.directory / "server.key").read_text()
 
 
+@pytest.mark.release
 def test_hung_member_does_not_block_its_removal(two: Cluster) -> None:
     """Regression: an unbounded wait for the member would hold the lock that all removals need."""
     two.join(two[2])

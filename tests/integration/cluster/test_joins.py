@@ -42,6 +42,7 @@ def eleven(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     yield from founded(directory / short_name(tmp_path), 11)
 
 
+@pytest.mark.release
 def test_ten_servers_join_concurrently(eleven: Cluster) -> None:
     join_at_once(eleven, eleven.members[1:])
     everybody = {member.name for member in eleven.members}
@@ -52,6 +53,7 @@ def test_ten_servers_join_concurrently(eleven: Cluster) -> None:
 
 
 @pytest.mark.parametrize("delay", [0.02, 0.1, 0.2, 0.3, 0.45])
+@pytest.mark.ci_cases("0.3")
 def test_joiner_crash_leaves_clean_server_or_member(two: Cluster, delay: float) -> None:
     joiner = two[2]
     wanted = two.join_request(joiner)
@@ -78,6 +80,7 @@ def test_member_removes_itself(two: Cluster) -> None:
     within(10, "the removed member is standalone", lambda: not leaving.get("/1.0/cluster")["enabled"])
 
 
+@pytest.mark.release
 def test_member_votes_again_after_failed_removal(directory: Path, tmp_path: Path) -> None:
     created = Cluster(directory / short_name(tmp_path), 3, f"lxdj{os.getpid() % 1000}", "10.100.0")
     try:
@@ -99,6 +102,7 @@ def test_member_votes_again_after_failed_removal(directory: Path, tmp_path: Path
 
 
 @pytest.mark.parametrize("delay", [0.05, 0.15, 0.3])
+@pytest.mark.ci_cases("0.15")
 def test_join_survives_leader_crash(two: Cluster, delay: float) -> None:
     leader, joiner = two[1], two[2]
     wanted = two.join_request(joiner)

@@ -67,6 +67,7 @@ def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
         created.stop()
 
 
+@pytest.mark.release
 def test_removal_is_rolled_back_when_remover_crashes(three: Cluster) -> None:
     """Otherwise the leaving member would never vote again, and one more failure would lose quorum."""
     source = "node/cluster/remove_member.py"
@@ -88,6 +89,7 @@ def test_removal_is_rolled_back_when_remover_crashes(three: Cluster) -> None:
     within(20, "all three members are voters", is_as_before)
 
 
+@pytest.mark.release
 def test_removal_right_after_voter_failure_keeps_quorum(three: Cluster) -> None:
     three[3].terminate()
     three[2].delete("/1.0/cluster/members/m1?force=1")
@@ -154,6 +156,7 @@ def test_leaving_member_keeps_orphaned_volumes(three: Cluster) -> None:
     assert lost.is_dir()
 
 
+@pytest.mark.release
 def test_leaving_member_keeps_unfinished_move_from_lost_member(three: Cluster) -> None:
     """Its copy is the only one."""
     source = "node/instances/moves/target.py"
@@ -218,6 +221,7 @@ def test_malformed_hello_from_removed_member_is_harmless(three: Cluster) -> None
 
 
 @pytest.mark.parametrize("lie", ["a store", "a removal", "no text", "no store"])
+@pytest.mark.ci_cases("a store")
 def test_resync_does_not_trust_member_removed_meanwhile(three: Cluster, lie: str) -> None:
     gone, honest, away = three.members
     away.terminate()
@@ -341,6 +345,7 @@ def test_removed_member_records_are_deleted_without_remover(three: Cluster) -> N
 
 
 @pytest.mark.timeout(600)  # Each of its 500 snapshots waits for the disk.
+@pytest.mark.release
 def test_restarted_leader_finishes_removal_and_frees_maas_addresses(three: Cluster) -> None:
     """Regression: the cleanup may run while the daemon is still mounting its pools."""
     three[1].patch("/1.0", {"config": {"cluster.max_voters": "1"}})
@@ -359,6 +364,7 @@ def test_restarted_leader_finishes_removal_and_frees_maas_addresses(three: Clust
         within(10, "the MAAS device is deleted", lambda: known.devices == {})
 
 
+@pytest.mark.release
 def test_removal_during_daemon_startup_frees_maas_addresses(three: Cluster) -> None:
     """Regression: the removal must succeed and reach MAAS even before startup has finished."""
     remover, removed = three[1], three[3]
@@ -393,6 +399,7 @@ stream.recv(65536)
 
 
 @pytest.mark.parametrize("said", [b'[{"epoch": 999}]', b'[{"epoch": null}]', b"[{}, {}]"])
+@pytest.mark.ci_cases('[{"epoch": 999}]')
 def test_hello_delayed_past_removal_is_harmless(three: Cluster, said: bytes) -> None:
     """`said` contains the changes to the hello, followed by further messages."""
     three[3].terminate()

@@ -109,6 +109,7 @@ def test_former_sole_voter_rejects_writes_after_recovery(directory: Path, tmp_pa
         created.stop()
 
 
+@pytest.mark.release
 def test_data_of_unfinished_move_from_lost_member_is_kept(directory: Path, tmp_path: Path) -> None:
     """A failing server dies while it is being evacuated, so the received copy is the only one."""
     created = Cluster(directory / short_name(tmp_path), 2, f"lxdm{os.getpid() % 1000}", "10.96.1")
@@ -151,6 +152,7 @@ def _halted(five: Cluster) -> tuple[Daemon, Daemon]:
     return stopped, asked
 
 
+@pytest.mark.release
 def test_recovery_aborts_when_quorum_returns(five: Cluster) -> None:
     """During an election the cluster looks lost, and a new epoch would cause a split brain."""
     stopped, asked = _halted(five)
@@ -165,6 +167,7 @@ def test_recovery_aborts_when_quorum_returns(five: Cluster) -> None:
     assert "together" in profiles(stopped)
 
 
+@pytest.mark.release
 def test_at_most_one_concurrent_recovery_succeeds(five: Cluster) -> None:
     """Both survivors have the same log."""
     info = within(15, "there are three voters", lambda: _with_three_voters(five))
@@ -202,6 +205,7 @@ def readers(five: Cluster) -> Iterator[Callable[[Daemon], AbstractContextManager
     signal.signal(signal.SIGIO, before)
 
 
+@pytest.mark.release
 def test_commit_during_recovery_rewrite_is_not_lost(
     five: Cluster, readers: Callable[[Daemon], AbstractContextManager[Callable[[], bool]]]
 ) -> None:
@@ -219,6 +223,7 @@ def test_commit_during_recovery_rewrite_is_not_lost(
     stopped.post("/1.0/profiles", {"name": "later"})
 
 
+@pytest.mark.release
 def test_survivor_unaware_of_newer_member_does_not_block_recovery(directory: Path, tmp_path: Path) -> None:
     """It was offline when the newer member joined, so its log is shorter."""
     created = Cluster(directory / short_name(tmp_path), 4, f"lxdn{os.getpid() % 1000}", "10.97.0")
@@ -284,6 +289,7 @@ def test_restore_keeps_data_created_after_backup(alone: Daemon, tmp_path: Path) 
     assert profiles(alone) == {"default", "later"}
 
 
+@pytest.mark.release
 def test_concurrent_restores_are_serialized(alone: Daemon) -> None:
     """All restores stage their new database at the same path."""
     _status, _headers, backup = alone.request("GET", "/internal/cluster/backup")

@@ -1,12 +1,9 @@
 """Back up a cluster with the manual's script, and restore it on empty hosts and on former members."""
 
 import json
-import os
 import re
 import shutil
 import socket
-import subprocess
-import textwrap
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,14 +12,14 @@ import pytest
 
 from lxdnode.drivers.fence.control import Fence
 from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
-from tests.harness.daemons import LXD_NODE, Cluster, Daemon, scaled_timeout, short_name, within
+from tests.harness.daemons import Cluster, Daemon, scaled_timeout, short_name, within
 from tests.harness.debian import debian
 from tests.harness.failover import set_threshold, wait_for_voters, wait_protected
-from tests.harness.servers import BRIDGE, PREFIX, PROFILE, host_of
+from tests.harness.manual import code_blocks, shell
+from tests.harness.servers import BRIDGE, PREFIX, PROFILE
 
 pytestmark = pytest.mark.slow
 
-MANUAL = Path(__file__).parents[3] / "doc"
 BTRFS = {"name": "default", "driver": "btrfs"}
 
 
@@ -46,27 +43,6 @@ def form(hosts: Cluster, size: int) -> None:
     hosts[1].start().wait_ready().bootstrap(storage_pools=[BTRFS], networks=[BRIDGE], profiles=[PROFILE])
     for member in hosts.members[1:size]:
         hosts.join(member.start().wait_ready())
-
-
-def code_blocks(page: str, heading: str) -> list[str]:
-    section = (MANUAL / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return [textwrap.dedent(block) for block in re.findall(r"```(?:ba)?sh\n(.*?) *```", section, re.DOTALL)]
-
-
-def shell(member: Daemon, cwd: Path, script: str, *, stdin: str = "", status: int = 0) -> str:
-    """Run a script on a member's host, check its exit status, and return its output."""
-    done = subprocess.run(
-        [*host_of(member).enter, "bash", "-ec", script],
-        env=member.environment | {"PATH": f"{LXD_NODE.parent}:{os.environ['PATH']}"},
-        cwd=cwd,
-        input=stdin,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        timeout=scaled_timeout(180),
-    )
-    assert done.returncode == status, done.stdout
-    return done.stdout
 
 
 def back_up(member: Daemon, cwd: Path, status: int = 0) -> Path:
@@ -128,6 +104,7 @@ lxc exec db --project shop -- sh -ec '
 """
 
 
+@pytest.mark.release
 def test_manual_restores_cluster_on_empty_host(hosts: Cluster, tmp_path: Path) -> None:
     form(hosts, 3)
     old = hosts[2]
@@ -231,6 +208,7 @@ def test_restore_reports_what_new_host_cannot_set_up(hosts: Cluster, tmp_path: P
 
 
 @pytest.mark.parametrize("loses_database", [False, True])
+@pytest.mark.ci_cases("True")
 def test_restore_on_former_member_lists_what_host_has(hosts: Cluster, tmp_path: Path, loses_database: bool) -> None:
     form(hosts, 2)
     member = hosts[2]
@@ -269,6 +247,7 @@ def test_restore_on_former_member_lists_what_host_has(hosts: Cluster, tmp_path: 
     shell(member, tmp_path, "lxc exec started true; lxc start stopped; lxc delete --force started stopped")
 
 
+@pytest.mark.release
 def test_restore_on_standby_keeps_newest_replica(hosts: Cluster, tmp_path: Path) -> None:
     form(hosts, 3)
     wait_for_voters(hosts)

@@ -35,6 +35,7 @@ def test_pool_that_fails_late_is_not_reported_as_created(directory: Path) -> Non
         server.stop()
 
 
+@pytest.mark.release
 def test_pool_rolled_back_during_partition_is_not_reported_as_created(directory: Path) -> None:
     cluster = Cluster(directory / "cut", 3, PREFIX + "d")
     _fail_late(directory, *cluster.members)
@@ -98,6 +99,7 @@ def test_retried_update_does_not_undo_later_update(server: Daemon) -> None:
     assert result == ["later", "later"]
 
 
+@pytest.mark.release
 def test_unfinished_update_is_reported_as_begun(directory: Path) -> None:
     """Regression: the error must not claim that nothing changed, nor suggest a retry that applies it twice."""
     cluster, path = Cluster(directory / "end", 3, PREFIX + "e"), "/1.0/networks/lxdbr0"

@@ -39,6 +39,7 @@ def let_lead(four: Cluster, new: Daemon) -> None:
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["new", "again"])
+@pytest.mark.release
 def test_member_follows_leader_that_joined_while_it_was_offline(four: Cluster, again: bool) -> None:
     """With `again`, the member knows the leader's key as that of a removed member."""
     first, away, new = four[1], four[3], four[4]
@@ -54,6 +55,7 @@ def test_member_follows_leader_that_joined_while_it_was_offline(four: Cluster, a
     within(20, "the member catches up", lambda: "/1.0/profiles/meanwhile" in away.get("/1.0/profiles"))
 
 
+@pytest.mark.release
 def test_member_follows_unknown_leader_after_peers_changed_address(four: Cluster) -> None:
     first, away, new = four[1], four[3], four[4]
     within(15, "there are three voters", lambda: len(voters(first)) == 3)
@@ -65,6 +67,7 @@ def test_member_follows_unknown_leader_after_peers_changed_address(four: Cluster
     within(20, "the member catches up", lambda: "/1.0/profiles/meanwhile" in away.get("/1.0/profiles"))
 
 
+@pytest.mark.release
 def test_member_survives_snapshot_from_unknown_leader(four: Cluster) -> None:
     """For several seconds its leader is not in its member list."""
     first, away, new = four[1], four[3], four[4]

@@ -105,6 +105,7 @@ def running_pids(member: Daemon) -> dict[str, int]:
     return {one["name"]: (one["state"] or {}).get("pid", 0) for one in member.get("/1.0/instances?recursion=2")}
 
 
+@pytest.mark.release
 def test_data_and_snapshots_move_between_old_and_upgraded_members(old_cluster: Cluster, image: bytes) -> None:
     first = old_cluster[1]
 

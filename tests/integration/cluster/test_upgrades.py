@@ -180,6 +180,7 @@ def finish(writers: dict[str, Writer]) -> None:
         writer.join(60)
 
 
+@pytest.mark.release
 def test_rolling_upgrade_and_downgrade_under_load(
     old_three: Cluster, writers: dict[str, Writer], released: Path
 ) -> None:
@@ -204,6 +205,7 @@ def test_rolling_upgrade_and_downgrade_under_load(
         assert created - profiles(member) == set(), "acknowledged writes were lost"
 
 
+@pytest.mark.release
 def test_upgraded_member_resyncs_from_older_members(old_three: Cluster) -> None:
     """The upgrade's restart reveals old corruption of the database."""
     follower = next(one for one in old_three.members[1:] if one is not old_three.leader())
@@ -218,6 +220,7 @@ def test_upgraded_member_resyncs_from_older_members(old_three: Cluster) -> None:
     within(10, "the follower is a voter again", lambda: shown(old_three[1])[follower.name]["role"] != "spare")
 
 
+@pytest.mark.release
 def test_last_release_joins_through_upgraded_member(directory: Path, released: Path) -> None:
     """The second member is not upgraded, which keeps the cluster at the schema version of that release."""
     created = Cluster(directory / "j", 3, f"lxdw{os.getpid() % 1000}", "10.101.1")
@@ -239,6 +242,8 @@ def test_new_feature_is_refused_until_all_members_are_upgraded(mixed: Cluster) -
     project = {"name": "blue", "config": {"limits.logs": "1MB"}}
     with pytest.raises(ApiError, match="cannot be used until all cluster members are upgraded: upgrade m2, m3"):
         mixed[1].post("/1.0/projects", project)
+    with pytest.raises(ApiError, match="Retention periods .* cannot be used until"):
+        mixed[1].patch("/1.0", {"config": {"trash.retention": "1d"}})
     for member in mixed.members:
         change_to(ROOT, member)
     mixed[3].post("/1.0/projects", project)

@@ -18,6 +18,7 @@ def last_line(member: Daemon) -> str:
     return member.command("cluster", "list").stdout.decode().splitlines()[-1]
 
 
+@pytest.mark.release
 def test_offline_member_is_promoted_to_avoid_single_voter(cluster: Cluster) -> None:
     """Regression: with a single voter, the cluster cannot survive that voter's failure."""
     first, second, third = cluster.members

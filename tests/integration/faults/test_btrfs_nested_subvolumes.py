@@ -20,6 +20,7 @@ REQUESTS = {
 
 
 @pytest.mark.parametrize("work", REQUESTS)
+@pytest.mark.ci_cases("copy")
 def test_crash_during_copy_leaks_no_subvolumes(server: Daemon, fingerprint: str, work: str) -> None:
     def top() -> Path:
         return server.mounted / "storage-pools/fast"

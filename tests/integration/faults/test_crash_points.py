@@ -43,3 +43,12 @@ def test_running_container_and_its_volume_survive_a_crash_in_a_move() -> None:
     report = sweep_crash_points(fixture, first=30, step=97, tries=1, folders=files)
     assert list(report.failed.values()) == []
     assert len(report.reached) >= 5, f"crash points not reached: {report.missed}"
+
+
+@pytest.mark.timeout(900)
+def test_trash_loses_nothing_in_a_crash() -> None:
+    works = [name for name in containers.SCENARIOS if name.endswith(("the trash", "purge"))]
+    files = ["node/storage/trash_volumes.py", "node/instances/undelete.py"]
+    report = sweep_crash_points(partial(containers.open_fixture, works), first=5, step=47, tries=1, folders=files)
+    assert list(report.failed.values()) == []
+    assert len(report.reached) >= 4, f"crash points not reached: {report.missed}"

@@ -214,6 +214,7 @@ def test_leader_with_a_full_disk_keeps_its_container_or_gives_it_up_with_all_row
         assert not service.missing_on("m2")
 
 
+@pytest.mark.release
 def test_member_that_cannot_get_a_lease_still_serves_its_rows(cluster: Cluster, service: Service) -> None:
     failover.shorten_lease(service.api, cluster[1])
     with full_disk(cluster[1]):
@@ -289,6 +290,7 @@ def test_container_runs_again_if_its_daemon_dies_during_a_handover(cluster: Clus
     assert not service.missing_on("m1")
 
 
+@pytest.mark.release
 def test_terminated_daemon_is_fenced_and_awaited(cluster: Cluster, service: Service) -> None:
     configure(service.api, restart_grace=failover.THRESHOLD + 1)
     failover.shorten_lease(service.api, cluster[1])
@@ -325,6 +327,7 @@ def test_forced_failover_waits_for_the_fence_and_reports_the_loss(cluster: Clust
     assert missing <= set(map(int, kept.read_bytes().split()))
 
 
+@pytest.mark.release
 def test_host_that_boots_late_after_a_power_cut_is_awaited(cluster: Cluster, service: Service) -> None:
     configure(service.api, boot_grace=600)
     failover.shorten_lease(service.api, cluster[1])
@@ -366,6 +369,7 @@ def test_container_leaves_a_read_only_pool_with_all_rows(cluster: Cluster, servi
         api.lxc("delete", "--force", "other")
 
 
+@pytest.mark.release
 def test_container_fails_over_after_a_failed_evacuation(cluster: Cluster, service: Service) -> None:
     """Its standby is out of service at first, so that it is still on the failed pool when the host is switched off."""
     api = service.api
@@ -386,6 +390,7 @@ def test_container_fails_over_after_a_failed_evacuation(cluster: Cluster, servic
     cluster[1].start().wait_ready().post("/1.0/cluster/members/m1/state", {"action": "restore"})
 
 
+@pytest.mark.release
 def test_container_that_does_not_start_after_a_takeover_moves_on(cluster: Cluster, service: Service) -> None:
     api = service.api
     api.lxc("launch", "bb", "squatter", "--target", "m2")
@@ -397,6 +402,7 @@ def test_container_that_does_not_start_after_a_takeover_moves_on(cluster: Cluste
     api.lxc("delete", "--force", "squatter")
 
 
+@pytest.mark.release
 def test_removed_member_does_not_start_what_has_failed_over(cluster: Cluster, service: Service) -> None:
     """This test comes last, because it removes a member."""
     api = service.api

@@ -31,6 +31,7 @@ def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
         created.stop()
 
 
+@pytest.mark.release
 def test_in_doubt_delete_spares_new_pool_with_same_name(three: Cluster) -> None:
     member = Scene(three, "").member
     number, other = three.members.index(member) + 1, next(one for one in three.members if one is not member)
@@ -52,6 +53,7 @@ def test_in_doubt_delete_spares_new_pool_with_same_name(three: Cluster) -> None:
     assert f"{_POOLS}/other" in other.get(_POOLS)
 
 
+@pytest.mark.release
 def test_leaving_member_keeps_volume_with_in_doubt_move(three: Cluster) -> None:
     """The member's own log contains the transaction that drops the original volume."""
     scene = Scene(three, "")

@@ -114,7 +114,8 @@ def test_stale_database_does_not_delete_image(three: Cluster, image: bytes) -> N
         within(20, "the daemon starts without quorum", lambda: "cannot record the daemon start" in leader.output())
         others[0].start()
         within(20, "crash recovery has begun", flag.read_text)
-    others[1].start()
+    others[1].start().wait_ready()
+    others[0].wait_ready()
     assert leader.wait_ready().get("/1.0/images") == [f"/1.0/images/{fingerprint}"]
     assert list(leader.directory.glob(f"images/{fingerprint}*"))
 
@@ -152,6 +153,7 @@ def test_stale_delete_spares_recreated_volume(three: Cluster) -> None:
     assert list(member.mounted.glob("storage-pools/default/custom/*v/mark"))
 
 
+@pytest.mark.release
 def test_stale_delete_spares_recreated_pool(three: Cluster) -> None:
     member, pools = follower(three), "/1.0/storage-pools"
 
@@ -173,12 +175,14 @@ def reupload(member: Daemon, image: bytes) -> str:
     return path
 
 
+@pytest.mark.release
 def test_stale_delete_spares_reuploaded_image(three: Cluster, image: bytes) -> None:
     path = reupload(member := follower(three), image)
     start_alone_in_a_deletion(three, member, path, lambda: member.post("/1.0/images", image))
     assert member.request("GET", f"{path}/export")[2] == image
 
 
+@pytest.mark.release
 def test_earlier_delete_spares_files_of_in_doubt_upload(three: Cluster, image: bytes) -> None:
     path = reupload(leader := three.leader(), image)
     others = [member for member in three.members if member is not leader]

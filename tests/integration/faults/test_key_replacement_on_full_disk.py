@@ -32,6 +32,7 @@ def small(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
 
 
 @pytest.mark.parametrize("pages", [0, 1, 2, 3])
+@pytest.mark.ci_cases("1")
 def test_member_keeps_running_if_new_key_does_not_fit(small: Daemon, pages: int) -> None:
     """Regression: the failed replacement must not crash the daemon at every start."""
     (small.directory / "reserve").unlink()

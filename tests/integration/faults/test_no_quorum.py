@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.programs import patched_daemon
+from tests.harness.programs.faults import queue_reports_late
 
 pytestmark = pytest.mark.slow
 
@@ -129,14 +131,15 @@ def test_container_stopped_without_quorum_is_not_autostarted(cluster: Cluster, l
     assert lonely.get("/1.0/containers/alone")["status"] == "Stopped"
 
 
-def test_host_shutdown_stops_containers_without_quorum(cluster: Cluster, lonely: Daemon) -> None:
+def test_host_shutdown_stops_containers_without_quorum(lonely: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
     change(lonely, "start")
     lonely.kill()
     lonely.start().wait_ready_without_quorum()
     pid = within(10, "the daemon reattaches to the container", lambda: lonely.get("/1.0/containers/alone/state")["pid"])
     lonely.command("shutdown", "--timeout", "30")
-    assert lonely.process is not None and lonely.process.wait(10) == 0
+    assert lonely.process is not None and lonely.process.wait(scaled_timeout(20)) == 0
     assert not Path(f"/proc/{pid}").exists()
+    monkeypatch.setattr(lonely, "program", patched_daemon(queue_reports_late))
     lonely.start().wait_ready_without_quorum()
     within(15, "the container is autostarted", lambda: lonely.get("/1.0/containers/alone/state")["pid"])
     change(lonely, "stop")

@@ -103,6 +103,7 @@ _KINDS = {"container": "create container", "volume": "create volume", "snapshot"
 
 
 @pytest.mark.parametrize("kind", _KINDS)
+@pytest.mark.ci_cases("container", "backup")
 def test_create_with_late_reservation_completes(scene: Scene, kind: str) -> None:
     url, body = _kind(scene, kind, "reserved")
     scene.late(partial(scene.member.post, f"{url}?target={scene.member.name}", body))
@@ -116,6 +117,7 @@ def test_create_with_late_reservation_completes(scene: Scene, kind: str) -> None
 
 
 @pytest.mark.parametrize("kind", _KINDS)
+@pytest.mark.ci_cases("volume", "snapshot")
 def test_unconfirmed_create_releases_name(scene: Scene, kind: str) -> None:
     url, body = _kind(scene, kind, "unconfirmed")
     create = partial(scene.member.post, f"{url}?target={scene.member.name}", body)
@@ -125,6 +127,7 @@ def test_unconfirmed_create_releases_name(scene: Scene, kind: str) -> None:
 
 @pytest.mark.parametrize("kind", _KINDS)
 @pytest.mark.parametrize("fault", ["late", "cut-off"])
+@pytest.mark.ci_cases("late-container", "cut-off-volume")
 def test_delete_releases_name_despite_quorum_fault(scene: Scene, kind: str, fault: str) -> None:
     url, body = _kind(scene, kind, fault)
     create = partial(scene.member.post, f"{url}?target={scene.member.name}", body)

@@ -55,6 +55,7 @@ def recover_in_a_deletion(three: Cluster, member: Daemon, path: str, make_again:
 
 
 @pytest.mark.parametrize("three", ["v"], indirect=True)
+@pytest.mark.release
 def test_recovery_does_not_finish_delete_on_recreated_volume(three: Cluster) -> None:
     make_volume(member := follower(three))
     recover_in_a_deletion(three, member, f"{CUSTOM}/custom/v", lambda: make_volume(member))
@@ -63,6 +64,7 @@ def test_recovery_does_not_finish_delete_on_recreated_volume(three: Cluster) -> 
 
 
 @pytest.mark.parametrize("three", ["s"], indirect=True)
+@pytest.mark.release
 def test_recovery_does_not_finish_delete_on_recreated_snapshot(three: Cluster) -> None:
     make(member := follower(three), "c")
     recover_in_a_deletion(three, member, f"{URL}/snapshots/s", lambda: member.post(f"{URL}/snapshots", {"name": "s"}))
@@ -70,6 +72,7 @@ def test_recovery_does_not_finish_delete_on_recreated_snapshot(three: Cluster) -
 
 
 @pytest.mark.parametrize("three", ["n"], indirect=True)
+@pytest.mark.release
 def test_intent_record_revived_by_power_loss_deletes_no_container(three: Cluster) -> None:
     make(member := follower(three), "c")
     with unpersisted(three, member):
@@ -80,6 +83,7 @@ def test_intent_record_revived_by_power_loss_deletes_no_container(three: Cluster
 
 
 @pytest.mark.parametrize("three", ["u"], indirect=True)
+@pytest.mark.release
 def test_volume_owned_by_non_root_user_keeps_ownership(three: Cluster, image: bytes) -> None:
     (member := follower(three)).post("/1.0/images", image)
     make_volume(member)
@@ -113,6 +117,7 @@ def test_stale_default_profile_grants_no_privileges(three: Cluster, image: bytes
 
 
 @pytest.mark.parametrize("three", ["b"], indirect=True)
+@pytest.mark.release
 def test_restore_from_database_backup_keeps_its_containers(three: Cluster, tmp_path: Path) -> None:
     make(member := follower(three), "c")
     member.command("cluster", "backup", str(tmp_path / "backup"))

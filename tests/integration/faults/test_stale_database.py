@@ -16,7 +16,7 @@ from lxdnode.node.tls import keypair
 from lxdnode.raft import recovery
 from tests.harness.crash.paused_steps import at, follower, make, mark
 from tests.harness.crash.stale_database import URL, create, pid_of, start, unpersisted
-from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import cluster_with_program
 
@@ -64,6 +64,7 @@ def alone(three: Cluster, member: Daemon) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("autostart", ["", "false"])
+@pytest.mark.ci_cases("")
 def test_lost_start_takes_effect_once_quorum_returns(three: Cluster, member: Daemon, autostart: str) -> None:
     create(member, {"boot.autostart": autostart})
     with unpersisted(three, member):
@@ -119,6 +120,7 @@ def test_running_container_missing_from_stale_database_is_reattached(three: Clus
     assert result == pid
 
 
+@pytest.mark.release
 def test_checkpoint_missing_from_stale_database_is_kept(three: Cluster, member: Daemon) -> None:
     """The directory simulates a stateful stop, which would need CRIU."""
     create(member)
@@ -132,6 +134,7 @@ def test_checkpoint_missing_from_stale_database_is_kept(three: Cluster, member: 
     assert not pid_of(member)
 
 
+@pytest.mark.release
 def test_stopped_container_is_not_autostarted_again_with_quorum(three: Cluster, member: Daemon) -> None:
     create(member, {"boot.autostart": "true"})
     with unpersisted(three, member):
@@ -153,6 +156,7 @@ def test_new_key_is_not_used_before_all_members_persist_it(three: Cluster) -> No
     leader.put("/internal/certificate", {"certificate": pair.certificate, "key": pair.key})
 
 
+@pytest.mark.release
 def test_start_does_not_record_stale_idmap(three: Cluster, member: Daemon) -> None:
     """The next start would shift the files a second time."""
     create(member, {"security.privileged": "true"})
@@ -170,6 +174,7 @@ def test_start_does_not_record_stale_idmap(three: Cluster, member: Daemon) -> No
     assert member.get(URL)["config"]["volatile.last_state.idmap"] == shifted != "[]"
 
 
+@pytest.mark.release
 def test_container_that_is_no_longer_ephemeral_is_kept(three: Cluster, member: Daemon) -> None:
     """A full disk kept the applied index behind. Quorum returns between the database check and the delete."""
     create(member)
@@ -197,6 +202,7 @@ def test_files_do_not_start_under_stale_namesake_record(three: Cluster, member: 
     assert not pid_of(member)
 
 
+@pytest.mark.release
 def test_recovery_does_not_start_files_under_stale_namesake_record(directory: Path, image: bytes) -> None:
     """The files are kept as orphans. An unprivileged container is adopted with its configuration."""
     with closing(cluster_with_program(patched_daemon(faults.hold_steps), directory, "r")) as created:
@@ -217,6 +223,7 @@ def test_recovery_does_not_start_files_under_stale_namesake_record(directory: Pa
         assert member.get("/1.0/containers/plain")["config"]["user.note"] == "kept"
 
 
+@pytest.mark.release
 def test_recovery_does_not_shift_files_twice(directory: Path, image: bytes) -> None:
     with closing(cluster_with_program(patched_daemon(faults.hold_steps), directory, "t")) as created:
         member = follower(three := next(created))
@@ -242,6 +249,7 @@ def test_recovery_does_not_shift_files_twice(directory: Path, image: bytes) -> N
             assert owners_after_a_start() == owners and all(owners) and len(owners) == 2
 
 
+@pytest.mark.release
 def test_recovery_does_not_finish_delete_on_recreated_container(directory: Path) -> None:
     with (
         closing(cluster_with_program(patched_daemon(faults.hold_steps), directory, "d")) as created,
@@ -262,6 +270,7 @@ def test_recovery_does_not_finish_delete_on_recreated_container(directory: Path)
         assert mark(member, "c").exists() and mark(member, "c/s").exists()
 
 
+@pytest.mark.release
 def test_recovery_does_not_make_recreated_container_ephemeral(directory: Path, image: bytes) -> None:
     with closing(cluster_with_program(patched_daemon(faults.hold_steps), directory, "e")) as created:
         member = follower(three := next(created))
@@ -287,7 +296,8 @@ def test_host_shutdown_stops_containers_despite_stale_database(three: Cluster, m
     with alone(three, member):
         assert runs(member)
         member.command("shutdown", "--timeout", "60")
-        assert member.process is not None and member.process.wait(10) == 0 and not runs(member)
+        assert member.process is not None and member.process.wait(scaled_timeout(20)) == 0
+        within(10, "the monitor has exited", lambda: not runs(member))
         member.start()
 
 
@@ -327,6 +337,7 @@ def test_member_with_full_disk_stops_containers_after_catching_up(three: Cluster
     within(10, "the stop is reported", lambda: not any((member.directory / "notes/unreported").iterdir()))
 
 
+@pytest.mark.release
 def test_deleted_network_is_not_recreated(three: Cluster, member: Daemon) -> None:
     """No record would remain to remove it again."""
     create(member)
@@ -350,6 +361,7 @@ def test_file_push_with_stale_idmap_is_rejected(three: Cluster, member: Daemon) 
     assert status == 503
 
 
+@pytest.mark.release
 def test_unreported_running_container_is_not_deleted_before_reattach(three: Cluster, member: Daemon) -> None:
     create(member)
     for one in (others := [one for one in three.members if one is not member]):

@@ -72,6 +72,7 @@ def test_stateful_start_applies_current_limits(counter: Counter) -> None:
 
 @requires_criu
 @pytest.mark.lab
+@pytest.mark.ci_cases("unprivileged")
 def test_a_restored_container_has_its_sysctls_and_can_reboot(counter: Counter) -> None:
     counter.api.patch(counter.url, {"config": {"linux.sysctl.net.core.somaxconn": "777"}})
     counter.change("stop", stateful=True)
@@ -88,6 +89,7 @@ def test_a_restored_container_has_its_sysctls_and_can_reboot(counter: Counter) -
 
 @requires_criu
 @pytest.mark.lab
+@pytest.mark.ci_cases("unprivileged")
 def test_stateful_snapshot_restore_resumes_processes(counter: Counter) -> None:
     counter.api.call("POST", f"{counter.url}/snapshots", {"name": "s", "stateful": True}, timeout=300)
     assert counter.api.get(f"{counter.url}/snapshots/s")["stateful"] is True
@@ -166,6 +168,7 @@ def test_container_keeps_running_after_failed_checkpoint(counter: Counter) -> No
 
 @requires_criu
 @pytest.mark.lab
+@pytest.mark.ci_cases("unprivileged")
 def test_mounts_made_inside_container_are_restored(counter: Counter) -> None:
     """Includes the host's /dev/null bound over a file, which CRIU cannot restore from a path in the container."""
     own = "touch /hidden && mkdir /part /kept && mount --bind /dev/null /hidden && mount --bind /root /part"

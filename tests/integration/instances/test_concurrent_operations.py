@@ -7,7 +7,6 @@ import itertools
 import json
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -28,7 +27,8 @@ from tests.harness.daemons import (
     within,
 )
 from tests.harness.epoll import stale_registrations
-from tests.harness.gated_daemon import BTRFS_SNAPSHOT, closed_gate
+from tests.harness.gated_daemon import BTRFS_SNAPSHOT, closed_gate, install_gate
+from tests.harness.programs import patched_daemon
 from tests.harness.servers import POOL, PREFIX, PROFILE, host_of
 
 pytestmark = pytest.mark.slow
@@ -44,7 +44,7 @@ def servers(directory: Path, image: bytes) -> Iterator[Cluster]:
     """A cluster of m1 and m2 with a pool per driver, and the standalone server m3 as the remote `other`."""
     created = Cluster(directory / "o", 3, PREFIX + "o")
     for member in created.members:
-        member.program = [sys.executable, "-m", "tests.harness.gated_daemon"]
+        member.program = patched_daemon(install_gate)
     try:
         first, second, other = created.start().members
         profile = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}}
@@ -218,9 +218,9 @@ OPERATIONS = {
 
 
 def sweep(names: Iterable[str]) -> Iterator[object]:
-    """Yield every (driver, name, command). CI runs every fifth, and the release check runs the others."""
+    """Yield every (driver, name, command). CI runs every tenth, and the release check runs the others."""
     for number, case in enumerate(itertools.product(POOLS, names, COMMANDS)):
-        yield pytest.param(*case, marks=[pytest.mark.release] if number % 5 else [])
+        yield pytest.param(*case, marks=[pytest.mark.release] if number % 10 else [])
 
 
 @pytest.mark.parametrize(("driver", "name", "command"), list(sweep(OPERATIONS)))
@@ -424,6 +424,9 @@ INTERRUPTED: dict[str, tuple[Sequence[str], Sequence[str]]] = {
 
 
 @pytest.mark.parametrize("line", INTERRUPTED)
+@pytest.mark.ci_cases(
+    "export c1 {tmp}/again.tar", "copy c1 c2", "copy c1 other:c2", "move c1 --target m2", "import {tmp}/c1.tar c2"
+)
 def test_ctrl_c_cancels_and_cleans_up(servers: Cluster, member: Daemon, tmp_path: Path, line: str) -> None:
     steps, preparation = INTERRUPTED[line]
     create(member, "default", running=False)

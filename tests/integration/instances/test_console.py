@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.harness.console_client import Client
-from tests.harness.daemons import ApiError, Cluster, within
+from tests.harness.daemons import ApiError, Cluster, scaled_timeout, within
 
 
 @pytest.fixture(scope="module")
@@ -62,7 +62,7 @@ def test_console_relays_input_output_and_window_size(
     for key in (b"\x01", b"q"):  # The detach sequence: Ctrl-A, then q.
         time.sleep(0.2)
         client.type(key)
-    assert client.process.wait(10) == 0
+    assert client.process.wait(scaled_timeout(10)) == 0
     within(5, "the session has succeeded", lambda: sessions(cluster, "Success"))
     assert not sessions(cluster, "Failure")
 
@@ -115,7 +115,7 @@ def test_console_session_ends_when_container_stops(
     # The banner and the operation both precede the open console. The window size shows that it is open.
     within(5, "the session is open", lambda: run(cluster, container, "stty size </dev/console") == "33 99\n")
     cluster[2].put(f"/1.0/containers/{container}/state", {"action": "stop", "force": True})
-    assert client.process.wait(10) == 0, client.rest()
+    assert client.process.wait(scaled_timeout(10)) == 0, client.rest()
     cluster[2].put(f"/1.0/containers/{container}/state", {"action": "start"})
     cluster[2].put(f"/1.0/containers/{container}/state", {"action": "freeze"})
     with pytest.raises(ApiError, match=r"^Instance is frozen"):

@@ -18,7 +18,7 @@ import trio
 from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_stream
 
 from lxdnode.node.tls.keypair import generate, save
-from tests.harness.daemons import ApiError, Daemon, within
+from tests.harness.daemons import ApiError, Daemon, scaled_timeout, within
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of, settled_dnsmasq
 
@@ -102,7 +102,7 @@ def test_client_signals_are_forwarded_to_command(server: Daemon, container: str)
         assert process.stdout.readline() == b"ready\n"
         process.send_signal(signal.SIGTERM)
         assert process.stdout.read() == b"told\n"
-        assert process.wait(10) == 7
+        assert process.wait(scaled_timeout(10)) == 7
 
 
 def test_ctrl_c_in_terminal_exits_with_130(server: Daemon, container: str) -> None:
@@ -120,7 +120,7 @@ def test_ctrl_c_in_terminal_exits_with_130(server: Daemon, container: str) -> No
     while b"/dev/pts/" not in output or not output.endswith(b"\n"):
         output += os.read(ours, 1000)
     os.write(ours, b"\x03")
-    assert process.wait(10) == 130
+    assert process.wait(scaled_timeout(10)) == 130
     os.close(ours)
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from lxdnode.drivers.linux.cgroup import detect
 from tests.harness.cgroups import cgroups_of, limits_of
-from tests.harness.daemons import ApiError, Daemon, within
+from tests.harness.daemons import ApiError, Daemon, scaled_timeout, within
 
 
 @pytest.fixture(scope="module")
@@ -285,7 +285,7 @@ def test_container_survives_daemon_restart(server: Daemon, name: str) -> None:
     assert run(server, name, "true") == 0
     server.signal(signal.SIGTERM)
     assert server.process is not None
-    server.process.wait(10)
+    server.process.wait(scaled_timeout(10))
     subprocess.run(["kill", "-9", str(pid)], check=True)
     server.start().wait_ready()
     # Its last recorded state was running, so it is autostarted.

@@ -9,6 +9,7 @@ import pytest
 from lxdnode.drivers.linux.process import Process
 from tests.harness.daemons import ApiError, Daemon, scaled_timeout, within
 from tests.harness.programs import patched_daemon, process_driver
+from tests.harness.vms import configure_host
 
 pytestmark = pytest.mark.slow
 INSTANCES = "/1.0/instances"
@@ -26,6 +27,7 @@ def restart(server: Daemon) -> None:
 def second_driver(server: Daemon) -> None:
     server.program = patched_daemon(process_driver.register)
     restart(server)
+    configure_host(server)
 
 
 @pytest.fixture
@@ -76,9 +78,9 @@ def test_instance_without_rootfs_runs_beside_a_container(api: Daemon, fingerprin
 def test_type_is_inherited_and_limits_sources_and_devices(api: Daemon, fingerprint: str) -> None:
     api.post(INSTANCES, {"name": "copy", "source": {"type": "copy", "source": "guest"}})
     assert api.get(f"{INSTANCES}/copy")["type"] == VM
-    with pytest.raises(ApiError, match='from a source of type "container"'):
+    with pytest.raises(ApiError, match="doesn't match instance type"):
         api.post(INSTANCES, {"name": "c1", "type": VM, "source": {"type": "image", "fingerprint": fingerprint}})
-    with pytest.raises(ApiError, match='from a source of type "container"'):
+    with pytest.raises(ApiError, match="doesn't match instance type"):
         api.post(f"{GUEST}/rebuild", {"source": {"type": "image", "fingerprint": fingerprint}})
     with pytest.raises(ApiError, match="cannot have a unix-char device"):
         api.patch(GUEST, {"devices": {"null": {"type": "unix-char", "path": "/dev/null"}}})

@@ -292,6 +292,7 @@ _LOCKSTEP = f"i=0; while :; do i=$((i + 1)); for place in {' '.join(_PLACES)}; d
 @pytest.mark.slow
 @pytest.mark.parametrize("megabytes", [0, 400], ids=["small", "large"])
 @pytest.mark.parametrize("what", ["snapshot", "copy"])
+@pytest.mark.ci_cases("copy-small")
 def test_copy_of_running_container_is_point_in_time(server: Daemon, name: str, what: str, megabytes: int) -> None:
     """A small container is frozen for the whole copy, a large one only for the last pass."""
     server.lxc("start", name)

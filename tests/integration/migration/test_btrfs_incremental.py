@@ -93,6 +93,7 @@ def test_second_move_transfers_only_changes(c1: MovingContainer) -> None:
     c1.wait_for_empty_cache()
 
 
+@pytest.mark.release
 def test_incremental_move_is_complete_after_restore_or_third_member(c1: MovingContainer) -> None:
     c1.write("one")
     c1.move(3)
@@ -105,6 +106,7 @@ def test_incremental_move_is_complete_after_restore_or_third_member(c1: MovingCo
     c1.move(3)
 
 
+@pytest.mark.release
 def test_reflinked_file_is_not_transferred_again(c1: MovingContainer) -> None:
     c1.move(3)
     directory = c1.cluster[3].mounted / "storage-pools/fast/containers/c1/rootfs/root"
@@ -115,6 +117,7 @@ def test_reflinked_file_is_not_transferred_again(c1: MovingContainer) -> None:
     assert c1.move(3) < SMALL
 
 
+@pytest.mark.release
 def test_nested_subvolumes_move_incrementally(c1: MovingContainer) -> None:
     def volume(member: int, name: str = "containers/c1") -> Path:
         return c1.cluster[member].mounted / "storage-pools/fast" / name
@@ -139,6 +142,7 @@ def test_damaged_cached_parent_falls_back_to_full_transfer(c1: MovingContainer) 
     assert c1.move(3) < SMALL
 
 
+@pytest.mark.release
 def test_move_cache_is_dropped_when_pool_is_half_full(c1: MovingContainer) -> None:
     c1.write("more", 200 << 20)
     c1.move(3)

@@ -18,6 +18,7 @@ def slowed(directory: Path) -> Iterator[Cluster]:
     yield from cluster_with_program(patched_daemon(faults.hold_syncs), directory, "d")
 
 
+@pytest.mark.release
 def test_move_with_late_first_commit_is_rolled_back(slowed: Cluster) -> None:
     within(20, "there are three voters", lambda: len(slowed[1].get("/internal/cluster/status")["raft"]["voters"]) == 3)
     leader = slowed.leader()

@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.lab, requires_criu]
 
 
 @pytest.mark.parametrize("mode", ["pull", "push", "relay"])
+@pytest.mark.ci_cases("pull")
 def test_live_migration_resumes_processes(pair: tuple[Daemon, Daemon], counter: Counter, mode: str) -> None:
     reached = counter.count()
     pair[0].lxc("move", "this:c", "other:c", "--mode", mode, timeout=400)
@@ -57,6 +58,7 @@ def test_container_resumes_on_source_when_restore_fails(pair: tuple[Daemon, Daem
     assert counter.run("wget -qO- http://127.0.0.1:7000/count") == 0
 
 
+@pytest.mark.release
 def test_stateful_snapshot_survives_migration(pair: tuple[Daemon, Daemon], counter: Counter) -> None:
     one, other = pair
     one.call("POST", f"{counter.url}/snapshots", {"name": "s", "stateful": True}, timeout=300)

@@ -72,6 +72,7 @@ def count_via(member: Daemon) -> int:
 
 @pytest.mark.extension("container_snapshot_stateful_migration")
 @pytest.mark.parametrize("counter", [{}, PRIVILEGED], ids=["unprivileged", "privileged"], indirect=True)
+@pytest.mark.ci_cases("unprivileged")
 def test_live_move_keeps_processes_and_stateful_snapshots(cluster: Cluster, counter: Counter) -> None:
     assert counter.run(f"ip addr add {ADDRESS}/24 dev eth0 && ip link set eth0 up") == 0
     # The previous test's container had this address with another MAC.
@@ -97,6 +98,7 @@ def test_live_move_keeps_processes_and_stateful_snapshots(cluster: Cluster, coun
 
 
 @pytest.mark.parametrize("counter", [{}, ON_BTRFS], ids=["files", "streams"], indirect=True)
+@pytest.mark.ci_cases("streams")
 def test_copy_to_member_keeps_stateful_snapshots(cluster: Cluster, counter: Counter) -> None:
     counter.api.call("POST", f"{counter.url}/snapshots", {"name": "s", "stateful": True}, timeout=300)
     counter.wait_until_past(counter.count() + 20)
@@ -192,6 +194,7 @@ def suspend_child(member: Daemon, is_it: Callable[[psutil.Process], bool]) -> ps
 
 
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
+@pytest.mark.release
 def test_move_fails_if_target_restarts_after_file_transfer(cluster: Cluster, counter: Counter) -> None:
     """The files received before the crash may be unsynced, and would not be sent again."""
     cluster[2].lxc("move", "c", "--target", "m2", timeout=400)
@@ -232,6 +235,7 @@ def test_client_sees_source_side_transfer_error(cluster: Cluster, counter: Count
 
 
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
+@pytest.mark.release
 def test_container_resumes_on_source_when_target_hangs(cluster: Cluster, counter: Counter) -> None:
     move = counter.api.request("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True})[1]
     present, here = (cluster[number].directory / "storage-pools/default/containers/c" for number in (2, 1))

@@ -46,6 +46,7 @@ def mark(cluster: Cluster, name: str) -> str:
 
 
 @pytest.mark.parametrize("new", ["", "-new"], ids=["same name", "another name"])
+@pytest.mark.ci_cases("another name")
 def test_move_keeps_config_files_and_snapshots(cluster: Cluster, name: str, new: str) -> None:
     was = cluster[1].get(f"/1.0/containers/{name}")
     big = os.urandom(2 << 20)

@@ -163,6 +163,7 @@ def test_move_starts_from_the_replica_and_reverses_it(cluster: Cluster, api: Dae
     ("step", "victim", "location"),
     [("commit", 1, "m1"), ("commit", 2, "m1"), ("arrived", 1, "m2"), ("arrived", 2, "m2")],
 )
+@pytest.mark.ci_cases("commit-1-m1", "arrived-2-m2")
 def test_nothing_is_lost_if_a_daemon_is_killed(
     cluster: Cluster, api: Daemon, step: str, victim: int, location: str
 ) -> None:
@@ -182,6 +183,7 @@ def test_nothing_is_lost_if_a_daemon_is_killed(
     failover.wait_for_voters(cluster)
 
 
+@pytest.mark.release
 def test_container_runs_again_if_its_source_is_killed_after_the_commit(cluster: Cluster, api: Daemon) -> None:
     guest = BootLog(api, "resumed", "bb", ["default"], {"boot.autostart": "false"})
     api.lxc("move", guest.name, "--target", "m2")  # The replica makes m2 the target of the evacuation.

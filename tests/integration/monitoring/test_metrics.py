@@ -119,7 +119,8 @@ def test_member_metrics_describe_the_cluster(cluster: Cluster, container: Runnin
         assert sum(metrics.value("lxd_node_raft_is_leader") for metrics in scrapes) == 1
         for metrics in scrapes:
             names = {sample.name.removesuffix("_bucket") for sample in metrics.samples}
-            assert {metric.name for metric in MEMBER_METRICS if "project" not in metric.labels} <= names
+            optional = {"project", "channel", "target"}
+            assert {one.name for one in MEMBER_METRICS if not optional & set(one.labels)} <= names
             assert metrics.value("lxd_node_raft_failure_tolerance") == metrics.value("lxd_node_ready") == 1
             assert metrics.value("lxd_node_member_online") == metrics.value("lxd_node_raft_voters") == 3
         return True

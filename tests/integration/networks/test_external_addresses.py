@@ -253,6 +253,39 @@ def test_routed_address_has_a_host_route_on_its_holder_only(site: Site) -> None:
     site.api.delete(f"{FORWARDS}/{address}")
 
 
+@pytest.mark.slow
+def test_load_balancer_skips_an_unhealthy_instance(site: Site) -> None:
+    address = "10.94.0.119"
+    guests = {"one": site.one, "two": site.two}
+    backends = [{"name": name, "target_address": guest.addresses[4]} for name, guest in guests.items()]
+    port = {"protocol": "tcp", "listen_port": "9100", "target_backend": list(guests)}
+    check = {"healthcheck.command": "test ! -e /ill", "healthcheck.interval": "1", "healthcheck.failure_count": "1"}
+
+    def reached() -> set[str]:
+        with site.one.listen(4, 9100) as one, site.two.listen(4, 9100) as two:
+            for _ in range(40):
+                with open_socket(site.outside.namespace, address) as client:
+                    client.connect((address, 9100))
+            pending = select.poll()
+            pending.register(one, select.POLLIN)
+            pending.register(two, select.POLLIN)
+            return {"one" if descriptor == one.fileno() else "two" for descriptor, _events in pending.poll(0)}
+
+    site.api.post(BALANCERS, {"listen_address": address, "backends": backends, "ports": [port]})
+    try:
+        move(site.api, address, "m3")
+        site.api.patch("/1.0/instances/one", {"config": check})
+        within(30, "it is healthy", lambda: site.api.get("/1.0/instances/one/state")["health"]["status"] == "healthy")
+        site.api.lxc("exec", "one", "touch", "/ill")
+        within(30, "it is unhealthy", lambda: site.api.get("/1.0/instances/one/state")["health"]["status"] != "healthy")
+        within(30, "it is skipped", lambda: reached() == {"two"})
+        site.api.lxc("exec", "one", "rm", "/ill")
+        within(30, "it is used again", lambda: reached() == {"one", "two"})
+    finally:
+        site.api.patch("/1.0/instances/one", {"config": dict.fromkeys(check, "")})
+        site.api.delete(f"{BALANCERS}/{address}")
+
+
 @pytest.mark.extension("network_load_balancer")
 @pytest.mark.extension("network_load_balancer_health_check")
 @pytest.mark.extension("network_load_balancer_state")
@@ -404,7 +437,7 @@ def test_fence_withdraws_the_addresses_of_a_hung_daemon(site: Site) -> None:
         holder.signal(signal.SIGCONT)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_without_failover_a_dead_holder_needs_force_and_does_not_take_the_address_back(site: Site) -> None:
     holder = site.hold_on_m3(0)
     failover.power_off(holder)

@@ -151,6 +151,7 @@ def test_tunnels_and_external_interfaces_become_ports(
         inside(cluster[1], "ip", "link", "del", "ext0")
 
 
+@pytest.mark.release
 def test_nic_vlan_applies_by_hotplug_and_at_start(make: ContainerFactory) -> None:
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth1"}
     one, two, other = make(), make(), make()

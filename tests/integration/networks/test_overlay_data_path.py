@@ -558,6 +558,7 @@ def test_encryption(cluster: Cluster, site: Site) -> None:
     expect_exchange(site.here, site.there)
 
 
+@pytest.mark.release
 def test_overlay_of_a_standalone_server_spreads_to_members_that_join(directory: Path, image: bytes) -> None:
     pair = Cluster(directory / "j", 2, PREFIX + "j")
     try:

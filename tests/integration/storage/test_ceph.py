@@ -115,6 +115,27 @@ def test_snapshot_restore_after_daemon_restart(pool: CephCluster) -> None:
     check_restore_after_restart(pool.one)
 
 
+def test_trash_is_restored_by_another_member_while_its_own_is_offline(pool: CephCluster) -> None:
+    owner = pool.members[3]
+    root = {"type": "disk", "path": "/", "pool": "shared"}
+    source = {"type": "image", "fingerprint": pool.fingerprint}
+    owner.post("/1.0/containers?target=m3", {"name": "c1", "source": source, "devices": {"root": root}})
+    write(owner, "kept")
+    owner.post(f"{C1}/snapshots", {"name": "s1"})
+    owner.patch("/1.0", {"config": {"trash.retention": "1d"}})
+    owner.delete(C1)
+    owner.patch("/1.0", {"config": {"trash.retention": ""}})
+    assert pool.one.get("/internal/unknown") == []
+    owner.terminate()
+    try:
+        within(60, "m1 restores it", lambda: pool.one.post(pool.one.get("/1.0/trash")[0], {}))
+        start(pool.one)
+        pool.one.put(C1, {"restore": "s1"})
+        assert (read(pool.one), pool.one.get(C1)["location"]) == ("kept", "m1")
+    finally:
+        owner.start().wait_ready()
+
+
 def test_copy_is_refreshed(pool: CephCluster) -> None:
     launch(pool)
     check_refresh_of_copy(pool.one)

@@ -123,6 +123,7 @@ def test_forget_deletes_only_named_stopped_orphans(alone: Daemon, tmp_path: Path
     assert alone.command("forget", "--yes", "none", check=False).returncode == 1
 
 
+@pytest.mark.release
 def test_adopt_prefers_latest_old_database_despite_lower_epoch(alone: Daemon, tmp_path: Path) -> None:
     """Epoch numbers restart when the database is lost, so they do not order the old databases."""
 

@@ -72,6 +72,9 @@ def site(directory: Path) -> Iterator[Site]:
 
 
 @pytest.mark.parametrize("name", WAYS)
+@pytest.mark.ci_cases(
+    "instance-copy-to-server", "instance-move-to-member", "instance-refresh", "instance-import", "volume-move-to-pool"
+)
 def test_unchanged_data_is_sent_and_stored_once(site: Site, name: str, tmp_path: Path) -> None:
     way = WAYS[name]
     kind = name.partition("-")[0]

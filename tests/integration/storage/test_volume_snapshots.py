@@ -130,6 +130,7 @@ def test_a_snapshot_is_migrated_through_its_own_url(pool: Pool) -> None:
 
 
 @pytest.mark.parametrize("member", [2, 3], ids=["on its member", "to another member"])
+@pytest.mark.ci_cases("dir-on its member", "btrfs-to another member")
 def test_copy_includes_snapshots_unless_volume_only(pool: Pool, pools: dict[str, Pool], member: int) -> None:
     (pool.path() / "link").hardlink_to(pool.path() / "state")
     pool.copy("v", "fast/whole", member=member)
@@ -144,6 +145,7 @@ def test_copy_includes_snapshots_unless_volume_only(pool: Pool, pools: dict[str,
 
 @pytest.mark.extension("custom_volume_refresh")
 @pytest.mark.parametrize("member", [2, 3], ids=["on its member", "to another member"])
+@pytest.mark.ci_cases("dir-to another member", "btrfs-on its member")
 def test_refresh_transfers_only_changes(pool: Pool, member: int) -> None:
     (pool.path() / "large").write_bytes(os.urandom(LARGE))
     pool.copy("v", f"{pool.name}/w", "--refresh", member=member)
@@ -339,6 +341,7 @@ def test_refresh_replaces_file_that_fills_most_of_quota(pool: Pool) -> None:
 
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
 @pytest.mark.parametrize("before", ["", "100MiB"])
+@pytest.mark.ci_cases("100MiB-btrfs")
 def test_copy_includes_snapshot_larger_than_current_quota(pool: Pool, before: str) -> None:
     pool.do("set", "v", f"size={before}")
     (pool.path() / "large").write_bytes(os.urandom(LARGE) * 4)
@@ -353,6 +356,7 @@ def test_copy_includes_snapshot_larger_than_current_quota(pool: Pool, before: st
 
 
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
+@pytest.mark.release
 def test_refresh_includes_snapshot_larger_than_current_quota(pool: Pool) -> None:
     pool.do("set", "v", "size=6MiB")
     pool.copy("v", "fast/w", member=3)

@@ -1,6 +1,8 @@
 """The web UI in Chromium, against a cluster of three. The browser always talks to m1."""
 
+import os
 import re
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import quote
@@ -11,7 +13,10 @@ from playwright.sync_api import Browser, expect
 from tests.harness import failover
 from tests.harness.browser import Ui, chromium, page_paths
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, scaled_timeout, within
-from tests.harness.projects import create, delete_containers, temporary_project
+from tests.harness.offsite import KEY, TARGETS, backup, create_repository
+from tests.harness.offsite_servers import rest_server, s3_server, sftp_server
+from tests.harness.projects import create, delete_containers, read_note, temporary_project, write_note
+from tests.harness.receivers import receivers
 from tests.harness.restricted import Client
 
 MARKUP = "<img id=injected src=x onerror=alert(1)><script>alert(2)</script>"
@@ -40,7 +45,7 @@ def ui(browser: Browser, cluster: Cluster, cluster_fingerprint: str) -> Iterator
 
 def type_in_terminal(ui: Ui, command: str) -> None:
     """Run a shell command in the instance whose page is open, and wait for its success."""
-    ui.link("Terminal").click()
+    ui.follow("Terminal")
     ui.see("~ #")
     ui.page.keyboard.type(f"{command} && echo done-$((6 * 7))\n")
     ui.see("done-42")
@@ -55,8 +60,8 @@ def add_key(ui: Ui, key: str, value: str) -> None:
 def test_launch_terminal_snapshot_and_restore(ui: Ui, cluster: Cluster) -> None:
     assert "login" not in ui.page.url
     ui.see("3 of 3")
-    ui.page.get_by_role("link", name="Instances").click()
-    ui.link("Launch instance").click()
+    ui.follow(ui.page.get_by_role("link", name="Instances"))
+    ui.follow("Launch instance")
     ui.fill({"Name": "web", "Member": "m2", "cloud-init user data": "#cloud-config"})
     ui.button("Launch").click()
     ui.see("Running")
@@ -65,7 +70,7 @@ def test_launch_terminal_snapshot_and_restore(ui: Ui, cluster: Cluster) -> None:
 
     type_in_terminal(ui, "echo before > /note")
     assert ui.accessibility_violations() == []
-    ui.link("Snapshots").click()
+    ui.follow("Snapshots")
     ui.confirm("Create snapshot", {"Name": "first"})
     cluster[1].call("POST", "/1.0/instances/web/files?path=/note", b"after")
     assert ui.confirm("Restore snapshot first") == "Restore instance web to snapshot first?"
@@ -76,7 +81,7 @@ def test_profile_edit_survives_a_conflict_and_is_reverted(ui: Ui, cluster: Clust
     url = "/1.0/profiles/edited"
     ui.go("/profiles")
     cluster[2].post("/1.0/profiles", {"name": "edited"})
-    ui.link("edited").click()  # The list has updated itself.
+    ui.follow("edited")  # The list has updated itself.
     add_key(ui, "limits.memory", "64MiB")
     ui.see("percentage of the host's memory")
     ui.link("History").click()  # Playwright declines to discard the input.
@@ -87,7 +92,7 @@ def test_profile_edit_survives_a_conflict_and_is_reverted(ui: Ui, cluster: Clust
     ui.save()
     assert cluster[1].get(url)["config"] == {"limits.memory": "64MiB", "user.theirs": "1"}
 
-    ui.link("History").click()
+    ui.follow("History")
     ui.page.locator("summary").first.click()
     expect(ui.page.get_by_role("insertion")).to_contain_text(["limits.memory: 64MiB"])
     assert ui.accessibility_violations() == []
@@ -129,7 +134,7 @@ def test_deleting_an_object_with_a_hostile_name_deletes_only_that_object(ui: Ui,
             member.post("/1.0/profiles?project=tenant", {"name": name})
         ui.go("/profiles?project=tenant")
         for name in names:
-            ui.link(name).click()
+            ui.follow(name)
             assert ui.confirm(f"Delete profile {name}") == f"Delete profile {name}?"
         deletions = [request for request in ui.requests if request.startswith("DELETE")]
         assert deletions == [f"DELETE /1.0/profiles/{quote(name, safe='')}?project=tenant" for name in names]
@@ -238,7 +243,7 @@ def test_tenant_manages_its_network(browser: Browser, cluster: Cluster, tmp_path
 
         ui.go("/acls")
         ui.confirm("Create network ACL", {"Name": "http"})
-        ui.link("http").click()
+        ui.follow("http")
         add_row(ui, "ingress rule", {"Protocol": "tcp", "Destination ports": "80"})
         ui.save()
         rule = {"action": "allow", "protocol": "tcp", "destination_port": "80", "state": "enabled"}
@@ -247,9 +252,9 @@ def test_tenant_manages_its_network(browser: Browser, cluster: Cluster, tmp_path
         ui.go("/networks/lan/forwards")
         ui.confirm("Create forward", {"Listen address": "10.94.0.200", "Default target address": target})
         ui.see(f"default → {target}")
-        ui.link("Load balancers").click()
+        ui.follow("Load balancers")
         ui.confirm("Create load balancer", {"Listen address": "10.94.0.201"})
-        ui.link("10.94.0.201").click()
+        ui.follow("10.94.0.201")
         expect(ui.page.get_by_role("definition")).to_have_text(re.compile("m[123]"))
         add_row(ui, "backend", {"Name": "first", "Target address": target})
         add_row(ui, "port", {"Listen ports": "80", "Backend names": "first"})
@@ -261,15 +266,142 @@ def test_tenant_manages_its_network(browser: Browser, cluster: Cluster, tmp_path
 
         ui.go("/addresses")
         expect(ui.page.get_by_role("row", name=target).filter(has_text="instances/web")).to_be_visible()
-        ui.link("networks/lan/forwards/10.94.0.200").click()
+        ui.follow("networks/lan/forwards/10.94.0.200")
         ui.confirm("Delete forward 10.94.0.200")
         ui.see("No forwards yet")
 
         ui.go("/placement-groups")
         ui.confirm("Create placement group", {"Name": "together", "Policy": "compact"})
-        ui.link("together").click()
+        ui.follow("together")
         expect(ui.field("policy")).to_have_value("compact")
         assert ui.take_errors(DELETED, r"status of 503.*/state") == []
+
+
+@pytest.mark.slow
+def test_notification_channels(ui: Ui, cluster: Cluster, tmp_path: Path) -> None:
+    with receivers(tmp_path / "receivers", cluster.switch.up(4)[3]) as remote:
+        ui.go("/notifications")
+        mail = {"Type": "email", "To": "ops@example.com", "From": "lxd@example.com", "Mail server": remote.address}
+        ui.confirm("Create channel", {"Name": "mail", **mail, "Encryption": "none"})
+        ui.button("Send test to mail").click()
+        ui.see("The receiver of mail accepted the test message")
+        assert any(one["subject"].endswith("Test message") for one in remote.messages("ops"))
+        ui.follow("mail")
+        ui.confirm("Delete channel mail")
+
+        ui.confirm("Create channel", {"Name": "chat", "URL": remote.url("chat")})
+        ui.follow("chat")
+        expect(ui.field("webhook.url")).to_have_value("(hidden)")
+        add_key(ui, "label", "production")
+        ui.save()
+        with remote.failing("chat"):
+            ui.button("Send test to chat").click()
+            ui.see("the webhook responded with status 503")
+        ui.button("Send test to chat").click()
+        ui.see("The receiver of chat accepted the test message")
+        assert "[production] Test message" in [one["body"]["title"] for one in remote.messages("chat")]
+        assert ui.accessibility_violations() == []
+        ui.confirm("Delete channel chat")
+        ui.see("No notification channels yet")
+    assert ui.take_errors(DELETED, r"status of 500.*/test") == []
+
+
+@pytest.mark.release
+def test_offsite_backup_from_the_target_to_the_restore(
+    ui: Ui, cluster: Cluster, cluster_fingerprint: str, tmp_path: Path
+) -> None:
+    member = cluster[1]
+    create(member, "default", "web", cluster_fingerprint, "m2")
+    write_note(member, "default", "web", "saved")
+    ui.go("/backups")
+    ui.follow("Add one.")
+    ui.button("Add target").click()
+    dialog = ui.page.get_by_role("dialog")
+    ui.fill({"Name": "far", "Location": str(tmp_path / "repository")}, dialog)
+    key = ui.field("Key").input_value()
+    ui.button("Check and add").click()
+    assert "POST /1.0/backup-targets" not in ui.requests  # The key is not saved yet.
+    ui.field("I have saved the key outside this cluster").check()
+    assert ui.accessibility_violations() == []
+    ui.button("Check and add").click()
+    ui.follow("far")
+    restic = ["restic", "--no-cache", "--no-lock", "--repo", str(tmp_path / "repository"), "cat", "config"]
+    subprocess.run(restic, input=key.encode(), capture_output=True, check=True)
+
+    ui.go("/instances/web/backups")
+    ui.button("Back up instance web to far").click()
+    stored = ui.page.get_by_role("table", name="backups", exact=True)
+    expect(stored).to_contain_text("Good")
+    assert ui.accessibility_violations() == []
+    id = member.get("/1.0/offsite-backups?recursion=1&name=web")[0]["id"]
+    write_note(member, "default", "web", "changed")
+    ui.confirm(f"Restore backup {id} of instance web", {"How": "files", "Path": "/note", "Destination": "/old"})
+    assert (read_note(member, "default", "web"), read_note(member, "default", "web", "/old")) == ("changed", "saved")
+    ui.go("/backups/stored")
+    ui.confirm(f"Restore backup {id} of instance web", {"New name": "copy", "Member": "m3"})
+    assert (member.get("/1.0/instances/copy")["location"], read_note(member, "default", "copy")) == ("m3", "saved")
+    member.delete("/1.0/instances/copy")
+    ui.confirm(f"Restore backup {id} of instance web", {"How": "replace"})
+    assert read_note(member, "default", "web") == "saved"
+    ui.button(f"Test backup {id} of instance web").click()
+    ui.fill({"Command": "cat /note"}, dialog)
+    dialog.get_by_role("button").last.click()
+    expect(dialog).to_contain_text("The test has passed.saved")
+    ui.button("Close").click()
+    ui.confirm(f"Delete backup {id} of instance web")
+    expect(ui.button(f"Delete backup {id} of instance web")).to_have_count(0)
+
+    ui.go("/backup-targets/far")
+    ui.button("Verify").click()
+    ui.see("The data in far is intact")
+    ui.button("Edit").click()
+    add_key(ui, "limits.upload", "64kbit")
+    ui.button("Save").click()
+    expect(ui.page.get_by_role("definition").filter(has_text="64kbit")).to_be_visible()
+    member.call("POST", "/1.0/instances/web/files?path=/large", os.urandom(8 << 20))
+    ui.go("/backups")
+    ui.button("Back up all now").click()
+    running = ui.page.get_by_role("row", name="Backing up instance web")
+    expect(running).to_contain_text("% of")
+    running.get_by_role("button", name="Cancel").click()
+    ui.button("Cancel operation").click()
+    expect(running).to_have_count(0)
+    assert member.get("/1.0/offsite-backups?name=web") == []
+    ui.confirm("Set schedule", {"Schedule": "@never"})
+    expect(ui.page.get_by_role("row", name="instance web")).to_contain_text("Excluded")
+    ui.confirm("Set schedule", {"Schedule": ""})
+    for operation in member.get("/1.0/operations?recursion=1").get("running", []):
+        member.request("DELETE", f"/1.0/operations/{operation['id']}")
+        member.request("GET", f"/1.0/operations/{operation['id']}/wait")
+
+    ui.go("/backup-targets/far")
+    ui.confirm("Remove")
+    ui.see("No backup targets yet")
+    assert ui.take_errors(DELETED) == []
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("kind", ["s3", "sftp", "rest"])
+def test_target_is_added_with_its_credentials(ui: Ui, cluster: Cluster, tmp_path: Path, kind: str) -> None:
+    serve = {"s3": s3_server, "sftp": sftp_server, "rest": rest_server}[kind]
+    with serve(tmp_path, cluster.switch.up(4)[3]) as server:
+        create_repository(server.repository)
+        if kind == "sftp":
+            login = {"Private SSH key": (tmp_path / "identity").read_text(), "Host key": server.options[3]}
+        else:
+            labels = ("Access key", "Secret key") if kind == "s3" else ("User", "Password")
+            login = dict(zip(labels, server.variables.values(), strict=True))
+        ui.go("/backup-targets")
+        ui.button("Add target").click()
+        existing = {"Repository": "existing", "Key of the repository": KEY}
+        ui.fill({"Name": kind, "Location": server.location, **login, **existing}, ui.page.get_by_role("dialog"))
+        if kind == "rest":
+            add_key(ui, "tls.ca_certificate", (tmp_path / "ca.crt").read_text())
+        ui.button("Check and add").click()
+        ui.see("Added the target")
+        backup(cluster[2], "run", "configuration")
+        assert list(server.repository.glob("snapshots/*"))
+        cluster[1].delete(f"{TARGETS}/{kind}")
 
 
 @pytest.mark.slow
@@ -318,3 +450,36 @@ def test_pages_load_without_quorum_and_recover(ui: Ui, cluster: Cluster) -> None
     expect(ui.link("later")).to_be_visible()
     expect(ui.page.get_by_role("alert")).to_have_count(0)
     assert ui.take_errors("net::ERR_", "status of 503", "WebSocket connection to") == []
+
+
+@pytest.mark.slow
+def test_deleted_instance_is_restored_from_the_trash(ui: Ui, cluster: Cluster) -> None:
+    api = cluster[1]
+    api.patch("/1.0", {"config": {"trash.retention": "7d"}})
+    try:
+        create(api, "default", "lost", target="m2", config={"user.a": "1", "user.b": "2"})
+        ui.go("/instances/lost")
+        ui.button("Delete").click()
+        ui.see("This can be undone from the trash for up to 7d")
+        ui.page.get_by_role("dialog").get_by_role("button").last.click()
+        within(30, "the instance is deleted", lambda: api.get("/1.0/trash"))
+        expect(ui.page.get_by_role("heading", name="Instances", exact=True)).to_be_visible()
+        ui.follow(ui.page.get_by_role("link", name="Trash"))
+        ui.button("Restore instance lost").click()
+        ui.page.get_by_text("Leave out").click()
+        ui.fill({"Name": "found", "Without keys": "user.a"}, ui.page.get_by_role("dialog"))
+        assert ui.accessibility_violations() == []
+        ui.button("Restore").click()
+        ui.see("The trash is empty")
+        assert api.get("/1.0/instances/found")["config"].keys() & {"user.a", "user.b"} == {"user.b"}
+
+        api.post("/1.0/storage-pools/default/volumes/custom?target=m3", {"name": "scratch"})
+        api.delete("/1.0/storage-pools/default/volumes/custom/scratch")
+        api.delete("/1.0/instances/found")
+        ui.confirm("Delete volume scratch")  # The list has updated itself.
+        assert [entry["name"] for entry in api.get("/1.0/trash?recursion=1")] == ["found"]
+        ui.confirm("Empty trash")
+        assert api.get("/1.0/trash") == []
+    finally:
+        api.patch("/1.0", {"config": {"trash.retention": ""}})
+    assert ui.take_errors(DELETED) == []

@@ -29,12 +29,13 @@ ANYONE = (
 NEEDS = {
     Entitlement.EXEC: rf"\w+ {INSTANCE}/(exec|console|logs).*",
     Entitlement.FILES: rf"\w+ ({INSTANCE}/(files|sftp|metadata).*|/1.0/images/x/(export|secret))",
-    Entitlement.BACKUPS: r"(?!GET)\w+ /1.0/.*/backups.*|GET .*/backups/x/export",
+    Entitlement.BACKUPS: r"(?!GET)\w+ /1.0/.*/backups.*|GET .*/backups/x/export|POST /1.0/offsite-backups.*",
     Entitlement.SNAPSHOTS: r"(?!GET)\w+ /1.0/.*/snapshots.*",
     Entitlement.CHANGE_STATE: r"PUT /1.0/instances(/x/state)?",
-    Entitlement.VIEW: r"GET /1.0/((instances|images|placement-|profiles|storage-|projects/).*|events|operations"
-    r"|network-allocations|networks(/x(/leases|/state)?)?)",
-    Entitlement.EDIT: rf"\w+ (/1.0/instances(/x(/rebuild|/replica\w*)?)?|(/1.0/(images|place|profiles)|{VOLUMES}).*)",
+    Entitlement.VIEW: r"GET /1.0/((instances|images|placement-|profiles|storage-|projects/|trash).*|events|operations"
+    r"|backup-status|offsite-backups.*|registries.*|network-allocations|networks(/x(/leases|/state)?)?)",
+    Entitlement.EDIT: r"\w+ (/1.0/instances(/x(/rebuild|/update|/replica\w*)?)?"
+    rf"|(/1.0/(images|place|profiles|registries|trash)|{VOLUMES}).*)",
 }
 """The first match applies. A route that matches nothing is for administrators."""
 

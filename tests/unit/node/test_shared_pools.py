@@ -109,5 +109,5 @@ async def test_late_deletion_spares_osd_pool_reused_by_new_pool(
         Pool(name=one, driver="ceph", config={"ceph.osd.pool_name": osd}) for one, osd in (("p", "p"), (name, place))
     )
     await node.store.transact(lambda draft: pools_db.begin(draft, new, 1), requestor="test", request="create")
-    await SharedPools(node, Pools(node)).remove(old)
+    await SharedPools(node, Pools(node)).remove(old, [])
     assert removed == gone

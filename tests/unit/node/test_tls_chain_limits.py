@@ -199,6 +199,7 @@ async def test_expensive_keys_from_member_address_do_not_block_event_loop(tmp_pa
 
 @VERSIONS
 @pytest.mark.slow
+@pytest.mark.ci_cases("1.3")
 async def test_expensive_keys_from_image_server_do_not_block_event_loop(version: int) -> None:
     """A man in the middle can present them, because the server is authenticated only afterwards."""
     async with serving(context_presenting(own_curves(), version)) as port:

@@ -49,7 +49,7 @@ def test_unsupported_interception_is_named(name: str) -> None:
 @pytest.mark.parametrize(
     "device",
     [
-        {"type": "tpm"},
+        {"type": "pci"},
         {"type": "pci", "address": "00:01.0"},
         {"type": "gpu", "gputype": "sriov"},
         {"type": "gpu", "mig.uuid": "1"},

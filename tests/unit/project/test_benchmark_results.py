@@ -34,3 +34,18 @@ def test_soak_reports_a_leak_but_neither_warm_up_nor_lingering_threads() -> None
         for minute in range(120)
     ]
     assert {name: growth for name, growth in soak.growth(samples).items() if growth} == {"descriptors": 6}
+
+
+def test_service_targets_are_met_missed_or_not_measured() -> None:
+    results: dict[str, list[float]] = {
+        "restart_s": [2, 3, 9],
+        "move_with_replica_s": [5, 6, 7],
+        "move_without_replica_s": [6, 7, 8],
+        "host_death_s": [25, 25, 31],
+        "tcp_overlay_Gbit_per_s": [9],
+        "tcp_guests_Gbit_per_s": [10],
+        "tcp_hosts_Gbit_per_s": [12],
+    }
+    rows = tables.services_tables(results).partition("\n\n")[0].splitlines()[2:]
+    verdicts = [row.split("|")[-2].strip(" *") for row in rows]
+    assert verdicts == ["met", "missed", "missed", "met", "missed", "not measured"]

@@ -286,6 +286,7 @@ def test_offline_voter_is_replaced() -> None:
 
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1")
 def test_joins_and_removals_under_faults(seed: int) -> None:
     world = Simulation(seed=seed)
     world.bootstrap(3)

@@ -213,6 +213,7 @@ def test_flipped_bits_are_detected(kind: str) -> None:
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1", "2")
 def test_store_corruption_under_random_faults(seed: int) -> None:
     world = Simulation(seed)
     world.bootstrap(world.rng.choice([3, 5]))

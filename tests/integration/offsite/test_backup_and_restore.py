@@ -1,0 +1,462 @@
+"""Off-site backups of a cluster to a directory, and each way of restoring them, checked from inside the guests."""
+
+import json
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.harness import guest_files
+from tests.harness.crash.paused_steps import at
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.guest_files import Description, GuestFiles
+from tests.harness.offsite import BACKUPS, KEY, TARGETS, add_target, backup, backups_of, refused, restic, status_of
+from tests.harness.programs import faults, patched_daemon
+from tests.harness.restricted import Client
+from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
+
+FAST = "/1.0/storage-pools/fast"
+Expected = dict[str, Description]
+
+
+@pytest.fixture(scope="module")
+def cluster(directory: Path, image: bytes) -> Iterator[Cluster]:
+    """Two members with the `dir` pool `default`, the btrfs pool `fast`, and the target `vault`."""
+    created = Cluster(directory / "c", 2, PREFIX + "o")
+    created[1].program = patched_daemon(faults.hold_volume_restores)
+    try:
+        created.start().form(storage_pools=[POOL], profiles=[ROOT_ALONE])
+        first = created[1]
+        first.post("/1.0/storage-pools", {"name": "fast", "driver": "btrfs"})
+        fingerprint = first.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
+        first.post("/1.0/images/aliases", {"name": "busybox", "target": fingerprint})
+        add_target(first, "vault", directory / "vault")
+        yield created
+    finally:
+        created.stop()
+
+
+def launch(server: Daemon, name: str, pool: str, *options: str) -> Expected:
+    """Start an instance on m1 with the volume NAME-data at /data, and fill that and /srv."""
+    server.lxc("init", "busybox", name, "--target", "m1", "--storage", pool, *options)
+    server.lxc("storage", "volume", "create", pool, f"{name}-data", "--target", "m1", "user.note=kept")
+    server.lxc("config", "device", "add", name, "data", "disk", f"pool={pool}", f"source={name}-data", "path=/data")
+    guest_files.install(server, name)
+    server.lxc("start", name)
+    return {path: GuestFiles(server, name, path).fill() for path in ("/srv", "/data")}
+
+
+def check(server: Daemon, name: str, expected: Expected, project: str = "default") -> None:
+    """Start a restored instance, compare its files, and write as the service's user."""
+    server.lxc("start", name, "--project", project)
+    for path, description in expected.items():
+        GuestFiles(server, name, path, project).check(description)
+
+
+def shell(server: Daemon, name: str, script: str, project: str = "default") -> str:
+    return server.lxc("exec", name, "--project", project, "--", "sh", "-c", script).stdout.decode().strip()
+
+
+@pytest.fixture(scope="module")
+def web(cluster: Cluster) -> Expected:
+    """The files of the running instance `web` on btrfs, which has one backup."""
+    expected = launch(cluster[1], "web", "fast", "-c", "user.role=front")
+    backup(cluster[2], "run", "web")
+    return expected
+
+
+def test_deleted_instance_returns_with_its_volume_and_privileged_devices(cluster: Cluster, directory: Path) -> None:
+    server = cluster[2]
+    expected = launch(server, "db", "default", "-c", "raw.lxc=lxc.console.size=auto")
+    server.lxc("config", "device", "add", "db", "host", "disk", f"source={directory}/vault/keys", "path=/keys")
+    server.lxc("config", "device", "add", "db", "port", "proxy", "listen=tcp:127.0.0.1:81", "connect=tcp:127.0.0.1:80")
+    before = server.get("/1.0/instances/db")
+    backup(server, "run", "db")
+    server.lxc("delete", "--force", "db")
+
+    assert "--keep-volumes" in refused(server, "restore", "db")
+    server.lxc("storage", "volume", "delete", "default", "db-data")
+    backup(server, "restore", "db")
+
+    after = server.get("/1.0/instances/db")
+    assert (after["location"], after["devices"]) == ("m1", before["devices"])
+    assert after["config"]["raw.lxc"] == before["config"]["raw.lxc"]
+    assert server.get("/1.0/storage-pools/default/volumes/custom/db-data")["config"]["user.note"] == "kept"
+    check(server, "db", expected)
+
+    shell(server, "db", "echo late > /data/late; echo late > /srv/late")
+    server.lxc("config", "set", "db", "user.late=true")
+    assert "stop it first" in refused(server, "restore", "db", "--replace")
+    server.lxc("stop", "--force", "db")
+    server.lxc("config", "set", "db", "security.protection.delete=true")
+    assert "is protected" in refused(server, "restore", "db", "--replace")
+    server.lxc("config", "unset", "db", "security.protection.delete")
+    backup(server, "restore", "db", "--replace")
+    assert "user.late" not in server.get("/1.0/instances/db")["config"]
+    check(server, "db", expected)
+    server.lxc("delete", "--force", "db")
+    server.lxc("storage", "volume", "delete", "default", "db-data")
+
+
+def test_backups_follow_renamed_objects_and_tell_equal_names_apart(cluster: Cluster) -> None:
+    server = cluster[1]
+    for member in ("m1", "m2"):
+        server.lxc("storage", "volume", "create", "default", "twin", "--target", member)
+        (cluster[int(member[1])].mounted / "storage-pools/default/custom/default_twin/origin").write_text(member)
+    server.lxc("init", "--empty", "first", "--target", "m1")
+    server.lxc("storage", "volume", "attach", "default", "twin", "first", "/data")
+    backup(server, "run", "first")
+    backup(server, "run", "default/twin", "--target", "m2")
+    assert "each had a volume" in refused(server, "restore", "default/twin", "--replace")
+    backup(server, "restore", "default/twin", "--replace", "--target", "m1")
+    assert (server.mounted / "storage-pools/default/custom/default_twin/origin").read_text() == "m1"
+
+    server.lxc("rename", "first", "second")
+    server.lxc("storage", "volume", "rename", "default", "twin", "single", "--target", "m1")
+    server.lxc("init", "--empty", "first")
+    (server.mounted / "storage-pools/default/custom/default_single/origin").unlink()
+    assert "has no backup" in refused(server, "restore", "first", "--replace")
+    backup(server, "restore", "second", "--replace")
+    assert server.get("/1.0/instances/second")["devices"]["twin"]["source"] == "single"
+    assert (server.mounted / "storage-pools/default/custom/default_single/origin").read_text() == "m1"
+    server.lxc("delete", "first", "second")
+    for name in ("single", "twin"):
+        server.lxc("storage", "volume", "delete", "default", name)
+
+
+def test_copy_goes_to_another_member_project_and_driver(cluster: Cluster, web: Expected) -> None:
+    server = cluster[1]
+    server.post("/1.0/projects", {"name": "other"})
+    where = ("--target", "m2", "--target-project", "other", "--storage", "default")
+    backup(server, "restore", "web", "--name", "copy", *where)
+
+    copy = server.get("/1.0/instances/copy?project=other")
+    assert (copy["location"], copy["config"]["user.role"]) == ("m2", "front")
+    assert copy["devices"]["data"] | {"path": ""} == {
+        "type": "disk",
+        "pool": "default",
+        "source": "copy-web-data",
+        "path": "",
+    }
+    check(server, "copy", web, "other")
+
+
+def test_copy_obeys_a_strict_placement_group(cluster: Cluster) -> None:
+    server = cluster[2]
+    server.post("/1.0/placement-groups", {"name": "apart", "config": {"policy": "spread", "rigor": "strict"}})
+    server.lxc("init", "--empty", "left", "--target", "m1", "-c", "placement.group=apart")
+    backup(server, "run", "left")
+    assert "strict placement group" in refused(server, "restore", "left", "--name", "right", "--target", "m1")
+    backup(server, "restore", "left", "--name", "right")
+    assert server.get("/1.0/instances/right")["location"] == "m2"
+    assert "strict placement group" in refused(server, "restore", "left", "--name", "third")
+    server.lxc("delete", "left")
+    backup(server, "restore", "left", "--target", "m2")  # The original may have only one member left.
+    server.lxc("delete", "left", "right")
+
+
+def test_one_volume_is_restored_from_its_instances_backup(cluster: Cluster, web: Expected) -> None:
+    server = cluster[2]
+    assert "exists" in refused(server, "restore", "fast/web-data")
+    assert "used by running" in refused(server, "restore", "fast/web-data", "--replace")
+    backup(server, "restore", "fast/web-data", "--name", "again")
+    server.lxc("storage", "volume", "attach", "fast", "again", "web", "/mnt")
+    GuestFiles(server, "web", "/mnt").check(web["/data"])
+    server.lxc("storage", "volume", "detach", "fast", "again", "web")
+    backup(server, "restore", "fast/web-data", "--name", "again", "--replace")
+    server.lxc("storage", "volume", "attach", "fast", "again", "web", "/mnt")
+    GuestFiles(server, "web", "/mnt").check(web["/data"])
+    server.lxc("storage", "volume", "detach", "fast", "again", "web")
+    server.lxc("storage", "volume", "delete", "fast", "again")
+
+
+def test_single_files_return_into_the_running_instance(cluster: Cluster, web: Expected) -> None:
+    server = cluster[2]
+    before = shell(server, "web", "cat /data/split; stat -c '%u %g %a' /data/split")
+    shell(server, "web", "rm /data/split; echo other > /data/other")
+    backup(server, "restore", "web", "--file", "/data/split")
+    assert shell(server, "web", "cat /data/split; stat -c '%u %g %a' /data/split") == before
+    assert shell(server, "web", "cat /data/other") == "other"
+
+    backup(server, "restore", "web", "--file", "/", "--file-to", "/old")
+    GuestFiles(server, "web", "/old/data").check(web["/data"])
+    assert "has no /absent" in refused(server, "restore", "web", "--file", "/absent")
+    assert "parent directory" in refused(server, "restore", "web", "--file", "/srv/split", "--file-to", "/no/such")
+
+
+def test_instance_and_volume_are_captured_at_one_moment(cluster: Cluster) -> None:
+    """A writer counts first in the root disk, on `dir`, and then in the volume, on btrfs."""
+    server = cluster[1]
+    server.lxc("launch", "busybox", "counter", "--target", "m1")
+    server.lxc("storage", "volume", "create", "fast", "counts", "--target", "m1")
+    server.lxc("storage", "volume", "attach", "fast", "counts", "counter", "/data")
+    count = "while true; do echo >> /count; echo >> /data/count; done"
+    shell(server, "counter", f"touch /data/count; setsid sh -c '{count}' < /dev/null > /dev/null 2>&1 &")
+    within(30, "the writer has begun", lambda: shell(server, "counter", "wc -l < /data/count") != "0")
+    backup(server, "run", "counter")
+    server.lxc("delete", "--force", "counter")
+
+    compare = (
+        'a=$(wc -l < /count); b=$(wc -l < /data/count); test "$b" -gt 0 && echo ahead=$((a - b)) && ls /sys/class/net'
+    )
+    output = backup(server, "test", "counter", "--", "sh", "-c", compare).split()
+    assert output[0] in ("ahead=0", "ahead=1")
+    assert "eth0" not in output
+    timeout = f"--timeout={scaled_timeout(3):.0f}"
+    assert "status 3: broken" in refused(server, "test", "counter", timeout, "--", "sh", "-c", "echo broken; exit 3")
+    assert not [url for url in server.get("/1.0/instances") + server.get(f"{FAST}/volumes") if "restore-test" in url]
+    server.lxc("storage", "volume", "delete", "fast", "counts")
+
+
+def test_backup_after_a_move_adds_only_the_changes(cluster: Cluster) -> None:
+    server = cluster[1]
+    server.lxc("init", "busybox", "mover", "--target", "m1", "--storage", "fast")
+    server.lxc("file", "push", "-", "mover/random", stdin=os.urandom(8 << 20))
+    backup(server, "run", "mover")
+    server.lxc("move", "mover", "--target", "m2")
+    backup(server, "run", "mover")
+    second, first = backups_of(server, "mover")
+    assert (first["location"], second["location"]) == ("m1", "m2")
+    assert first["added"] > 8 << 20
+    assert second["added"] < 1 << 20
+    server.lxc("delete", "mover")
+
+
+def test_restic_alone_restores_the_files(cluster: Cluster, web: Expected, directory: Path, tmp_path: Path) -> None:
+    (saved,) = backups_of(cluster[1], "web")
+    vault = directory / "vault"
+    restic(vault, "restore", "latest", "--tag", f"backup={saved['id']},part=files", "--target", str(tmp_path))
+    assert (tmp_path / "volume-web-data/split").read_text() == (tmp_path / "instance/rootfs/srv/split").read_text()
+    assert b"sparse" in restic(
+        vault, "dump", "latest", "--tag", f"backup={saved['id']},part=sparse-instance", "sparse.tar"
+    )
+    manifest = restic(vault, "dump", "latest", "--tag", f"backup={saved['id']},part=manifest", "manifest.json")
+    assert json.loads(manifest)["instance"]["own"]["config"]["user.role"] == "front"
+
+
+def test_retention_expires_backups_and_pruning_frees_their_data(cluster: Cluster, directory: Path) -> None:
+    server = cluster[2]
+    keep = {"keep.last": "2", "keep.daily": "0", "keep.weekly": "0", "keep.monthly": "0"}
+    short = add_target(server, "short", directory / "short", **keep)
+    server.lxc("init", "--empty", "rotating", "--target", "m2")
+    for _ in range(3):
+        server.lxc("file", "push", "-", "rotating/random", stdin=os.urandom(2 << 20))
+        backup(server, "run", "rotating", "--to", "short")
+    newest, older = backups_of(server, "rotating")
+
+    def size() -> int:
+        return sum(path.stat().st_size for path in short.glob("data/*/*")) >> 20
+
+    assert size() == 6
+    backup(server, "target", "prune", "short")
+    assert size() == 4
+    backup(server, "delete", "--yes", older["id"])
+    assert size() == 2
+    server.lxc("delete", "rotating")
+    backup(server, "target", "prune", "short")
+    assert backups_of(server, "rotating") == [newest]
+
+    backup(server, "target", "remove", "--yes", "short")
+    assert backups_of(server, "rotating") == []
+    server.post(TARGETS, {"name": "short", "location": str(short), "key": KEY})
+    assert backups_of(server, "rotating") == [newest]
+    backup(server, "target", "remove", "--yes", "short")
+
+
+def test_tenant_sees_and_restores_only_its_own_backups(cluster: Cluster, web: Expected, tmp_path: Path) -> None:
+    server = cluster[2]
+    project = {"name": "tenant", "config": {"features.images": "false", "features.profiles": "false"}}
+    server.post("/1.0/projects", project)
+    server.lxc("init", "busybox", "plain", "--project", "tenant", "--target", "m1")
+    server.lxc("init", "--empty", "mighty", "--project", "tenant", "-c", "security.privileged=true")
+    backup(server, "run", "--project", "tenant")
+    server.lxc("delete", "plain", "mighty", "--project", "tenant")
+    server.lxc("project", "set", "tenant", "restricted=true")
+    client = Client.generate(tmp_path / "tenant").trust(cluster.members, ["tenant"])
+
+    own = {one["name"]: one["id"] for one in client.call(server, "GET", f"{BACKUPS}?recursion=1&all-projects=true")}
+    assert own.keys() == {"plain", "mighty"}
+    client.call(server, "POST", f"{BACKUPS}/{own['plain']}/restore?project=tenant", {})
+    client.call(server, "PUT", "/1.0/instances/plain/state?project=tenant", {"action": "start"})
+    subjects = client.call(server, "GET", "/1.0/backup-status?all-projects=true")["subjects"]
+    assert [one["name"] for one in subjects] == ["plain"]
+    foreign = backups_of(server, "web")[0]["id"]
+    hourly = {"config": {"backups.schedule": "@hourly"}}
+    client.call(server, "PATCH", "/1.0/instances/plain?project=tenant", {"config": {"backups.schedule": "@never"}})
+    server.patch("/1.0/projects/tenant", {"config": {"backups.schedule": "0 0 29 2 *"}})
+    for method, path, body, message in (
+        ("PATCH", "/1.0/instances/plain", hourly, "restricted.backups"),
+        ("POST", f"{FAST}/volumes/custom", {"name": "often", **hourly}, "restricted.backups"),
+        ("PATCH", "/1.0/projects/tenant", hourly, "not authorized"),
+        ("POST", f"{BACKUPS}/{own['mighty']}/restore", {}, "Privileged containers are forbidden"),
+        ("POST", f"{BACKUPS}/{own['plain']}/restore", {"project": "default"}, "not authorized"),
+        ("POST", f"{BACKUPS}/{foreign}/restore", {}, "Backup not found"),
+        ("POST", BACKUPS, {"name": "plain"}, "restricted.backups"),
+        ("DELETE", f"{BACKUPS}/{own['plain']}", None, "not authorized"),
+        ("GET", TARGETS, None, "not authorized"),
+    ):
+        with pytest.raises(ApiError, match=message):
+            client.call(server, method, f"{path}?project=tenant", body)
+
+    server.lxc("delete", "--force", "plain", "--project", "tenant")
+    server.delete(client.url)
+    server.delete("/1.0/projects/tenant")
+    server.post("/1.0/projects", project)
+    successor = Client.generate(tmp_path / "successor").trust(cluster.members, ["tenant"])
+    assert successor.call(server, "GET", f"{BACKUPS}?project=tenant") == []
+    with pytest.raises(ApiError, match="Backup not found"):
+        successor.call(server, "POST", f"{BACKUPS}/{own['plain']}/restore?project=tenant", {})
+    backup(server, "restore", "plain", "--project", "tenant")
+    server.lxc("delete", "plain", "--project", "tenant")
+
+
+def test_status_follows_schedules_and_their_overrides(cluster: Cluster, web: Expected) -> None:
+    server = cluster[2]
+    assert "There is no schedule" in refused(server, "status")
+    server.lxc("storage", "volume", "create", "default", "loose", "--target", "m2")
+    server.lxc("profile", "create", "scratch")
+    server.lxc("profile", "set", "scratch", "backups.schedule=@never")
+    server.lxc("init", "--empty", "temporary", "-p", "default", "-p", "scratch")
+    server.lxc("config", "set", "backups.schedule", "@yearly")
+    try:
+        assert "volume default/loose" in refused(server, "status")
+        assert status_of(server, "temporary")["status"] == "Excluded"
+        with pytest.raises(ValueError, match="not enough values"):  # It is backed up with its instance.
+            status_of(server, "web-data")
+        output = backup(server, "run")
+        assert "temporary" not in output
+        assert "image default/" in output
+        assert output.splitlines()[-1].startswith("Backed up the configuration")
+        backup(server, "status")
+        server.lxc("project", "set", "default", "backups.schedule=@monthly")
+        assert status_of(server, "loose")["schedule"] == "@monthly"
+        assert b"12 times" in server.lxc("config", "set", "web", "backups.schedule=* * * * *", check=False).stderr
+    finally:
+        server.lxc("config", "unset", "backups.schedule")
+        server.lxc("project", "unset", "default", "backups.schedule")
+
+
+def test_key_appears_in_no_response_history_or_log(cluster: Cluster, web: Expected) -> None:
+    server = cluster[1]
+    for path in (f"{TARGETS}?recursion=1", "/1.0/history", "/1.0/operations?recursion=1", "/1.0"):
+        assert KEY not in json.dumps(server.get(path))
+    assert "backup-targets" in json.dumps(server.get("/1.0/history?object=/1.0/backup-targets/vault"))
+    assert KEY not in json.dumps(server.get("/1.0/history?object=/1.0/backup-targets/vault"))
+    assert not any(KEY in member.output() for member in cluster.members)
+    within(30, "no temporary volume is left", lambda: not list(server.mounted.glob("storage-pools/*/images/.scratch*")))
+
+
+def test_huge_sparse_files_with_any_name_fit_into_their_small_volume(cluster: Cluster) -> None:
+    server = cluster[1]
+    server.lxc("launch", "busybox", "hollow", "--target", "m1")
+    server.lxc("storage", "volume", "create", "fast", "small", "size=16MiB", "--target", "m1")
+    server.lxc("storage", "volume", "attach", "fast", "small", "hollow", "/data")
+    create = r"""
+        cd /data; mkdir 'a[b]*'; echo plain > 'a[b]*/xy'
+        for name in 'a[b]*/x?' '-v\n' "$(printf 'line\nbreak\377')" '$HOME '; do
+            echo end | dd of="./$name" bs=1M seek=1000000 2> /dev/null
+        done
+        ln -s "$(printf 'latin\351')" link
+        echo end | dd of=/lastlog bs=1M seek=1000000 2> /dev/null
+    """
+    files = "find . /lastlog -type f -exec stat -c '%n %s' {} ';' -exec tail -c 4 {} ';'"
+    describe = f"cd /data; (readlink link; {files}) | sort | md5sum"
+    shell(server, "hollow", create)
+    before = shell(server, "hollow", describe)
+    backup(server, "run", "hollow")
+    server.lxc("delete", "--force", "hollow")
+    backup(server, "restore", "hollow", "--replace")
+    server.lxc("start", "hollow")
+    assert shell(server, "hollow", describe) == before
+    backup(server, "restore", "hollow", "--file", "/data/a[b]*/x?", "--file-to", "/data/again")
+    assert shell(server, "hollow", "tail -c 4 /data/again; du -sm /data | cut -f1").split() == ["end", "1"]
+    shell(server, "hollow", "d=/$(printf %0250d 0); mkdir -p /data$d$d$d$d; mv /data/again /data$d$d$d$d")
+    assert "of holes in sparse files" in refused(server, "run", "hollow")
+    server.lxc("delete", "--force", "hollow")
+    server.lxc("storage", "volume", "delete", "fast", "small")
+
+
+def test_block_volume_returns_on_another_driver(cluster: Cluster) -> None:
+    server = cluster[1]
+    server.lxc("storage", "volume", "create", "fast", "disk", "size=64MiB", "--type=block", "--target", "m1")
+    data = os.urandom(1 << 20)
+    with (server.mounted / "storage-pools/fast/custom/default_disk/root.img").open("r+b") as disk:
+        disk.seek(32 << 20)
+        disk.write(data)
+    backup(server, "run", "fast/disk")
+    backup(server, "restore", "fast/disk", "--storage", "default")
+
+    assert server.get("/1.0/storage-pools/default/volumes/custom/disk")["content_type"] == "block"
+    restored = server.mounted / "storage-pools/default/custom/default_disk/root.img"
+    assert restored.read_bytes() == bytes(32 << 20) + data + bytes(31 << 20)
+    assert restored.stat().st_blocks * 512 < 2 << 20
+    for pool in ("fast", "default"):
+        server.lxc("storage", "volume", "delete", pool, "disk")
+
+
+def test_restore_that_a_crash_interrupts_leaves_nothing_and_can_be_repeated(cluster: Cluster) -> None:
+    server = cluster[1]
+    expected = launch(server, "crash", "fast")
+    server.lxc("file", "push", "-", "crash/random", stdin=os.urandom(4 << 20))
+    backup(server, "run", "crash")
+    server.lxc("delete", "--force", "crash")
+    server.lxc("storage", "volume", "delete", "fast", "crash-data")
+
+    server.patch(f"{TARGETS}/vault", {"config": {"limits.download": "2Mbit"}})
+    server.request("POST", f"{BACKUPS}/{backups_of(server, 'crash')[0]['id']}/restore", {})
+    within(scaled_timeout(60), "the volume has arrived", lambda: server.get("/1.0/instances/crash"))
+    server.kill()
+    server.start().wait_ready()
+    server.patch(f"{TARGETS}/vault", {"config": {"limits.download": ""}})
+    within(30, "the instance is gone", lambda: "/1.0/instances/crash" not in server.get("/1.0/instances"))
+    within(30, "the volume is gone", lambda: not list(server.mounted.glob("storage-pools/fast/*/*crash*")))
+
+    within(30, "its name is free", lambda: not server.command("backup", "restore", "crash", check=False).returncode)
+    check(server, "crash", expected)
+    server.lxc("delete", "--force", "crash")
+    server.lxc("storage", "volume", "delete", "fast", "crash-data")
+
+
+@pytest.mark.parametrize("before", ["stop", "delete"])
+@pytest.mark.ci_cases("stop")
+def test_instance_does_not_start_on_partly_replaced_data(cluster: Cluster, before: str) -> None:
+    server = cluster[1]
+    name = f"mixed-{before}"
+    expected = launch(server, name, "fast")
+    backup(server, "run", name)
+    id = backups_of(server, name)[0]["id"]
+    shell(server, name, "echo late > /data/late; echo late > /srv/late")
+    server.lxc(before, "--force", name)
+    with at(server, "replace") as held:
+        server.request("POST", f"{BACKUPS}/{id}/restore", {"replace": True})
+        within(60, "only the root disk is restored", held.read_text)
+        server.kill()
+    server.start().wait_ready()
+    assert f"--replace --backup {id}" in server.lxc("start", name, check=False).stderr.decode()
+    assert "has not finished" in refused(server, "run", name)
+    if before == "stop":
+        server.lxc("config", "unset", name, "volatile.unfinished_restore")
+        server.lxc("start", name)
+        assert shell(server, name, "ls /*/late") == "/data/late"
+        server.lxc("stop", "--force", name)
+
+    backup(server, "restore", name, "--replace", "--backup", id)
+    check(server, name, expected)
+    server.lxc("delete", "--force", name)
+    server.lxc("storage", "volume", "delete", "fast", f"{name}-data")
+
+
+def test_backup_outlasts_a_lock_that_vanishes_while_it_is_read(
+    cluster: Cluster, web: Expected, directory: Path
+) -> None:
+    """A dangling link is listed but cannot be opened, like the lock of a backup that has just ended."""
+    server = cluster[1]
+    lock = directory / "vault/locks" / ("0" * 64)
+    lock.symlink_to("vanished")
+    try:
+        operation = json.loads(server.request("POST", BACKUPS, {"name": "web"})[2])["operation"]
+        within(scaled_timeout(30), "restic has met the lock", lambda: "a lock has vanished" in server.output())
+    finally:
+        lock.unlink()
+    assert server.get(f"{operation}/wait")["status"] == "Success"

@@ -1,0 +1,292 @@
+"""Live migration and failover of a virtual machine that writes to its disks, on an overlay network."""
+
+import os
+import signal
+import socket
+import subprocess
+import uuid
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.harness import failover, overlay_guests, vms
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.programs import patched_daemon
+from tests.harness.programs.vm_phases import held_at, hold_phases
+from tests.harness.servers import PREFIX
+from tests.harness.vm_writer import ROOT_DISK, STATEFUL, Writer, volume_of
+
+NAME = f"moving{os.getpid()}"
+URL = f"/1.0/instances/{NAME}"
+ADDRESS = "10.77.0.10"
+NIC = {"type": "nic", "network": "shared", "name": "eth0"}
+
+
+@pytest.fixture(scope="module")
+def cluster(directory: Path, image: bytes) -> Iterator[Cluster]:
+    """Three members on btrfs. Instances run on m1 and m2, and are managed through m3."""
+    members = Cluster(directory / "c", 3, PREFIX + "v")
+    for member in members.members:
+        member.program = patched_daemon(hold_phases)
+    with failover.failover_cluster(members, image, failover.PATIENT):
+        vms.enable_vms(members)
+        members[3].lxc("cluster", "set", "m3", "scheduler.instance=manual")
+        members[3].lxc(
+            "network", "create", "shared", "--type=overlay", "ipv4.address=10.77.0.1/24", "ipv6.address=none"
+        )
+        yield members
+
+
+@pytest.fixture(scope="module")
+def writer(cluster: Cluster) -> Writer:
+    api = cluster[3]
+    api.lxc("storage", "volume", "create", "default", "data", "size=1GiB", "--type=block", "--target=m1")
+    devices = ROOT_DISK | {
+        "eth0": NIC | {"ipv4.address": ADDRESS},
+        "data": {"type": "disk", "pool": "default", "source": "data", "io.bus": "virtio-blk"},
+    }
+    vms.launch(api, NAME, STATEFUL, devices, target="m1")
+    started = Writer(api, NAME, ("/root/blocks", "/dev/vda"))
+    started.start()
+    return started
+
+
+def sides(cluster: Cluster) -> tuple[Daemon, Daemon]:
+    """Return the member that has the virtual machine, and the other one."""
+    return (cluster[1], cluster[2]) if cluster[3].get(URL)["location"] == "m1" else (cluster[2], cluster[1])
+
+
+def qemu_processes() -> set[int]:
+    pids = set()
+    for file in Path("/proc").glob("[0-9]*/comm"):
+        with suppress(OSError):
+            if file.read_text().startswith("qemu") and NAME in file.with_name("cmdline").read_text().split("\0"):
+                pids.add(int(file.parent.name))
+    return pids
+
+
+def data_volume(member: Daemon) -> list[Path]:
+    return list(member.mounted.glob("storage-pools/default/custom/*data/root.img"))
+
+
+def expect_only_copy(cluster: Cluster, writer: Writer, expected: Daemon | None) -> None:
+    def is_clean() -> bool:
+        other = sides(cluster)[1]
+        assert not volume_of(other, NAME).exists() and not data_volume(other)
+        assert not [file for member in cluster.members for file in member.directory.glob("notes/moves/*")]
+        return len(qemu_processes()) == 1
+
+    within(60, "one copy remains", is_clean)
+    assert expected in (None, sides(cluster)[0])
+    writer.check()
+    assert cluster[3].get(URL)["status"] == "Running"
+
+
+def planned(api: Daemon, member: Daemon, name: str) -> Any:
+    rows = api.get(f"/1.0/cluster/members/{member.name}/evacuation")["instances"]
+    return next(row for row in rows if row["name"] == name)
+
+
+@pytest.mark.slow
+@pytest.mark.extension("migration_vm_live")
+def test_live_move_keeps_writes_and_connections(cluster: Cluster, writer: Writer) -> None:
+    api = cluster[3]
+    overlay_guests.launch(api, api.get("/1.0/images/aliases/bb")["target"], "client", "shared")
+    client = overlay_guests.booted(api, "client", has_ipv6=False)
+    vms.run(api, NAME, "setsid nc -l -p 7 -e cat </dev/null >/dev/null 2>&1 &")
+    api.lxc("snapshot", NAME, "kept")
+    api.lxc("storage", "volume", "snapshot", "default", "data", "kept")
+    target = sides(cluster)[1]
+    with client.open(socket.AF_INET, socket.SOCK_STREAM) as connection:
+        connection.settimeout(scaled_timeout(60))
+        within(60, "the guest listens", lambda: connection.connect_ex((ADDRESS, 7)) == 0)
+        api.lxc("move", NAME, "--target", target.name, timeout=180)
+        connection.sendall(b"!")
+        assert connection.recv(1) == b"!"
+    api.lxc("delete", "--force", "client")
+    expect_only_copy(cluster, writer, target)
+    assert len(list(target.mounted.glob(f"storage-pools/default/*snapshots/{NAME}/kept/root.img"))) == 1
+    for disk in (volume_of(target, NAME) / "root.img", *data_volume(target)):
+        assert disk.stat().st_blocks * 512 < 120 << 20
+
+
+@pytest.mark.slow
+@pytest.mark.extension("migration_stateful")
+def test_stateful_stop_resumes_on_another_member(cluster: Cluster, writer: Writer) -> None:
+    api = cluster[3]
+    target = sides(cluster)[1]
+    api.lxc("stop", NAME, "--stateful")
+    assert api.get(URL)["stateful"] and not qemu_processes()
+    api.lxc("move", NAME, "--target", target.name)
+    api.lxc("start", NAME)
+    expect_only_copy(cluster, writer, target)
+
+
+@pytest.mark.slow
+def test_live_migration_to_another_server_is_refused(writer: Writer) -> None:
+    with pytest.raises(ApiError, match="--stateless"):
+        writer.api.post(URL, {"migration": True, "live": True})
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("reason", ["migration.stateful", '"files" is a shared directory'])
+def test_obstacle_is_named_beforehand(cluster: Cluster, directory: Path, reason: str) -> None:
+    api = cluster[3]
+    config = {"migration.stateful": str("files" in reason).lower(), "cluster.evacuate": "live-migrate"}
+    (directory / "files").mkdir(exist_ok=True)
+    share = {"type": "disk", "source": str(directory / "files"), "path": "/mnt"}
+    vms.create(api, "bound", config, {"files": share}, target="m1")
+    try:
+        api.lxc("start", "bound")
+        row = planned(api, cluster[1], "bound")
+        assert row["action"] == "fail" and reason in row["reason"]
+        for command in (("move", "--target=m2"), ("stop", "--stateful"), ("snapshot", "--stateful")):
+            assert reason in api.lxc(*command, "bound", check=False).stderr.decode()
+        assert api.get("/1.0/instances/bound/state")["status"] == "Running"
+    finally:
+        api.lxc("delete", "--force", "bound")
+
+
+@pytest.mark.release
+def test_firmware_variables_and_tpm_move_in_a_restricted_project(cluster: Cluster) -> None:
+    api = cluster[3]
+    for member in cluster.members:
+        api.lxc("storage", "create", "plain", "dir", "--target", member.name)
+    api.lxc("storage", "create", "plain", "dir")
+    keys = ("features.images=false", "restricted=true", "restricted.cluster.target=allow")
+    api.lxc("project", "create", "tenant", *(f"--config={key}" for key in keys))
+    devices = {
+        "root": {"type": "disk", "path": "/", "pool": "plain"},
+        "seed": {"type": "disk", "source": "cloud-init:config"},
+        "tpm": {"type": "tpm"},
+    }
+    vms.launch(api, "uefi", STATEFUL, devices, target="m1", project="tenant", fast=False)
+    run = partial(vms.run, api, "uefi", project="tenant")
+    try:
+        api.lxc("config", "set", "uefi", "limits.cpu=2", "--project=tenant")
+        api.lxc("config", "device", "add", "uefi", "eth0", "nic", "network=shared", "--project=tenant")
+        run("modprobe efivarfs; mount -t efivarfs none /mnt")
+        measurement = run("cat /sys/class/tpm/tpm0/pcr-sha256/4")
+        assert measurement.strip("0")
+        with held_at(cluster[2], "files", api, "move", "uefi", "--target=m2", "--project=tenant") as move:
+            run(rf"printf '\7\0\0\0after the copy' > /mnt/Note-{uuid.uuid4()}")
+        assert not move.result().stderr
+        vms.wait_for_agent(api, "uefi", "tenant")
+        assert run("cat /sys/class/tpm/tpm0/pcr-sha256/4") == measurement
+        assert b"after the copy" in (volume_of(cluster[2], "tenant_uefi", "plain") / "qemu.nvram").read_bytes()
+    finally:
+        api.lxc("delete", "--force", "uefi", "--project=tenant")
+
+
+@pytest.mark.release
+def test_vm_keeps_its_cpu_model_and_a_missing_one_is_refused(cluster: Cluster, writer: Writer) -> None:
+    api = cluster[3]
+    target = sides(cluster)[1]
+    assert "Westmere" in vms.run(api, NAME, "cat /proc/cpuinfo")
+    vms.create(api, "new", STATEFUL)
+    api.lxc("config", "set", "instances.vm.cpu_model=KnightsMill")
+    try:
+        assert b"support requested features" in api.lxc("start", "new", check=False).stderr
+        api.lxc("move", NAME, "--target", target.name, timeout=180)
+    finally:
+        api.lxc("config", "unset", "instances.vm.cpu_model")
+        api.lxc("delete", "--force", "new")
+    expect_only_copy(cluster, writer, target)
+
+
+@pytest.mark.release
+def test_vm_moves_by_its_saved_state_if_its_pool_counts_as_shared(cluster: Cluster, writer: Writer) -> None:
+    source, target = sides(cluster)
+    flag = Path(f"{source.directory}.shared")
+    flag.touch()
+    try:
+        with held_at(target, "load", cluster[3], "move", NAME, "--target", target.name) as move:
+            assert len(qemu_processes()) == 1
+    finally:
+        flag.unlink()
+    assert not move.result().stderr
+    expect_only_copy(cluster, writer, target)
+
+
+@pytest.mark.release
+def test_memory_and_disks_arrive_unchanged(cluster: Cluster, writer: Writer) -> None:
+    source, target = sides(cluster)
+    with held_at(target, "nbd-server-stop", source, "move", NAME, "--target", target.name):
+        descriptors = (file for pid in qemu_processes() for file in Path(f"/proc/{pid}/fd").iterdir())
+        memories = [file for file in descriptors if "memory-backend" in str(file.resolve())]
+        for files in (memories, [volume_of(member, NAME) / "root.img" for member in (source, target)]):
+            subprocess.run(["qemu-img", "compare", "-U", "-f", "raw", "-F", "raw", *files], check=True)
+    expect_only_copy(cluster, writer, target)
+
+
+@pytest.mark.release
+def test_evacuation_and_restore_move_live(cluster: Cluster, writer: Writer) -> None:
+    source, target = sides(cluster)
+    row = planned(cluster[3], source, NAME)
+    assert (row["action"], row["volumes"]) == ("live-migrate", ["default/data"])
+    for action, member in (("evacuate", target), ("restore", source)):
+        cluster[3].lxc("cluster", action, source.name, "--force", timeout=180)
+        expect_only_copy(cluster, writer, member)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("victim", ["source", "target"])
+@pytest.mark.parametrize("phase", ["files", "disks", "memory", "block-job-cancel", "sent", "commit", "resume", "kill"])
+def test_killed_daemon_leaves_one_copy(cluster: Cluster, writer: Writer, phase: str, victim: str) -> None:
+    source, target = sides(cluster)
+    held = target if phase in ("files", "memory", "commit", "resume") else source
+    killed = source if victim == "source" else target
+    with held_at(held, phase, source, "move", NAME, "--target", target.name):
+        killed.kill()
+    killed.start().wait_ready(60)
+    failover.wait_for_voters(cluster)
+    expect_only_copy(cluster, writer, {"commit": None, "resume": target, "kill": target}.get(phase, source))
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("phase", ["disks", "block-job-cancel", "sent"])
+def test_guest_stays_if_the_new_qemu_exits(cluster: Cluster, writer: Writer, phase: str) -> None:
+    source, target = sides(cluster)
+    original = qemu_processes()
+    with held_at(source, phase, cluster[3], "move", NAME, "--target", target.name) as move:
+        [new] = qemu_processes() - original
+        os.kill(new, signal.SIGKILL)
+    assert move.result().returncode
+    expect_only_copy(cluster, writer, source)
+
+
+@pytest.mark.release
+def test_cancelled_move_leaves_the_guest_running(cluster: Cluster, writer: Writer) -> None:
+    source, target = sides(cluster)
+    with held_at(source, "block-job-cancel", source, "move", NAME, "--target", target.name) as move:
+        [operation] = source.get("/1.0/operations")["running"]
+        source.delete(operation)
+    assert b"cancelled" in move.result().stderr
+    expect_only_copy(cluster, writer, source)
+
+
+@pytest.mark.release
+def test_protected_vm_moves_live_and_is_fenced_before_it_fails_over(cluster: Cluster, writer: Writer) -> None:
+    api = cluster[3]
+    standby, owner = sides(cluster)
+    api.lxc("config", "set", NAME, "cluster.failover=true", "cluster.failover.interval=3600")
+    failover.wait_protected(api, NAME, 120)
+    api.lxc("move", NAME, "--target", owner.name, timeout=180)
+    expect_only_copy(cluster, writer, owner)
+    assert failover.wait_protected(api, NAME)["standby"] == standby.name
+    count = writer.check()
+    api.command("failover", "replicate", NAME)
+    original = qemu_processes()
+    failover.shorten_lease(api, owner)
+    owner.kill()  # QEMU keeps running, until the fence kills it.
+    within(60, "the standby takes over", lambda: api.get(URL)["location"] == standby.name)
+    assert not original & qemu_processes()
+    failover.set_threshold(api, failover.PATIENT)
+    failover.wait_running(api, NAME, not_on=owner)
+    vms.wait_for_agent(api, NAME)
+    writer.check(count)
+    owner.start().wait_ready(60)

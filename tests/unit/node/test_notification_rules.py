@@ -1,0 +1,124 @@
+"""What a notification channel is told and when, and which configurations it accepts."""
+
+import math
+from typing import Any
+
+import pytest
+
+from lxdnode.node.errors import Invalid
+from lxdnode.node.notifications import channels, messages
+from lxdnode.node.notifications.ledger import KEEP_ENDED, MAX_ENDED, Ledger
+from lxdnode.node.notifications.records import Channel, Problem
+from lxdnode.node.store.tables import Tx, View
+from lxdnode.raft.fsm.state import State
+
+FULL = Problem(type="Low disk space", severity="moderate", check="disk-space", member=1)
+FAILOVER = Problem(type="Container has failed over", subject="web: 1", is_event=True, member=1)
+MAIL = {"smtp.host": "mail.example.com", "email.from": "a@example.com", "email.to": "b@example.com"}
+
+
+def send(ledger: Ledger, now: float, config: dict[str, str] | None = None) -> list[str]:
+    """Deliver what is due, and return the severity of each problem, or "ended"."""
+    due = ledger.due("id", Channel(name="ops", type="webhook", config=config or {}), now)[0]
+    ledger.mark_sent("id", due)
+    return ["ended" if problem.ended_at else problem.severity for problem in due]
+
+
+def test_problem_is_sent_when_it_begins_worsens_and_has_stayed_away() -> None:
+    ledger = Ledger()
+    told = []
+    for now, severity in enumerate(("moderate", "moderate", "high", "moderate", "high"), 1):
+        fields: dict[str, Any] = {"severity": severity, "message": f"used {now}%"}
+        ledger.update(1, [Problem(type="Low disk space", member=1, **fields)], now)
+        told += send(ledger, now)
+    assert told == ["moderate", "high"]
+    ledger.update(1, [], 100)
+    assert [send(ledger, now) for now in (159, 160, 161)] == [[], ["ended"], []]
+
+
+def test_skipped_check_and_another_member_end_nothing() -> None:
+    ledger = Ledger()
+    ledger.update(1, [FULL], 1)
+    ledger.update(1, [], 2, skipped=["disk-space"])
+    ledger.update(2, [], 3)
+    assert send(ledger, 1000) == ["moderate"]
+
+
+def test_flapping_for_a_day_causes_few_messages() -> None:
+    ledger = Ledger()
+    told = []
+    for minute in range(1, 24 * 60):
+        ledger.update(1, [FULL] if minute % 10 < 5 else [], minute * 60)
+        told += send(ledger, minute * 60)
+    assert told == ["moderate", "ended"] * 3 + ["moderate"]
+    assert send(ledger, 25 * 3600) == ["ended"]
+
+
+def test_recurrence_is_sent_although_the_end_is_not() -> None:
+    ledger = Ledger()
+    told = []
+    for now, found in ((1, [FULL]), (2, []), (100, []), (200, [FULL])):
+        ledger.update(1, found, now)
+        told += send(ledger, now, {"resolved": "false"})
+    assert told == ["moderate", "moderate"]
+
+
+def test_problem_that_returns_while_its_end_is_being_sent_is_sent_again() -> None:
+    ledger = Ledger()
+    ledger.update(1, [FULL], 1)
+    send(ledger, 1)
+    ledger.update(1, [], 2)
+    in_flight = ledger.due("id", Channel(name="ops", type="webhook"), 100)[0]
+    ledger.update(1, [FULL], 101)
+    ledger.mark_sent("id", in_flight)
+    assert send(ledger, 102) == ["moderate"]
+
+
+def test_event_passes_the_severity_and_is_sent_once_wherever_it_is_found() -> None:
+    ledger = Ledger()
+    ledger.update(1, [FULL, FAILOVER], 1)
+    assert send(ledger, 1, {"severity": "high", "ignore": "container has failed over"}) == []
+    assert send(ledger, 1, {"severity": "high"}) == ["low"]
+    ledger.update(1, [], 2)
+    ledger.update(2, [Problem(type=FAILOVER.type, subject=FAILOVER.subject, is_event=True, member=2)], 3)
+    ledger.update(2, [], 4)
+    assert send(ledger, 1000, {"severity": "high"}) == []
+
+
+def test_storm_fits_one_message_and_is_forgotten() -> None:
+    ledger = Ledger()
+    storm = [Problem(type="Orphaned volume", subject=str(n), message="x" * 200) for n in range(2 * MAX_ENDED)]
+    ledger.update(0, [*storm, Problem(type="Storage pool unavailable", severity="high")], 1)
+    channel = Channel(name="ops", type="webhook", config={"label": "prod"})
+    message = messages.compose(View(State()), 1, channel, ledger.due("id", channel, 1)[0])
+    assert message.title == f"[prod] Storage pool unavailable, and {len(storm)} more"
+    assert (len(message.items), message.omitted) == (100, len(storm) - 99)
+    assert len(message.text) < 4000
+    ledger.update(0, [], 2)
+    assert ledger.prune({"id"}, 3) == 2 + KEEP_ENDED
+    assert len(ledger.problems) == MAX_ENDED
+    assert ledger.prune({"id"}, 2 + KEEP_ENDED) == math.inf
+    assert ledger.problems == {}
+
+
+@pytest.mark.parametrize(
+    ("type", "config", "error"),
+    [
+        ("pager", {}, 'use "webhook" or "email"'),
+        ("webhook", {"webhook.url": "(hidden)"}, "needs webhook.url"),
+        ("webhook", {"webhook.url": "ftp://host/s3cret"}, "must be an http or https URL"),
+        ("webhook", {"webhook.url": "https://host:s3cret/"}, "must be an http or https URL"),
+        ("webhook", {"webhook.url": "https://host/", "webhook.authorization": "s3cret\r\nX: y"}, "printable ASCII"),
+        ("webhook", {"webhook.url": "https://host/", "smtp.password": "s3cret"}, 'Invalid key "smtp.password"'),
+        ("email", MAIL | {"email.to": "a@b.c\nBcc: d@e.f"}, "is not an email address"),
+        ("email", MAIL | {"smtp.host": "mail.example.com:25"}, "Set the port in smtp.port"),
+        ("email", MAIL | {"smtp.password": "s3cret"}, "Set both"),
+        ("email", MAIL | {"smtp.username": "u", "smtp.password": "s3cret", "smtp.security": "none"}, "unencrypted"),
+    ],
+)
+def test_bad_configuration_is_refused_without_quoting_a_secret(type: str, config: dict[str, str], error: str) -> None:
+    tx = Tx(State())
+    tx.level = 6
+    with pytest.raises(Invalid, match=error) as caught:
+        channels.create(tx, "ops", type, "", config)
+    assert "s3cret" not in str(caught.value)
