@@ -31,22 +31,28 @@ nav:
       - projects.md
       - migrating-from-lxd.md
       - maas.md
-  - Using containers:
+  - Using instances:
       - instance-configuration.md
+      - application-containers.md
+      - virtual-machines.md
       - cloud-init.md
       - docker.md
       - other-clients.md
       - backups-and-moves.md
+      - trash.md
       - operations.md
   - Operating:
       - web-ui.md
       - monitoring.md
+      - notifications.md
+      - offsite-backups.md
       - performance.md
       - troubleshooting.md
       - maintenance.md
       - upgrades.md
       - events.md
       - recovery.md
+      - lost-cluster.md
       - full-disk.md
       - threat-model.md
   - Reference:

@@ -119,6 +119,24 @@ groups:
           summary: The task {{ $labels.task }} keeps failing on {{ $labels.instance }}
           description: Scheduled snapshots or other background work is not being done. Run "lxd-node doctor" there.
 
+      - alert: LxdNodeNotificationsFailing
+        expr: min by (job, channel) (lxd_node_notification_channel_up) == 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Notifications do not reach the channel {{ $labels.channel }}
+          description: Run "lxd-node notification list" for the cause, and "lxd-node notification test" after fixing it.
+
+      - alert: LxdNodeTrashNotFreed
+        expr: lxd_node_trash_pending_deletions > 0
+        for: 3h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} does not free the space of its trash"
+          description: Expired or deleted trash entries still have their data. Run "lxd-node doctor" there.
+
       - alert: LxdNodeStoragePoolDown
         expr: lxd_node_storage_pool_up == 0
         for: 5m
@@ -200,3 +218,41 @@ groups:
         annotations:
           summary: "{{ $value }} running containers on {{ $labels.instance }} have no metrics"
           description: The daemon's log has their IDs. The usual cause is a disk device on a file system that hangs.
+
+  - name: lxd-node-backups
+    rules:
+      # A failed backup is tried again after 15 minutes.
+      - alert: LxdNodeBackupFailing
+        expr: max by (job, project, kind, name, target) (lxd_node_backup_failed) == 1
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: The backup of {{ $labels.kind }} {{ $labels.name }} to {{ $labels.target }}, or its restore test, has failed
+          description: lxd-node backup status shows the reason.
+
+      - alert: LxdNodeBackupOverdue
+        expr: max by (job, project, kind, name, target) (lxd_node_backup_overdue) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The backup of {{ $labels.kind }} {{ $labels.name }} to {{ $labels.target }} is overdue
+          description: Check that its member is online, and that backups.concurrency and limits.upload let the backups keep up.
+
+      - alert: LxdNodeBackupTargetDamaged
+        expr: max by (job, target) (lxd_node_backup_target_damaged) == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: The repository of backup target {{ $labels.target }} is damaged
+          description: Back up to another target now, and see "A damaged repository" in the manual.
+
+      - alert: LxdNodeBackupMaintenanceFailing
+        expr: max by (job, target) (lxd_node_backup_target_maintenance_failed) == 1
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: Backup target {{ $labels.target }} cannot be verified or pruned
+          description: lxd-node backup target list shows the reason.
