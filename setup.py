@@ -19,21 +19,25 @@ PRELOADED = [
     for package, name in (("lxc", "interposer"), ("sftp", "confine"))
 ]
 RELAY = Extension("lxdnode.drivers.devices.proxy._relay", sources=["src/lxdnode/drivers/devices/proxy/relay.c"])
+INIT = Extension(
+    "lxdnode.drivers.oci._init", sources=["src/lxdnode/drivers/oci/init.c"], extra_link_args=["-static-pie"]
+)
 
 
-class BuildWithRelay(build_ext):
-    """Links the relay of proxy devices as a program. setuptools itself builds only libraries."""
+class BuildWithPrograms(build_ext):
+    """Links the relay of proxy devices and the init of applications as programs. setuptools builds only libraries."""
 
     def get_ext_filename(self, fullname: str) -> str:
-        is_relay = fullname.rpartition(".")[2] == "_relay"  # Some callers omit the package.
-        return fullname.replace(".", "/") if is_relay else super().get_ext_filename(fullname)
+        is_program = fullname.rpartition(".")[2] in ("_relay", "_init")  # Some callers omit the package.
+        return fullname.replace(".", "/") if is_program else super().get_ext_filename(fullname)
 
     def build_extension(self, ext: Extension) -> None:
-        if ext.name != RELAY.name:
+        if ext.name not in (RELAY.name, INIT.name):
             super().build_extension(ext)
             return
         objects = self.compiler.compile(ext.sources, output_dir=self.build_temp)
-        self.compiler.link_executable(objects, self.get_ext_fullpath(ext.name), extra_postargs=["-Wl,-z,relro,-z,now"])
+        options = ["-Wl,-z,relro,-z,now", *ext.extra_link_args]
+        self.compiler.link_executable(objects, self.get_ext_fullpath(ext.name), extra_postargs=options)
 
 
 class BuildWithUi(build_py):
@@ -46,4 +50,4 @@ class BuildWithUi(build_py):
         super().run()
 
 
-setup(ext_modules=[*PRELOADED, RELAY], cmdclass={"build_ext": BuildWithRelay, "build_py": BuildWithUi})
+setup(ext_modules=[*PRELOADED, RELAY, INIT], cmdclass={"build_ext": BuildWithPrograms, "build_py": BuildWithUi})

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.harness import lxcfs
+from tests.harness import lxcfs, vms
 from tests.harness.daemons import LXD_NODE, Cluster, Daemon, processes_of, within
 from tests.harness.namespaces import Host
 
@@ -34,6 +34,8 @@ def main() -> None:
     if fresh:
         _form(members)
     _launch(members)
+    if options.vm:
+        _launch_vm(members)
     _print_next_steps(members, options.dir)
     _print_login_link(members[0])
 
@@ -42,6 +44,7 @@ def _parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/run", description="Start lxd-node and launch a container.")
     parser.add_argument("--members", type=int, default=1, help="number of members; several run in network namespaces")
     parser.add_argument("--dir", type=Path, default=DEFAULT, help=f"state directory (default: {DEFAULT})")
+    parser.add_argument("--vm", action="store_true", help="also launch a virtual machine")
     parser.add_argument("--stop", action="store_true", help="stop the demo and keep only its state directory")
     options = parser.parse_args()
     if not 1 <= options.members <= 20:
@@ -111,13 +114,33 @@ def _launch(members: list[Daemon]) -> None:
     aliases: list[Any] = first.get("/1.0/images/aliases")
     if "/1.0/images/aliases/busybox" not in aliases:
         image = first.directory.parent / "busybox.tar.gz"
-        subprocess.run([str(_ROOT / "scripts" / "lib" / "build-image"), str(image)], check=True)
+        subprocess.run([str(_ROOT / "scripts" / "build-image"), str(image)], check=True)
         first.lxc("image", "import", str(image), "--alias", "busybox")
     for number, member in enumerate(members, 1):
         name = f"demo{number}"
         if f"/1.0/containers/{name}" not in first.get("/1.0/containers"):
             target = ["--target", member.name] if len(members) > 1 else []
             first.lxc("launch", "busybox", name, *target)
+
+
+def _launch_vm(members: list[Daemon]) -> None:
+    first = members[0]
+    for member in members:
+        vms.configure_host(member)
+    settings = first.get("/1.0")["config"]
+    if settings.get("instances.vm.emulation"):
+        print("This host has no KVM: the demo has set instances.vm.emulation=true, which is slow")
+    if settings.get("instances.vm.vsock_backend"):
+        print("This host has no vhost_vsock: the demo uses the tests' backend, which is unsafe with untrusted guests")
+    if "/1.0/images/aliases/busybox-vm" not in first.get("/1.0/images/aliases"):
+        image = first.directory.parent / "busybox-vm.tar.gz"
+        subprocess.run([_ROOT / "scripts" / "build-image", "--vm", image], check=True)
+        first.lxc("image", "import", str(image), "--alias", "busybox-vm")
+    if "/1.0/instances/vm1" not in first.get("/1.0/instances"):
+        options = (f"--config={key}={value}" for key, value in vms.UEFI_CONFIG.items())
+        first.lxc("launch", "busybox-vm", "vm1", "--vm", *options)
+        print("Waiting for vm1 to boot", flush=True)
+        vms.wait_for_agent(first, "vm1")
 
 
 def _print_next_steps(members: list[Daemon], directory: Path) -> None:

@@ -12,7 +12,7 @@ import msgspec
 from lxdnode.api import routes
 from lxdnode.api.config_metadata import ENTITIES, describe_key
 from lxdnode.api.extensions import EXTENSIONS
-from lxdnode.api.request import CONTAINERS
+from lxdnode.api.request import CONTAINERS, VIRTUAL_MACHINES
 from lxdnode.api.request_events import REQUEST_EVENTS
 from lxdnode.api.route import Route
 from lxdnode.api.routes.warnings import STATUS_ACTIONS
@@ -92,7 +92,7 @@ def _command(context: click.Context) -> Iterator[str]:
 
 
 def _public_routes(declared: Iterable[Route]) -> list[Route]:
-    return [route for route in declared if not route.path.startswith(("/internal", CONTAINERS))]
+    return [route for route in declared if not route.path.startswith(("/internal", CONTAINERS, VIRTUAL_MACHINES))]
 
 
 def rest_api() -> Iterator[str]:
@@ -100,7 +100,8 @@ def rest_api() -> Iterator[str]:
     yield (
         "Requests and responses have LXD's format. A synchronous response carries its result in `metadata`. Status 202 "
         "names an operation, whose result `GET /1.0/operations/{id}/wait` returns. Lists return URLs, or objects with "
-        "`?recursion=1`. Every path under `/1.0/instances` is also served under `/1.0/containers`.\n\n"
+        "`?recursion=1`. Every path under `/1.0/instances` is also served under `/1.0/containers` and "
+        "`/1.0/virtual-machines`.\n\n"
         "```sh\nlxc query '/1.0/instances?recursion=1'\n```\n\n"
         "A route that is *safe to retry* accepts the header `X-LXD-Node-Transaction` with an ID from "
         "`GET /internal/transaction`, and then takes effect at most once. `scripts/lib/openapi` in the sources prints "

@@ -46,13 +46,17 @@ PARTS = {
     "zfs": Part("ZFS pools", "lab", "zfs", _LAB, covers=_without_drivers("lvm", "ceph")),
     # User-mode Linux is several times faster, but has no managed bridges. Tests that need one are left to the lab.
     "lvm": Part(
-        "LVM pools", "lab", "^(?!.*(projects/|pool_recovery)).*lvm", _UML, covers=_without_drivers("zfs", "ceph")
+        "LVM pools",
+        "lab",
+        "^(?!.*(projects/|applications/|pool_recovery)).*lvm",
+        _UML,
+        covers=_without_drivers("zfs", "ceph"),
     ),
     "ceph": Part("Ceph pools", "lab", "ceph", _UML, covers=_without_drivers("zfs", "lvm")),
     "quotas": Part(
         "copies on `dir` pools with project quotas",
         "lab",
-        r"\[prjquota-",
+        r"test_round_trip.*\[prjquota",
         _UML,
         covers=_without_drivers("zfs", "lvm", "ceph"),
     ),
@@ -60,6 +64,14 @@ PARTS = {
     "criu": Part("checkpoints and live migration", "lab", r"(checkpoint|test_live_)\w*\.py::(?!test_pre_copy)"),
     "docker": Part("Docker in a container", _LONG, r"test_docker\.py"),
     "maintenance": Part("a rolling upgrade under database load", _LONG, r"test_rolling_maintenance\.py"),
+    "offsite": Part("backups to S3, and with Debian 13's restic", _LONG, "integration/offsite/"),
+    "applications": Part("application containers, and Incus 7's client", _LONG, "integration/applications/"),
+    "vms": Part("virtual machines, under emulation where KVM does not work", _LONG, "integration/vms/"),
+    "vm-kernel": Part("a virtual machine with KVM, kernel vsock and AppArmor", "lab", "vms/test_stock_kernel", _LAB),
+    "debian-13": Part(
+        "virtual machines and applications with Debian 13's programs",
+        commands=("scripts/checks/test-debian-13 --optional",),
+    ),
     "endurance": Part("fault sweeps, chaos and long simulations", _LONG),
     "sanitizers": Part(
         "the C code under AddressSanitizer and UndefinedBehaviorSanitizer",
