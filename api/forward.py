@@ -105,8 +105,8 @@ async def relay(links: ConnectionPool, forwarded: Forward, scope: Mapping[str, A
                 raise Unavailable(message + _retry_hint(request)) from broken
             if head is None:
                 message = (
-                    f"Member {link.name} is offline and did not respond to {request.description}: start it, or check "
-                    "its network"
+                    f"Member {link.name} is offline and did not respond to {request.description}. "
+                    f"Start lxd-node on member {link.name}, or check its network"
                 )
                 raise Unavailable(message + _retry_hint(request))
             if head.status_code == _MISDIRECTED and not body.started and not last:

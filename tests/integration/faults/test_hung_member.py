@@ -45,7 +45,8 @@ def timed(function: Callable[[], Any]) -> tuple[float, Any]:
 
 def test_request_to_hung_member_fails_fast_with_remedy(cluster: Cluster, stopped: float) -> None:
     started = time.monotonic()
-    with pytest.raises(ApiError, match="m3.*start it, or check its network"):
+    # m1 pools its connection only after the client has the response, so now and then it dials again.
+    with pytest.raises(ApiError, match="Start lxd-node on member m3, or check its network"):
         cluster[1].get(STATE)
     assert time.monotonic() - started < scaled_timeout(5)
     started = time.monotonic()
