@@ -48,6 +48,7 @@ class IdentityKind(StrEnum):
     CA = "ca"
     """A certificate that is trusted only because the CA signed it."""
     CANDID = "login"
+    OIDC = "oidc"
     MEMBER = "member"
 
 
@@ -55,7 +56,7 @@ class Identity(msgspec.Struct, frozen=True):
     """An authenticated client or member.
 
     Attributes:
-        name: UID, certificate fingerprint, user name or member ID, depending on `kind`.
+        name: UID, certificate fingerprint, Candid user name, OIDC user ID or member ID, depending on `kind`.
         revision: Revision of the secret that signed a Candid login, and otherwise 0.
     """
 
@@ -90,6 +91,8 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     member: int | None = None
     session: str = ""
     """ID of the browser login that the caller uses, or "". `identity` is then the client that requested the login."""
+    display_name: str = ""
+    """The email address or name of an OIDC user."""
     origin: str | None = None
     """Origin of the web page, if this is a cross-site browser request."""
     forwarded_for: dict[str, str] | None = None
@@ -164,6 +167,9 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
                 protocol = "tls"
             case IdentityKind.CANDID:
                 protocol = "candid"
+            case IdentityKind.OIDC:
+                name = self.display_name or name
+                protocol = "oidc"
             case unknown:
                 assert_never(unknown)
         return {"username": name, "protocol": protocol, "address": self.peer.address if self.member is None else ""}

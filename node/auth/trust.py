@@ -18,7 +18,7 @@ from lxdnode.drivers.config import InvalidKey, is_true
 from lxdnode.node.auth.grants import ADMIN, NO_ACCESS, Grants, operator_of
 from lxdnode.node.auth.identity import Caller, Identity, IdentityKind, Peer
 from lxdnode.node.auth.logins import BrowserLogins, id_of, is_local, unexpired
-from lxdnode.node.auth.records import LOGINS
+from lxdnode.node.auth.records import IDENTITIES, LOGINS, OIDC
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES
 from lxdnode.node.errors import Forbidden, NodeError, Unavailable
 from lxdnode.node.http import client as http_client
@@ -373,6 +373,9 @@ def grants(view: View, identity: Identity | None) -> Grants | None:
             return ADMIN if _ca_grants_access(view, identity.name) else None
         case IdentityKind.CANDID:
             return ADMIN if identity.revision == rules.secret(view)[1] else None
+        case IdentityKind.OIDC:
+            user = view.get(IDENTITIES, identity.name, OIDC)
+            return NO_ACCESS if user and not user.blocked else None
         case unknown:
             assert_never(unknown)
 

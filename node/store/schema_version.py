@@ -21,6 +21,7 @@ class Feature(Enum):
     HANDOVERS = 5, "Failovers of single containers"
     HEALTH_CHECKS = 6, "Health checks and image updates of instances"
     HELD_ALLOCATIONS = 5, "Held allocations"
+    IDENTITIES = 6, "Identities and groups"
     INITIAL_OWNERS = 6, "Initial owners of volumes"
     LONG_NAMES = 5, "Names that have a dot or more than 63 characters, including the project's,"
     NAMESERVERS = 5, "DNS servers in dns.nameservers"
