@@ -15,7 +15,7 @@ from quart_trio.wrappers import TrioResponse
 from werkzeug.exceptions import HTTPException, InternalServerError, MethodNotAllowed, NotFound
 from werkzeug.routing import MapAdapter, WebsocketMismatch
 
-from lxdnode.api import permissions, responses, routes
+from lxdnode.api import audit, permissions, responses, routes
 from lxdnode.api.auth import RequestLimiter, authorize
 from lxdnode.api.forward import Forward, OnOtherMember, forward, relay, relay_upgrade
 from lxdnode.api.member_connections import ConnectionPool
@@ -104,6 +104,7 @@ class App(QuartTrio):
         self.services = services
         self.node = services.node
         self.limiter = RequestLimiter()
+        self.denials = audit.DenialLog()
         self.links = ConnectionPool(services.node, self.limiter)
         self.shutting_down = trio.Event()
         """Set at daemon shutdown, to cancel long-running requests."""
@@ -208,6 +209,9 @@ async def _admit(app: App, incoming: BaseRequestWebsocket) -> Response | None:
 
 async def _check_access(route: Route, request: ApiRequest) -> Response | None:
     """Check a request's authorization, method and headers. Return an early response, or None to proceed."""
+    # The secret alone opens an operation's websocket, also if the token has expired since the operation began.
+    if not (request.caller.trusted or request.caller.peer.metrics_only or (route.websocket and route.allow_untrusted)):
+        request.node.trust.oidc.check(request.headers)
     is_known = request.caller.trusted or route.allow_if(request)
     try:
         authorize(request.caller, request.headers, route.allow_untrusted or is_known)
@@ -242,7 +246,9 @@ async def _after_request(response: Response) -> Response:
         route, status = app.routes.get(incoming.endpoint or ""), response.status_code
         seconds = trio.current_time() - request.started_at
         _count_request(request, route, status, seconds)
-        if route is not None:
+        if audit.is_denial(request, status):
+            app.denials.add(request, scope["raw_path"].decode("ascii"), status)
+        elif route is not None:
             _log_request(request, scope["raw_path"].decode("ascii"), status, seconds)
     # Successful writes are not stale, because Raft has validated them.
     if request is not None and request.stale is not None and (request.method == "GET" or response.status_code >= 400):
@@ -272,10 +278,10 @@ def _log_request(request: ApiRequest, path: str, status: int, seconds: float) ->
     if request.method in ("GET", "HEAD") or status in (202, 401) or path.startswith("/internal/"):
         logger.debug("request answered", status=status, **summary)
     elif status < 400:
-        logger.info("request done", **summary)
+        logger.info("request done", **summary | audit.client_fields(request))
     else:
         log = logger.warning if status == 500 else logger.info
-        log("request refused", **summary, status=status, reason=request.error)
+        log("request refused", **summary | audit.client_fields(request), status=status, reason=request.error)
 
 
 def _count_request(request: ApiRequest, route: Route | None, status: int, seconds: float) -> None:
@@ -323,6 +329,10 @@ async def _handle_error(error: Exception) -> Any:
     request: ApiRequest | None = scope.get(SCOPE_KEY)
     if request is not None:
         request.error = budgets.abbreviate(error_message(first_exception(error)), budgets.LOGGED_SIZE)
+        if response.status_code == 401:
+            response.headers.update(request.node.trust.oidc.challenge())
+        if quart.has_websocket_context() and audit.is_denial(request, response.status_code):  # No `_after_request`.
+            cast(App, websocket_ctx.app).denials.add(request, scope["raw_path"].decode("ascii"), response.status_code)
         if request.socket is not None and request.socket.accepted:
             await request.socket.close(1011)
             return None

@@ -35,8 +35,19 @@ PROJECTS_HEADER = "x-lxd-node-projects"
 """Header with the comma-separated projects that a forwarded request's client is restricted to. It may be empty."""
 SESSION_HEADER = "x-lxd-node-session"
 """Header with the ID of the browser login of a forwarded request's client."""
+EXPIRY_HEADER = "x-lxd-node-expiry"
+"""Header with the `Caller.expires_at` of a forwarded request's client."""
 IDENTITY_HEADERS = frozenset(
-    {SESSION_HEADER, PROJECTS_HEADER, CLIENT_HEADER, REQUESTOR_HEADER, UNTRUSTED_HEADER, LOGIN_HEADER, ORIGIN_HEADER}
+    {
+        SESSION_HEADER,
+        PROJECTS_HEADER,
+        CLIENT_HEADER,
+        REQUESTOR_HEADER,
+        UNTRUSTED_HEADER,
+        LOGIN_HEADER,
+        ORIGIN_HEADER,
+        EXPIRY_HEADER,
+    }
 )
 _CROSS_SITE_DENIED = (
     "not authorized: a cross-site request needs a trusted certificate and an origin allowed by "
@@ -59,11 +70,14 @@ def identify(trust: Authenticator, peer: Peer, headers: Mapping[str, str]) -> Ca
     identity = None if UNTRUSTED_HEADER in headers else claimed
     client = dict(parse_qsl(headers[CLIENT_HEADER], keep_blank_values=True)) if CLIENT_HEADER in headers else None
     projects = frozenset(filter(None, headers[PROJECTS_HEADER].split(","))) if PROJECTS_HEADER in headers else None
+    expires_at = float(headers.get(EXPIRY_HEADER, "0"))
+    trust.browser_logins.add_expiry(expires_at)
     return msgspec.structs.replace(
         caller,
         identity=identity,
         grants=trust.forwarded_grants(identity, projects),
         session=headers.get(SESSION_HEADER, ""),
+        expires_at=expires_at,
         origin=headers.get(ORIGIN_HEADER),
         forwarded_for=client,
     )
@@ -78,6 +92,8 @@ def identity_headers(caller: Caller) -> list[tuple[bytes, bytes]]:
         headers.append((PROJECTS_HEADER.encode(), ",".join(sorted(caller.grants.projects)).encode()))
     if caller.session and not is_local(caller.session):  # Only this member can check a local login.
         headers.append((SESSION_HEADER.encode(), caller.session.encode()))
+    if caller.expires_at:
+        headers.append((EXPIRY_HEADER.encode(), str(caller.expires_at).encode()))
     if caller.origin is not None:
         headers.append((ORIGIN_HEADER.encode(), caller.origin.encode("latin-1")))
     return headers if caller.trusted else [*headers, (UNTRUSTED_HEADER.encode(), b"1")]

@@ -354,6 +354,13 @@ ADDITIONAL = (
     Extension("oci_network_config", "part", "Addresses with a prefix length cannot be in profiles or on overlays"),
     Extension("disk_volume_subpath", "part", "Only for containers"),
     Extension("container_disk_tmpfs", "part", "`tmpfs-overlay:` is refused"),
+    Extension("acme", "full"),
+    Extension("auth_user", "full"),
+    Extension("oidc", "part", "Access tokens must be JWTs, and browsers get no cookies"),
+    Extension("oidc_scopes", "full"),
+    Extension("oidc_groups_claim", "full"),
+    Extension("oidc_client_secret", "full"),
+    Extension("oidc_device_client_id", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [extension.name for extension in EXTENSIONS if extension.state != "absent"]

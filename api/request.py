@@ -502,6 +502,7 @@ class ApiRequest:
         self.caller = identify(self.node.trust, self.caller.peer, self.headers)
         self._body.is_authorized = partial(self.node.trust.may_proceed, self.caller)
         if not self.caller.trusted or not self.node.trust.is_still_trusted(self.caller):
+            self.node.trust.oidc.check(self.headers)
             raise Forbidden
 
     def require_admin(self, action: str) -> None:

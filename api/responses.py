@@ -32,6 +32,7 @@ _SYNC = {
 _CODES: tuple[tuple[type[BaseException], int], ...] = (
     (errors.Invalid, 400),
     (InvalidSetting, 400),
+    (errors.Unauthorized, 401),
     (errors.Forbidden, 403),
     (errors.NotFound, 404),
     (errors.AlreadyExists, 409),

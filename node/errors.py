@@ -18,6 +18,13 @@ class Invalid(NodeError):
     """The request is invalid, and retrying will not help (HTTP 400)."""
 
 
+class Unauthorized(NodeError):
+    """The client must log in at the identity provider, or refresh its token (HTTP 401)."""
+
+    def __init__(self, message: str = "The OIDC token is missing or has expired: log in again") -> None:
+        super().__init__(message)
+
+
 class Forbidden(NodeError):
     """The action is not permitted, either for this client or for anyone (HTTP 403)."""
 

@@ -3,6 +3,7 @@
 from lxdnode.api.request import VIRTUAL_MACHINES
 from lxdnode.api.route import Route
 from lxdnode.api.routes import (
+    acme,
     certificates,
     cluster,
     cluster_evacuation,
@@ -36,6 +37,7 @@ from lxdnode.api.routes import (
     notifications,
     offsite_backups,
     offsite_targets,
+    oidc,
     operations,
     placement_groups,
     profiles,
@@ -55,7 +57,9 @@ BLUEPRINTS = (
     server.blueprint,
     monitoring.blueprint,
     certificates.blueprint,
+    acme.blueprint,
     logins.blueprint,
+    oidc.blueprint,
     ui.blueprint,
     projects.blueprint,
     placement_groups.blueprint,

@@ -102,7 +102,7 @@ async def _issue_token(request: ApiRequest, body: CertificatesPost) -> Response:
         addresses=list(dict.fromkeys(filter(None, addresses))),
         fingerprint=node.server_keypair.fingerprint,
         created_at=now.timestamp(),
-        expires_at=expiry_time(node.settings.get(TOKEN_EXPIRY), now),
+        expires_at=caller.limit_expiry(expiry_time(node.settings.get(TOKEN_EXPIRY), now)),
         issuer=caller.author,
         issuer_login=caller.login,
         restricted=body.restricted,

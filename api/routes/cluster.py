@@ -144,7 +144,7 @@ async def issue_join_token(request: ApiRequest) -> Response:
         addresses=[member.address for member in members],
         fingerprint=node.server_keypair.fingerprint,
         created_at=now.timestamp(),
-        expires_at=expiry_time(node.settings.get(JOIN_TOKEN_EXPIRY), now),
+        expires_at=request.caller.limit_expiry(expiry_time(node.settings.get(JOIN_TOKEN_EXPIRY), now)),
         issuer=request.caller.author,
         issuer_login=request.caller.login,
     )

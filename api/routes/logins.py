@@ -94,6 +94,8 @@ async def create_login(request: ApiRequest) -> Response:
     Without quorum, a caller on the Unix socket gets a `local` login.
     """
     caller = request.caller
+    if caller.expires_at:  # The provider could not end the new login.
+        raise Forbidden("An OIDC user cannot create a login link: open /ui/, and log in with single sign-on")
     if caller.session or caller.is_daemon:  # The new login would outlive its requestor.
         raise Forbidden('A browser login or a cluster member cannot create a login: run "lxd-node ui"')
     token, until = logins.new_secret(), _session_limit(request)

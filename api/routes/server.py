@@ -42,19 +42,23 @@ async def show_server(request: ApiRequest) -> Response:
         return sync(_public_info(request))
     if (target := request.other_target(request.node.store.view())) is not None:
         return forward(request, target)
-    return sync(*_info_cache.render(request))
+    shared, etag = _info_cache.render(request)
+    client = request.caller.requestor
+    own = {"auth_user_name": client.get("username", ""), "auth_user_method": client.get("protocol", "cluster")}
+    return sync(msgspec.Raw(b"%b,%b" % (memoryview(shared)[:-1], msgspec.json.encode(own)[1:])), etag)
 
 
 def _public_info(request: ApiRequest) -> dict[str, Any]:
     # LXD renamed the authentication method along with its configuration key.
     names = {"candid": request.node.logins.server, "macaroons": request.node.settings.get("core.macaroon.endpoint")}
+    methods = ["tls", *(name for name, server in names.items() if server)]
     return {
         "api_extensions": _EXTENSIONS,
         "api_status": "stable",
         "api_version": "1.0",
         "auth": "trusted" if request.caller.trusted else "untrusted",
         "public": False,
-        "auth_methods": ["tls", *(name for name, server in names.items() if server)],
+        "auth_methods": [*methods, "oidc"] if request.node.trust.oidc.provider else methods,
     }
 
 

@@ -133,14 +133,17 @@ class Protocol:
         headers: Mapping[str, str] = scope["lxdnode.headers"]
         if self._app.node.logins.applies_to(headers):
             await self._app.node.logins.prepare()
+        is_remote = self._client.peer.kind == "tls" and not self._client.peer.metrics_only
+        if is_remote and (token := self._app.node.trust.oidc.token_of(headers)):
+            await self._app.node.trust.oidc.prepare(token)
         known = self._client.client
         # A restricted client may have gained projects since its last request, and could lose them during this one.
         account = None
-        if self._client.peer.kind == "tls" and not (known and known.is_admin and not known.session):
+        if self._client.peer.kind == "tls" and not (known and known.is_admin and not known.uses_bearer):
             caller = self._app.node.trust.authenticate(self._client.peer, headers)
             self._client.client = caller if caller and caller.member is None else None
-            if caller and caller.session and self._client.is_untrusted:
-                self._client.require_trust(caller)  # A browser has no certificate, but must not be evicted or slowed.
+            if caller and caller.uses_bearer and self._client.is_untrusted:
+                self._client.require_trust(caller)  # It has no certificate, but must not be evicted or slowed.
                 self._client.is_untrusted = False
             self._count_connection(caller)
             if caller and caller.member is not None:
@@ -232,6 +235,7 @@ class Protocol:
             "state": {"peer": peer},
             "extensions": {},
             "lxdnode.headers": headers_of(raw),
+            "lxdnode.site": sent.get(b"origin") or b"https://" + sent.get(b"host", b""),
         }
 
     async def _receive(self) -> dict[str, Any]:

@@ -70,7 +70,7 @@ class Connection:
         self.is_upgraded = False
         """Whether the connection was upgraded to SFTP, which does not end by itself either."""
         self.is_untrusted = False
-        """Whether the client was untrusted when it connected, and has not shown a browser login since."""
+        """Whether the client was untrusted when it connected, and has not shown a login or an OIDC token since."""
         self.has_unread_request = False
         """Whether the connection is being closed before the client has finished sending its request."""
         self._shutting_down = shutting_down
@@ -233,6 +233,8 @@ class Server:
         tables = (CERTIFICATES, METRICS_CERTIFICATES, PROJECTS, MEMBERS, SETTINGS, LOGINS)
         async with log.watch(*(table.name for table in tables)) as changes:
             while True:
+                # First, so that an expiry during the checks is not missed.
+                next_expiry = trio.current_time() + logins.seconds_to_next_expiry(self._app.node.store.view())
                 for connection in list(self._connections):
                     if not all(map(is_still_trusted, filter(None, [connection.client, *connection.callers]))):
                         connection.distrust()
@@ -240,7 +242,7 @@ class Server:
                     if token.caller and not is_still_trusted(token.caller):
                         token.cancel()
                 local_change = logins.changed
-                with trio.move_on_after(logins.seconds_to_next_expiry(self._app.node.store.view())):
+                with trio.move_on_at(next_expiry):
                     await run_until(changes.__anext__, local_change.wait)
 
     async def drain(self, grace: float) -> None:

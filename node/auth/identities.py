@@ -1,11 +1,12 @@
 """Database queries and transactions for the records of OIDC users."""
 
 import hashlib
-from collections.abc import Iterable
 
 import msgspec
 
+from lxdnode.node.auth.identity import IdentityKind
 from lxdnode.node.auth.records import IDENTITIES, OIDC, IdentityRecord
+from lxdnode.node.errors import Forbidden
 from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
@@ -15,33 +16,54 @@ def oidc_id(issuer: str, subject: str) -> str:
     return hashlib.sha256(msgspec.json.encode([issuer, subject])).hexdigest()[:32]
 
 
-def login_change(
-    view: View, issuer: str, subject: str, *, name: str, email: str, provider_groups: Iterable[str], issued_at: float
-) -> IdentityRecord | None:
+class User(msgspec.Struct, frozen=True, kw_only=True):
+    """What a verified token says about its user. The fields are those of `IdentityRecord`, with sorted groups."""
+
+    issuer: str
+    subject: str
+    name: str = ""
+    email: str = ""
+    provider_groups: list[str] = []
+    issued_at: float = 0
+
+    @property
+    def id(self) -> str:
+        """The key of the user's record."""
+        return oidc_id(self.issuer, self.subject)
+
+    @property
+    def author(self) -> str:
+        """The user as in `Caller.author`."""
+        return f"{IdentityKind.OIDC}:{self.id}"
+
+
+def login_change(view: View, user: User) -> IdentityRecord | None:
     """Return a user's record as a verified token would leave it, or None if nothing needs to be written.
 
     A token that is older than the recorded one changes nothing, so that it cannot bring back a group.
     """
-    old = view.get(IDENTITIES, oidc_id(issuer, subject), OIDC)
-    if old and issued_at < old.issued_at:
+    old = view.get(IDENTITIES, user.id, OIDC)
+    if old and (old.blocked or user.issued_at < old.issued_at):
         return None
-    base = old or IdentityRecord(issuer=issuer, subject=subject)
+    base = old or IdentityRecord(issuer=user.issuer, subject=user.subject)
     new = msgspec.structs.replace(
-        base, name=name or base.name, email=email or base.email, provider_groups=sorted(set(provider_groups))
+        base, name=user.name or base.name, email=user.email or base.email, provider_groups=user.provider_groups
     )
-    return None if new == old else msgspec.structs.replace(new, issued_at=issued_at)
+    return None if new == old else msgspec.structs.replace(new, issued_at=user.issued_at)
 
 
-def record_login(
-    tx: Tx, issuer: str, subject: str, *, name: str, email: str, provider_groups: Iterable[str], issued_at: float
-) -> str:
+def record_login(tx: Tx, user: User) -> str:
     """Store what a verified token says about its user, and return the user's ID. A new user is in no group."""
-    id = oidc_id(issuer, subject)
-    new = login_change(tx, issuer, subject, name=name, email=email, provider_groups=provider_groups, issued_at=issued_at)
-    if new is not None:
+    if new := login_change(tx, user):
         require_schema_version(tx, Feature.IDENTITIES)
-        tx.put(IDENTITIES, id, new, OIDC)
-    return id
+        tx.put(IDENTITIES, user.id, new, OIDC)
+    return user.id
+
+
+def check_not_blocked(view: View, id: str) -> None:
+    """Raise Forbidden if an OIDC user is blocked."""
+    if (record := view.get(IDENTITIES, id, OIDC)) and record.blocked:
+        raise Forbidden(f'not authorized: user "{display_name(record)}" is blocked: ask an administrator')
 
 
 def display_name(record: IdentityRecord) -> str:

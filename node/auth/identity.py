@@ -91,6 +91,8 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     member: int | None = None
     session: str = ""
     """ID of the browser login that the caller uses, or "". `identity` is then the client that requested the login."""
+    expires_at: float = 0
+    """Unix time at which an OIDC user's connections and tokens end, or 0. The provider does not report removals."""
     display_name: str = ""
     """The email address or name of an OIDC user."""
     origin: str | None = None
@@ -119,6 +121,11 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
         return self.trusted and self.grants.is_admin
 
     @property
+    def uses_bearer(self) -> bool:
+        """Whether a session or an OIDC token has authenticated this request, rather than its connection."""
+        return bool(self.session or self.expires_at)
+
+    @property
     def is_daemon(self) -> bool:
         """Whether the caller is a member that acts by itself, and not for a client."""
         return self.identity is not None and self.identity.kind is IdentityKind.MEMBER
@@ -144,6 +151,10 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     def visible_urls(self, urls: Iterable[str]) -> list[str]:
         """Return those API URLs whose objects the caller may see."""
         return list(urls) if self.is_admin else [url for url in urls if self.may_view(project_of_url(url))]
+
+    def limit_expiry(self, expires_at: float) -> float:
+        """Return the Unix time at which a token that the caller issues must expire. As in the argument, 0 is never."""
+        return min(filter(None, (expires_at, self.expires_at)), default=0)
 
     def owns(self, author: str) -> bool:
         """Return whether the caller may see the secrets of, and cancel, an operation that `author` created."""

@@ -1,4 +1,4 @@
-"""Browser logins: single-use links that are exchanged for session secrets.
+"""Browser logins: single-use links that are exchanged for session secrets, and the sessions of OIDC users.
 
 Tokens and secrets have the form `ID.RANDOM`. Only their hashes are kept: in the database, or for a local login, which
 is made without quorum, in the memory of one daemon.
@@ -7,13 +7,14 @@ is made without quorum, in the memory of one daemon.
 import hashlib
 import hmac
 import math
+import re
 import secrets
 import time
 
 import msgspec
 import trio
 
-from lxdnode.node.auth.identity import Caller
+from lxdnode.node.auth.identity import Caller, IdentityKind
 from lxdnode.node.auth.records import LOGINS, Login
 from lxdnode.node.errors import Forbidden, Invalid, NotFound
 from lxdnode.node.store import lifecycle_events
@@ -23,12 +24,19 @@ LINK_LIFETIME = 3600.0
 """Seconds for which a link can be used."""
 _MAX_PER_AUTHOR = 100
 _LOCAL = "local-"
+_SECRET = re.compile(rf"({_LOCAL})?[0-9a-f]{{16}}\.[\w-]+")
+ENDED = "This login has ended: log in again"
 INVALID_LINK = 'This login link is invalid, has expired or has been used. Get a new one with "lxd-node ui"'
 
 
 def new_secret(id: str = "") -> str:
     """Generate a token or a session secret, for the login `id` or a new one."""
     return f"{id or secrets.token_hex(8)}.{secrets.token_urlsafe(32)}"
+
+
+def is_secret(text: str) -> bool:
+    """Return whether a bearer token has the form of a session secret."""
+    return bool(_SECRET.fullmatch(text))
 
 
 def id_of(secret: str) -> str:
@@ -48,6 +56,24 @@ def _hash(secret: str) -> str:
 def unexpired(login: Login | None) -> Login | None:
     """Return a login unless it has expired."""
     return login if login is not None and login.expires_at > time.time() else None
+
+
+def _is_usable(login: Login) -> bool:
+    """Return whether a login is unexpired, or can still be renewed."""
+    return (login.session_until if login.refresh_token else login.expires_at) > time.time()
+
+
+def renewable(view: View, secret: str) -> Login:
+    """Return the session with a secret if it can be renewed at the identity provider, or raise Forbidden."""
+    login = view.get(LOGINS, id_of(secret))
+    if login and login.refresh_token and _is_usable(login) and hmac.compare_digest(login.secret_hash, _hash(secret)):
+        return login
+    raise Forbidden(ENDED)
+
+
+def new_session(author: str, secret: str, session_until: float) -> Login:
+    """Return the record of a session that begins without a link."""
+    return Login(author, _hash(secret), time.time(), session_until, session_until, is_redeemed=True)
 
 
 def _matching(login: Login | None, secret: str, is_redeemed: bool) -> Login | None:
@@ -72,8 +98,9 @@ class BrowserLogins:
 
     def __init__(self) -> None:
         self._local: dict[str, Login] = {}
+        self._expiries: set[float] = set()
         self.changed = trio.Event()
-        """Set and replaced when a local login changes."""
+        """Set and replaced when a local login changes, or an expiry is added."""
 
     def get(self, view: View, id: str) -> Login | None:
         """Return the unexpired login with an ID, or None."""
@@ -84,12 +111,21 @@ class BrowserLogins:
         return _matching(self.get(view, id_of(secret)), secret, is_redeemed)
 
     def all(self, view: View) -> dict[str, Login]:
-        """Return the unexpired logins by ID."""
-        return {id: login for id, login in (*view.all(LOGINS), *self._local.items()) if unexpired(login)}
+        """Return the unexpired and the renewable logins by ID."""
+        return {id: login for id, login in (*view.all(LOGINS), *self._local.items()) if _is_usable(login)}
+
+    def add_expiry(self, expires_at: float) -> None:
+        """Include a `Caller.expires_at` in `seconds_to_next_expiry`."""
+        if expires_at and expires_at not in self._expiries:
+            self._expiries.add(expires_at)
+            self._notify()
 
     def seconds_to_next_expiry(self, view: View) -> float:
-        """Return the time until the next login expires, which is infinite if there is none."""
-        return max(min((login.expires_at for login in self.all(view).values()), default=math.inf) - time.time(), 0)
+        """Return the time until the next login or caller expires, which is infinite if there is none."""
+        now = time.time()
+        self._expiries = {expiry for expiry in self._expiries if expiry > now}
+        of_logins = (login.expires_at for login in self.all(view).values() if login.expires_at > now)
+        return min((*self._expiries, *of_logins), default=math.inf) - now
 
     def create_local(self, caller: Caller, session_until: float) -> tuple[str, Login]:
         """Create a local login link, and return its token and its record."""
@@ -109,6 +145,9 @@ class BrowserLogins:
 
     def _set(self, id: str, login: Login | None) -> None:
         self._local = {key: kept for key, one in (self._local | {id: login}).items() if (kept := unexpired(one))}
+        self._notify()
+
+    def _notify(self) -> None:
         self.changed.set()
         self.changed = trio.Event()
 
@@ -119,17 +158,32 @@ def create(tx: Tx, caller: Caller, token: str, session_until: float) -> Login:
     Raises:
         Invalid: The caller has too many logins.
     """
-    own = 0
-    for id, other in list(tx.peek.all(LOGINS)):
-        if unexpired(other):
-            own += other.author == caller.author
-        else:
-            tx.delete(LOGINS, id)
+    own = len(_prune(tx, caller.author))
     if own >= _MAX_PER_AUTHOR:
         raise Invalid(f'Cannot create a login: you already have {own}. Revoke some with "lxd-node ui revoke"')
     tx.put(LOGINS, id_of(token), login := _link(caller, token, session_until))
     tx.event("login-created", lifecycle_events.url("logins", id_of(token)))
     return login
+
+
+def add_session(tx: Tx, id: str, login: Login) -> None:
+    """Record a session. A user with too many loses the oldest, having no way to revoke any before logging in."""
+    own = _prune(tx, login.author)
+    if len(own) >= _MAX_PER_AUTHOR:
+        delete(tx, min(own, key=lambda other: own[other].created_at))
+    tx.put(LOGINS, id, login)
+    tx.event("login-created", lifecycle_events.url("logins", id))
+
+
+def _prune(tx: Tx, author: str) -> dict[str, Login]:
+    """Delete the expired logins, and return the others of one requestor by ID."""
+    own = {}
+    for id, login in list(tx.peek.all(LOGINS)):
+        if not _is_usable(login):
+            tx.delete(LOGINS, id)
+        elif login.author == author:
+            own[id] = login
+    return own
 
 
 def redeem(tx: Tx, token: str, secret: str) -> Login:
@@ -147,8 +201,20 @@ def _check_visible(login: Login | None, caller: Caller) -> None:
 def revoke(tx: Tx, caller: Caller, id: str) -> None:
     """Delete a login that a caller may see, or raise NotFound."""
     _check_visible(tx.get(LOGINS, id), caller)
+    delete(tx, id)
+
+
+def delete(tx: Tx, id: str) -> None:
+    """Delete a login."""
     tx.delete(LOGINS, id)
     tx.event("login-deleted", lifecycle_events.url("logins", id))
+
+
+def revoke_single_sign_on(tx: Tx) -> None:
+    """Delete the sessions of all OIDC users."""
+    for id, login in list(tx.all(LOGINS)):
+        if login.author.startswith(f"{IdentityKind.OIDC}:"):
+            tx.delete(LOGINS, id)
 
 
 def revoke_all(tx: Tx, author: str = "") -> None:

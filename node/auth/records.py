@@ -15,6 +15,8 @@ class Login(Record, frozen=True):
         is_redeemed: The link has been exchanged for a session.
         expires_at: Unix time at which the link or the session expires.
         session_until: Unix time at which the session will expire.
+        refresh_token: The encrypted token with which an OIDC user's session can be renewed until `session_until`.
+        renew_at: Unix time at which that is due.
     """
 
     author: str
@@ -24,6 +26,8 @@ class Login(Record, frozen=True):
     session_until: float
     candid_revision: int = 0
     is_redeemed: bool = False
+    refresh_token: str = ""
+    renew_at: float = 0
 
 
 LOGINS = Table("logins", Login)

@@ -1,10 +1,11 @@
-"""Authenticate API callers by TLS certificate, Unix socket credentials, a browser login or a Candid login.
+"""Authenticate API callers by TLS certificate, Unix socket credentials, a browser login, OIDC or a Candid login.
 
 For a Candid login, the client presents a macaroon issued by this server and discharged by the identity server. Only the
 identity server sees passwords.
 """
 
 import datetime
+import time
 from collections.abc import Mapping
 from functools import lru_cache
 from types import ModuleType
@@ -16,9 +17,11 @@ from cryptography import x509
 
 from lxdnode.drivers.config import InvalidKey, is_true
 from lxdnode.node.auth.grants import ADMIN, NO_ACCESS, Grants, operator_of
+from lxdnode.node.auth.identities import display_name
 from lxdnode.node.auth.identity import Caller, Identity, IdentityKind, Peer
 from lxdnode.node.auth.logins import BrowserLogins, id_of, is_local, unexpired
-from lxdnode.node.auth.records import IDENTITIES, LOGINS, OIDC
+from lxdnode.node.auth.oidc import OidcLogins
+from lxdnode.node.auth.records import IDENTITIES, LOGINS, OIDC, IdentityRecord
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES
 from lxdnode.node.errors import Forbidden, NodeError, Unavailable
 from lxdnode.node.http import client as http_client
@@ -27,6 +30,7 @@ from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.projects.records import names_of_ids
 from lxdnode.node.settings import candid as rules
 from lxdnode.node.settings.keys import METRICS_AUTHENTICATION, ORIGIN, SERVER_KEYS, TRUST_CA
+from lxdnode.node.settings.oidc import CONNECTION_GRACE, ISSUER
 from lxdnode.node.settings.settings import Settings, value_of
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
@@ -144,6 +148,7 @@ class Authenticator:
         self._settings = settings
         self._logins = logins
         self.browser_logins = BrowserLogins()
+        self.oidc = OidcLogins(store, settings)
 
     def authenticate(self, peer: Peer, headers: Mapping[str, str]) -> Caller | None:
         """Authenticate a request, returning the trusted caller or None.
@@ -165,6 +170,8 @@ class Authenticator:
         scheme, _, secret = headers.get("authorization", "").partition(" ")
         if scheme.lower() == "bearer" and origin is None and (caller := self._authenticate_session(peer, secret)):
             return caller
+        if (token := self.oidc.token_of(headers)) is not None:
+            return self._authenticate_token(peer, token, origin)
         if self._logins.applies_to(headers):
             identity = Identity(IdentityKind.CANDID, self._logins.user(headers), self._logins.revision)
             return self._caller(peer, identity, origin=origin) if identity.name else None
@@ -204,7 +211,22 @@ class Authenticator:
         if (login := self.browser_logins.find(view, secret, is_redeemed=True)) is None:
             return None
         caller = self._caller(peer, Identity.parse(login.author, login.candid_revision), session=id_of(secret))
-        return None if caller is None or _is_caller_revoked(caller, view) else caller
+        if caller is None or _is_caller_revoked(caller, view):
+            return None
+        return self._as_oidc_user(caller, login.session_until)
+
+    def _authenticate_token(self, peer: Peer, token: str, origin: str | None) -> Caller | None:
+        if (verified := self.oidc.verified(token)) is None:
+            return None
+        caller = self._caller(peer, Identity(IdentityKind.OIDC, verified.user.id), origin=origin)
+        return caller and self._as_oidc_user(caller, verified.expires_at + self._settings.number(CONNECTION_GRACE))
+
+    def _as_oidc_user(self, caller: Caller, expires_at: float) -> Caller:
+        """Add the name and the expiry to a caller if it is an OIDC user."""
+        if (user := _oidc_user(caller, self._store.view())) is None:
+            return caller
+        self.browser_logins.add_expiry(expires_at)
+        return msgspec.structs.replace(caller, display_name=display_name(user), expires_at=expires_at)
 
     def _is_trusted_by_ca(self, peer: Peer) -> bool:
         """Return whether `core.trust_ca_certificates` admits a peer. Removed members have a CA's certificate too."""
@@ -229,9 +251,11 @@ class Authenticator:
         """Return whether the caller of a running websocket or operation still has all the access that it had.
 
         Expiry of a Candid login or a certificate does not count, because it would interrupt long-running shells. That
-        of a browser login does: it could not be revoked any more.
+        of a browser login does: it could not be revoked any more. So does `Caller.expires_at`.
         """
         if self._has_lost_membership(caller):  # That member could have claimed any requestor.
+            return False
+        if 0 < caller.expires_at <= time.time():
             return False
         if is_local(caller.session) and self.browser_logins.get(self._store.view(), caller.session) is None:
             return False
@@ -380,7 +404,14 @@ def grants(view: View, identity: Identity | None) -> Grants | None:
             assert_never(unknown)
 
 
+def _oidc_user(caller: Caller, view: View) -> IdentityRecord | None:
+    identity = caller.identity
+    return view.get(IDENTITIES, identity.name, OIDC) if identity and identity.kind is IdentityKind.OIDC else None
+
+
 def _is_caller_revoked(caller: Caller, view: View) -> bool:
+    if (user := _oidc_user(caller, view)) and user.issuer != value_of(view, 0, ISSUER):
+        return True
     if caller.session and not is_local(caller.session) and not unexpired(view.get(LOGINS, caller.session)):
         return True
     if not _is_origin_allowed(caller.origin, view):

@@ -34,7 +34,7 @@ from lxdnode.node.members.records import (
 from lxdnode.node.networks.external import db as external_db
 from lxdnode.node.networks.records import NETWORKS, NOUN
 from lxdnode.node.projects import trash
-from lxdnode.node.settings import candid
+from lxdnode.node.settings import candid, oidc
 from lxdnode.node.settings.db import advertised_address
 from lxdnode.node.settings.keys import (
     ADDRESS,
@@ -242,7 +242,7 @@ def _keep_common_trust(tx: Tx, present: View) -> None:
     for key in (METRICS_AUTHENTICATION, TRUST_CA):
         if present.get(SETTINGS, key, CLUSTER_EXTRA) is None:
             tx.delete(SETTINGS, key, CLUSTER_EXTRA)
-    for keys in ({PASSWORD}, {ORIGIN}, candid.KEYS):
+    for keys in ({PASSWORD}, {ORIGIN}, candid.KEYS, oidc.TRUST_KEYS):
         if any(tx.get(SETTINGS, key, CLUSTER) != present.get(SETTINGS, key, CLUSTER) for key in keys):
             for key in keys:
                 tx.delete(SETTINGS, key, CLUSTER)

@@ -11,6 +11,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import error_message, is_internal_error
 from lxdnode.node.health import (
+    acme_checks,
     address_checks,
     backup_checks,
     cluster_checks,
@@ -19,6 +20,7 @@ from lxdnode.node.health import (
     instance_checks,
     notification_checks,
     oci_checks,
+    oidc_checks,
     overlay_checks,
     project_checks,
     resource_checks,
@@ -55,6 +57,8 @@ CHECKS: dict[str, Check] = {
     "clocks": cluster_checks.check_clocks,
     "image-copies": cluster_checks.check_image_copies,
     "certificates": _in_thread(cluster_checks.check_certificates),
+    "acme": _in_thread(acme_checks.check_acme),
+    "single-sign-on": oidc_checks.check_single_sign_on,
     "failover": failover_checks.check_failover,
     "instances": instance_checks.check_instances,
     "backups": backup_checks.check_backups,

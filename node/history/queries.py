@@ -34,6 +34,7 @@ from lxdnode.node.projects.records import (
 from lxdnode.node.settings.keys import SECRETS
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.storage.records import Volume, name_index
+from lxdnode.node.store.lifecycle_events import person_of
 from lxdnode.node.store.tables import COMMIT_MARKERS, DEFAULT_PROJECT, NAMES, Name, View, names_group
 from lxdnode.raft.fsm.transaction import Put, Transaction
 from lxdnode.raft.history import files as history_files
@@ -89,6 +90,8 @@ class Entry(msgspec.Struct, frozen=True):
     `index` is its Raft log index, and `place` is its position among the transactions at that index. `at` is an RFC 3339
     time, `author` is the requestor, and `member` is the member that received the request. `revertible` says that
     it is a configuration change, though a later change may still prevent its revert.
+
+    `author_name` is the name or email address that the client had at the time, or "".
     """
 
     id: str
@@ -101,6 +104,7 @@ class Entry(msgspec.Struct, frozen=True):
     changes: list[RecordChange]
     events: list[dict[str, Any]]
     revertible: bool
+    author_name: str = ""
 
 
 class QueryResult(msgspec.Struct, frozen=True):
@@ -267,9 +271,16 @@ def _rows(entry: HistoryEntry, query: HistoryQuery) -> list[Entry]:
         render(entry.index, position, transaction, before)
         for position, (transaction, before) in enumerate(entry.transactions())
         if query.since_at <= transaction.at <= query.until_at
-        and (query.author == transaction.author or (not query.author and transaction.author != REPLICATION))
+        and _is_by(transaction, query.author)
         and (not query.object or _concerns(transaction, query))
     ]
+
+
+def _is_by(transaction: Transaction, author: str) -> bool:
+    if not author:
+        return transaction.author != REPLICATION
+    # A client that names itself `unix:0` must not appear among the changes of root.
+    return author == transaction.author or (":" not in author and author == person_of(transaction.requestor))
 
 
 def _former_ids(segments: Iterable[list[Chunk]], names: frozenset[tuple[str, str, str]]) -> frozenset[str]:
@@ -356,6 +367,7 @@ def render(index: int, position: int, transaction: Transaction, before: Sequence
         ],
         [{"action": event.action, "source": event.source, "context": event.context} for event in transaction.events],
         _is_revertible(transaction, before),
+        person_of(transaction.requestor),
     )
 
 
@@ -388,4 +400,5 @@ def decode_redacted(table: str, name: str, value: bytes) -> Any:
         decoded["secrets"] = dict.fromkeys(decoded["secrets"], HIDDEN)
     if table == LOGINS.name:
         decoded["secret_hash"] = HIDDEN
+        decoded.pop("refresh_token", None)
     return decoded

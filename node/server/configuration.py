@@ -8,9 +8,12 @@ from typing import Any, Protocol
 import trio
 
 from lxdnode.drivers.network.overlay import wireguard
+from lxdnode.node.acme import lego
+from lxdnode.node.auth import logins
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.members.db import is_clustered, set_address
 from lxdnode.node.server.tls_endpoints import Listener
+from lxdnode.node.settings import acme_keys, oidc
 from lxdnode.node.settings import db as setting_db
 from lxdnode.node.settings.keys import (
     ADDRESS,
@@ -78,6 +81,8 @@ class Configuration:
             )
         if stored.get(OVERLAY_ENCRYPTION) == "true" != self._node.settings.get(OVERLAY_ENCRYPTION):
             wireguard.require_tools()
+        if stored.get(acme_keys.DOMAIN, "") not in ("", self._node.settings.get(acme_keys.DOMAIN)):
+            lego.require()
 
         def rule(tx: Tx) -> None:
             check(tx)
@@ -136,6 +141,8 @@ class Configuration:
         changed = setting_db.change(tx, member, values, hashed, replace)
         if self._storage:
             self._storage.record(tx, changed)
+        if changed & oidc.TRUST_KEYS:
+            logins.revoke_single_sign_on(tx)
         if changed & {ADDRESS, CLUSTER_ADDRESS} and is_clustered(tx):
             set_address(tx, member, setting_db.advertised_address(effective(tx, member)))
 

@@ -6,11 +6,11 @@ from urllib.parse import urlsplit
 
 from lxdnode.node.errors import Invalid
 from lxdnode.node.settings.keys import LOGIN_SECRET
+from lxdnode.node.settings.oidc import LOOPBACK_HOSTS
 from lxdnode.node.settings.records import SECRET_GROUP, SETTINGS, Setting
 from lxdnode.node.store.tables import Tx, View
 
 KEYS = frozenset("candid.api.url candid.api.key candid.domains candid.expiry core.macaroon.endpoint".split())
-_LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 
 def identity_server(setting: Callable[[str], str | None]) -> str:
@@ -42,7 +42,7 @@ def revoke_if_changed(tx: Tx, changed: Collection[str], config: Mapping[str, str
     if not KEYS.intersection(changed):
         return
     server = urlsplit(identity_server(config.get))
-    if server.scheme == "http" and server.hostname not in _LOOPBACK_HOSTS and not config.get("candid.api.key"):
+    if server.scheme == "http" and server.hostname not in LOOPBACK_HOSTS and not config.get("candid.api.key"):
         raise Invalid(
             f"An attacker between this server and {server.geturl()} could log in as any user: set "
             "candid.api.key to the public key of the identity server first, or use https"

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from lxdnode.drivers.config import InvalidKey
 from lxdnode.node.errors import Invalid
-from lxdnode.node.settings import candid
+from lxdnode.node.settings import acme, candid
 from lxdnode.node.settings.keys import (
     ADDRESS,
     CLUSTER_ADDRESS,
@@ -86,12 +86,15 @@ def change(tx: Tx, member: int, values: Values, hashed: str, replace: bool) -> s
         require_schema_version(tx, Feature.OVERLAYS)
     if changed & {VM_EMULATION, VM_VSOCK_BACKEND}:
         require_schema_version(tx, Feature.VIRTUAL_MACHINES)
+    if any(name.startswith("oidc.") for name in changed):
+        require_schema_version(tx, Feature.SINGLE_SIGN_ON)
     if TRASH_RETENTION in changed:
         require_schema_version(tx, Feature.TRASH)
     for name in changed:
         _write(tx, member, name, stored[name])
     if changed:
         tx.event("config-updated", lifecycle_events.url())
+    acme.apply_change(tx, changed)
     candid.revoke_if_changed(tx, changed, effective(tx, member))
     return changed
 

@@ -15,6 +15,7 @@ from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.qemu.layout import CPU_PATTERN
 from lxdnode.drivers.storage.keys import check_expiry
 from lxdnode.drivers.storage.snapshot_keys import check_backup_schedule
+from lxdnode.node.settings import acme_keys, oidc
 
 
 @accepts("bool")
@@ -199,6 +200,7 @@ _DEPRECATED = {
 SERVER_KEYS = Table(
     "unknown key",
     [
+        *acme_keys.KEYS,
         Key(
             "backups.compression_algorithm",
             _compressor,
@@ -523,27 +525,26 @@ SERVER_KEYS = Table(
             live=True,
             doc="Time for which deleted instances and custom volumes can be restored, such as 7d. Off if unset or 0d",
         ),
+        *oidc.KEYS,
         Key("user.*", live=True, doc="Free text"),
     ],
     unsupported={
-        "acme.*": "ACME",
         "core.bgp_address": "BGP",
         "core.dns_address": "The network zones feature",
         "core.storage_buckets_address": "The storage buckets feature",
         "loki.*": "Loki",
-        "oidc.*": "OIDC",
         "rbac.*": "RBAC",
     },
     ignored=[
         only_off("The syslog socket", "core.syslog_socket"),
         only_off("Naming host interfaces by MAC address", "instances.nic.host_name", off="random"),
-        *only_for("ACME", "acme.agree_tos", kind=_boolean),
         *only_for("BGP", "core.bgp_asn", "core.bgp_routerid"),
         *only_for("OVN networks", "network.ovn.integration_bridge", "network.ovn.northbound_connection"),
     ],
 )
 BOOLEAN_KEYS = frozenset(
     {
+        acme_keys.AGREE_TOS,
         OVERLAY_ENCRYPTION,
         VM_EMULATION,
         "backups.trusted",
@@ -559,7 +560,9 @@ LOGIN_SECRET = "candid.secret"
 """Name of the key that signs Candid logins. It is stored with the settings but never shown to clients."""
 BACKUP_SIGNING_KEY = "backups.signing_key"
 """The key that signs exported backups. It is stored like `LOGIN_SECRET`."""
-SECRETS = frozenset({PASSWORD, LOGIN_SECRET, BACKUP_SIGNING_KEY, "maas.api.key"})
+SECRETS = frozenset(
+    {PASSWORD, LOGIN_SECRET, BACKUP_SIGNING_KEY, acme_keys.ENVIRONMENT, "maas.api.key", oidc.CLIENT_SECRET}
+)
 """Settings that are never shown in the history, not even as a hash."""
 JOIN_TOKEN_EXPIRY = "cluster.join_token_expiry"
 TOKEN_EXPIRY = "core.remote_token_expiry"
@@ -575,6 +578,7 @@ EXTRA_KEYS = frozenset(
     {
         *(key.name for key in SERVER_KEYS.ignored),
         "user.*",
+        acme_keys.AGREE_TOS,
         "backups.concurrency",
         "backups.schedule",
         "cluster.max_standby",

@@ -14,6 +14,7 @@ OLDEST_SCHEMA_VERSION = 4
 class Feature(Enum):
     """What older members would misread: the schema version that it needs, and its name in the plural."""
 
+    ACME = 6, "ACME certificates"
     APPLICATIONS = 6, "Application containers"
     AUTORESTARTS = 6, "Automatic restarts"
     BUDGETS = 5, "Project limits for records and logs"
@@ -34,6 +35,7 @@ class Feature(Enum):
     POOL_LIMITS = 5, "Project limits and restrictions for storage pools"
     PROJECT_NETWORKS = 5, "Networks in projects"
     REQUIRED_FILTERS = 5, "Required IP filters"
+    SINGLE_SIGN_ON = 6, "OIDC logins"
     TRASH = 6, "Retention periods for deleted instances and volumes"
     VIRTUAL_MACHINES = 6, "Virtual machines"
 

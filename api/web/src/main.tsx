@@ -1,38 +1,34 @@
-/** The entry point: redeem a login link if there is one, then show the UI or say how to log in. */
+/** The entry point: finish a login if one is under way, then show the UI or say how to log in. */
 
 import { QueryClientProvider } from "@tanstack/react-query";
+import { useState } from "react";
 import { createRoot } from "react-dom/client";
 import { RouterProvider, createBrowserRouter } from "react-router-dom";
 import { Layout, applyTheme } from "./Layout";
-import { session, start } from "./api/client";
-import { cache, messageOf, useApi } from "./api/live";
+import type { Fetched } from "./api/client";
+import { cache, messageOf, refresh, useApi } from "./api/live";
+import { beginSingleSignOn, continueLogin } from "./api/login";
+import { keepRenewed, session } from "./api/session";
 import type { Server } from "./api/types";
 import * as urls from "./api/urls";
 import { Load, Notice } from "./components/basics";
 import "./style.css";
 
-/** Exchange the token of a login link for a session, and return the error if that fails. */
-async function redeemLink(): Promise<string> {
-  // The token is in the fragment, which browsers send to no server.
-  const token = new URLSearchParams(location.hash.slice(1)).get("login");
-  if (token === null) return "";
-  history.replaceState(null, "", location.pathname + location.search);
-  try {
-    session.set((await start<{ secret: string }>("POST", urls.logins.redeem, { token })).secret);
-    return "";
-  } catch (error) {
-    return messageOf(error);
-  }
-}
-
-function LogIn({ error }: { error: string }) {
+function LogIn({ server, firstError }: { server: Server; firstError: string }) {
+  const [error, setError] = useState(firstError);
+  const hasProvider = server.auth_methods.includes("oidc");
   return (
     <main className="login card stack">
       <img src="/ui/icon.svg" alt="" />
       <h1>Log in to lxd-node</h1>
       {error && <Notice kind="bad">{error}</Notice>}
       {!error && session.get() && <Notice kind="info">Your login has expired or was revoked.</Notice>}
-      <p>Run this on any member, and open the link that it prints:</p>
+      {hasProvider && (
+        <button className="primary" onClick={() => beginSingleSignOn().catch((cause) => setError(messageOf(cause)))}>
+          Log in with single sign-on
+        </button>
+      )}
+      <p>{hasProvider ? "Or run" : "Run"} this on any member, and open the link that it prints:</p>
       <pre className="log card">lxd-node ui</pre>
       <p className="muted">A link works once. A trusted client certificate in your browser works too.</p>
     </main>
@@ -42,7 +38,9 @@ function LogIn({ error }: { error: string }) {
 function App({ error }: { error: string }) {
   return (
     <Load from={useApi<Server>(urls.server.root)}>
-      {(server) => (server.auth === "trusted" ? <Layout server={server} /> : <LogIn error={error} />)}
+      {(server) =>
+        server.auth === "trusted" ? <Layout server={server} /> : <LogIn server={server} firstError={error} />
+      }
     </Load>
   );
 }
@@ -50,7 +48,12 @@ function App({ error }: { error: string }) {
 applyTheme();
 // Pasting a link into a tab that shows the UI changes only the fragment.
 addEventListener("hashchange", () => location.hash.startsWith("#login=") && location.reload());
-void redeemLink().then((error) => {
+const loginError = continueLogin().then(() => "", messageOf);
+void loginError.then((error) => {
+  keepRenewed(() => {
+    // The session may have lapsed while the provider was down.
+    if (cache.getQueryData<Fetched<Server>>([urls.server.root])?.data.auth === "untrusted") refresh("/1.0?");
+  });
   // Only this kind of router lets a page block navigation.
   const router = createBrowserRouter([{ path: "*", element: <App error={error} /> }], {
     basename: "/ui",

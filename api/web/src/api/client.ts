@@ -1,8 +1,7 @@
 /** Requests to the REST API. */
 
+import { currentSecret, session } from "./session";
 import type { Operation } from "./types";
-
-const SESSION = "lxd-node.session";
 
 /** An error response. `status` is 0 if the server could not be reached. */
 export class ApiError extends Error {
@@ -13,16 +12,6 @@ export class ApiError extends Error {
     super(message);
   }
 }
-
-/**
- * The secret of this browser's login. It is not a cookie, because browsers send those to every port of a host, and so to
- * any container that has a proxy device there.
- */
-export const session = {
-  get: () => localStorage.getItem(SESSION),
-  set: (secret: string) => localStorage.setItem(SESSION, secret),
-  clear: () => localStorage.removeItem(SESSION),
-};
 
 /** Build a URL path in which every interpolated value is exactly one path segment. */
 export function path(parts: TemplateStringsArray, ...values: string[]): string {
@@ -55,7 +44,7 @@ interface Options {
 /** Send a request, and return the response if it is successful. A body that is not a Blob is sent as JSON. */
 export async function send(method: string, url: string, { body, etag, signal }: Options = {}): Promise<Response> {
   const headers = new Headers();
-  const secret = session.get();
+  const secret = await currentSecret();
   if (secret) headers.set("Authorization", `Bearer ${secret}`);
   if (etag) headers.set("If-Match", etag);
   if (body !== undefined)

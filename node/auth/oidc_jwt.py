@@ -1,0 +1,58 @@
+"""Verify JSON Web Tokens with joserfc. This module is imported on first use, and its functions run in threads."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from joserfc import jwk, jws, jwt
+from joserfc.errors import ClaimError, ExpiredTokenError, JoseError
+
+from lxdnode.node.errors import Unauthorized
+
+# No HMAC: its key would be the provider's public key, or a secret that clients know too.
+_ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512")
+_REGISTRY = jws.JWSRegistry(algorithms=_ALGORITHMS, strict_check_header=False)
+_CLOCK_SKEW = 60
+_MALFORMED = (JoseError, ValueError, TypeError, KeyError, AttributeError, RecursionError)
+"""What joserfc raises for arbitrary JSON in the place of a header or a key."""
+
+
+def import_keys(published: Iterable[dict[str, Any]]) -> jwk.KeySet | None:
+    """Return those of a provider's JSON Web Keys that can verify tokens, or None if there are none."""
+    keys: list[jwk.Key] = []
+    for key in published:
+        if key.get("kty") in ("RSA", "EC") and key.get("use", "sig") == "sig":
+            with suppress(*_MALFORMED):
+                keys.append(jwk.import_key(key))
+    return jwk.KeySet(keys) if keys else None
+
+
+def verify(token: str, keys: jwk.KeySet, issuer: str, audiences: list[str]) -> dict[str, Any] | None:
+    """Return a token's claims, or None if none of the keys has signed it. Its times may be off by a minute.
+
+    Raises:
+        Unauthorized: It has expired, lacks a claim, or names another issuer or none of the audiences.
+    """
+    try:
+        claims = jwt.decode(token, keys, registry=_REGISTRY).claims
+    except _MALFORMED:
+        return None
+    required = jwt.JWTClaimsRegistry(
+        leeway=_CLOCK_SKEW,
+        iss={"essential": True, "value": issuer},
+        aud={"essential": True, "values": audiences},
+        sub={"essential": True},
+        exp={"essential": True},
+        iat={"essential": True},
+    )
+    try:
+        required.validate(claims)
+    except ExpiredTokenError:
+        raise Unauthorized from None
+    except ClaimError as error:
+        remedy = f'the provider must name "{audiences[0]}", or oidc.audience must be set to what it names'
+        raise Unauthorized(
+            f'The claim "{error.claim}" of the OIDC token is missing or wrong: '
+            + (remedy if error.claim == "aud" else "check oidc.issuer and the clocks")
+        ) from None
+    return claims

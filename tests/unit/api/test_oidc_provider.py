@@ -1,0 +1,106 @@
+"""The client of the identity provider: its settings, what it accepts as metadata, and how often it fetches keys."""
+
+import json
+import time
+from typing import Any
+
+import pytest
+import trio.testing
+from joserfc import jwt
+from joserfc.jwk import ECKey
+
+from lxdnode.node.auth.oidc_provider import KEYS_MAX_AGE, Provider
+from lxdnode.node.errors import Invalid, NodeError, Unauthorized, Unavailable
+from lxdnode.node.http import client as http_client
+from lxdnode.node.http.connection import HttpResponse
+from lxdnode.node.http.proxies import Proxies
+from lxdnode.node.settings import db as settings_db
+from lxdnode.node.settings.oidc import OidcSettings
+
+ISSUER = "https://sso.example"
+
+
+class Site:
+    """A provider that answers every request with one document, or is down if that is empty."""
+
+    def __init__(self) -> None:
+        self.key = ECKey.generate_key(auto_kid=True)
+        self.document: dict[str, Any] = dict.fromkeys(
+            ("issuer", "authorization_endpoint", "token_endpoint", "jwks_uri"), ISSUER
+        )
+        self.document["keys"] = [{"kty": "RSA"}, {"kty": "new"}, self.key.as_dict(private=False)]
+        self.bodies: list[bytes] = []
+        self.client = Provider(OidcSettings(ISSUER, "web", "secret", "web", "", ("openid",), ""), Proxies)
+
+    async def fetch(self, *_: object, body: bytes, **_options: object) -> HttpResponse:
+        self.bodies.append(body)
+        if not self.document:
+            raise NodeError("connection refused")
+        return HttpResponse(200, {}, json.dumps(self.document).encode())
+
+    async def verify(self, key: ECKey) -> None:
+        claims = {"iss": ISSUER, "aud": "web", "sub": "ann", "iat": time.time(), "exp": time.time() + 3600}
+        await self.client.verify(jwt.encode({"alg": "ES256", "kid": key.kid}, claims, key), ["web"])
+
+
+@pytest.fixture
+def site(monkeypatch: pytest.MonkeyPatch, mock_clock: trio.testing.MockClock) -> Site:
+    created = Site()
+    monkeypatch.setattr(http_client, "fetch", created.fetch)
+    return created
+
+
+async def test_forged_tokens_do_not_flood_the_provider(site: Site) -> None:
+    for _ in range(20):
+        with pytest.raises(Unauthorized):
+            await site.verify(ECKey.generate_key(auto_kid=True))
+    assert len(site.bodies) == 2
+
+
+async def test_key_outlasts_an_outage_but_not_its_withdrawal(site: Site, mock_clock: trio.testing.MockClock) -> None:
+    await site.verify(site.key)
+    withdrawn = site.document | {"keys": [ECKey.generate_key(auto_kid=True).as_dict(private=False)]}
+    site.document = {}
+    mock_clock.jump(KEYS_MAX_AGE)
+    await site.verify(site.key)
+    site.document = withdrawn
+    mock_clock.jump(KEYS_MAX_AGE)
+    with pytest.raises(Unauthorized):
+        await site.verify(site.key)
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        ({"issuer": ISSUER + "/"}, "calls itself"),
+        ({"jwks_uri": "http://sso.example"}, "does not use https"),
+        ({"authorization_endpoint": "javascript:alert(1)"}, "does not use https"),
+        ({"keys": [{"kty": "oct", "k": "c2VjcmV0"}]}, "no RSA or EC signing key"),
+        ({"token_endpoint": None}, "unexpected response"),
+    ],
+)
+async def test_unsafe_metadata_is_refused(site: Site, change: dict[str, object], error: str) -> None:
+    site.document |= change
+    with pytest.raises(Unavailable, match=error):
+        await site.verify(site.key)
+
+
+async def test_secret_is_posted_if_the_provider_takes_it_only_so(site: Site) -> None:
+    site.document |= {"token_endpoint_auth_methods_supported": ["client_secret_post"], "access_token": "a"}
+    await site.client.request_tokens(code="c")
+    assert site.bodies[-1] == b"code=c&client_id=web&client_secret=secret"
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("oidc.issuer", "http://sso.example"),
+        ("oidc.issuer", f"{ISSUER}/.well-known/openid-configuration"),
+        ("oidc.client.id", "web\r\nSet-Cookie:a"),
+        ("oidc.scopes", "email"),
+        ("oidc.scopes", "openid,email"),
+    ],
+)
+def test_bad_setting_is_refused(key: str, value: str) -> None:
+    with pytest.raises(Invalid, match="value must"):
+        settings_db.check({key: value}, "")
