@@ -13,7 +13,7 @@ from quart.wrappers import BaseRequestWebsocket, Request, Response
 from quart_trio import QuartTrio
 from quart_trio.wrappers import TrioResponse
 from werkzeug.exceptions import HTTPException, InternalServerError, MethodNotAllowed, NotFound
-from werkzeug.routing import MapAdapter, WebsocketMismatch
+from werkzeug.routing import MapAdapter, PathConverter, WebsocketMismatch
 
 from lxdnode.api import audit, permissions, responses, routes
 from lxdnode.api.auth import RequestLimiter, authorize
@@ -91,6 +91,13 @@ class _NoSessions(SessionInterface):
         return self._SESSION
 
 
+class _TextConverter(PathConverter):
+    """Matches `<text:name>` in a route. Unlike a path, it may begin with a slash."""
+
+    regex = ".+"
+    part_isolating = False
+
+
 class App(QuartTrio):
     """The REST API application of one member."""
 
@@ -116,6 +123,7 @@ class App(QuartTrio):
         self.routes: dict[str, Route] = {}
         """Route declarations by endpoint name."""
         self.url_map.merge_slashes = False
+        self.url_map.converters["text"] = _TextConverter
         self.config.update(MAX_CONTENT_LENGTH=None, BODY_TIMEOUT=None, RESPONSE_TIMEOUT=None)
         for blueprint in blueprints:
             self.register_blueprint(blueprint)

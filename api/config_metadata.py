@@ -10,6 +10,7 @@ from lxdnode.drivers.network.external import balancing
 from lxdnode.drivers.network.keys import MACVLAN, NETWORK, OVERLAY, PHYSICAL
 from lxdnode.drivers.storage.keys import POOL, VOLUME, is_pool_key_of, is_volume_key_of
 from lxdnode.drivers.storage.registry import DRIVER_NAMES
+from lxdnode.node.auth.entitlements import ENTITLEMENTS, INSTANCE
 from lxdnode.node.instances.placement_groups import PLACEMENT_GROUP_KEYS
 from lxdnode.node.members.keys import MEMBER_KEYS
 from lxdnode.node.notifications import channels
@@ -89,4 +90,11 @@ def describe_all() -> dict[str, Any]:
             "pool-conf": {"keys": [entry for entry in pool_keys if is_pool_key_of(driver, *entry)]},
             "volume-conf": {"keys": [entry for entry in volume_keys if is_volume_key_of(driver, *entry)]},
         }
-    return {"configs": configs, "entities": {}}
+    entities = {
+        kind: {
+            "project_specific": kind == INSTANCE,
+            "entitlements": [{"name": name, "description": one.description} for name, one in definitions.items()],
+        }
+        for kind, definitions in ENTITLEMENTS.items()
+    }
+    return {"configs": configs, "entities": entities}

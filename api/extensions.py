@@ -361,6 +361,8 @@ ADDITIONAL = (
     Extension("oidc_groups_claim", "full"),
     Extension("oidc_client_secret", "full"),
     Extension("oidc_device_client_id", "full"),
+    Extension("access_management", "part", "Permissions are on the server, projects and instances only"),
+    Extension("access_management_tls", "full"),
 )
 EXTENSIONS = (*BASELINE, *ADDITIONAL)
 ADVERTISED = [extension.name for extension in EXTENSIONS if extension.state != "absent"]

@@ -6,8 +6,10 @@ from typing import Any
 
 import msgspec
 
+from lxdnode.api import config_secrets
 from lxdnode.api.types.backups import Backup, LegacyBackup
 from lxdnode.api.types.instances import Instance, Snapshot
+from lxdnode.node.auth.grants import Grants
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import (
     CONTAINERS,
@@ -20,6 +22,7 @@ from lxdnode.node.instances.records import (
     expand,
 )
 from lxdnode.node.instances.records import Backup as BackupRecord
+from lxdnode.node.instances.records import Instance as InstanceRecord
 from lxdnode.node.instances.records import Snapshot as SnapshotRecord
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.records import MEMBERS
@@ -57,19 +60,24 @@ class InstanceJsonCache:
     """Cache of container JSON by ID, invalidated by the revisions of the records it was rendered from."""
 
     def __init__(self) -> None:
-        self._known: dict[str, tuple[_Key, bytes]] = {}
+        self._complete: dict[str, tuple[_Key, bytes]] = {}
+        self._redacted: dict[str, tuple[_Key, bytes]] = {}
 
-    def render(self, view: View, id: str, live_state: LiveState) -> bytes:
+    def render(self, view: View, id: str, live_state: LiveState, grants: Grants) -> bytes:
         """Return a container's API object as JSON, from the cache if it is current."""
-        key = _key(view, id, live_state)
-        known = self._known.get(id)
+        container = view.get(CONTAINERS, id)
+        assert container is not None
+        key = _key(view, id, container, live_state)
+        cache = self._complete if config_secrets.may_read(grants, container.project, id) else self._redacted
+        known = cache.get(id)
         if known is not None and known[0] == key:
             return known[1]
-        text = _encoder.encode(render_container(view, expand(view, id), live_state))
-        self._known[id] = (key, text)
+        text = _encoder.encode(render_container(view, expand(view, id), live_state, grants))
+        cache[id] = (key, text)
         existing = view.raw_records(CONTAINERS.name, "")
-        if len(self._known) > 2 * len(existing):  # Amortized O(1), because at least half of the entries go.
-            self._known = {id: known for id, known in self._known.items() if id in existing}
+        if len(cache) > 2 * len(existing):  # Amortized O(1), because at least half of the entries go.
+            for deleted in [one for one in cache if one not in existing]:
+                del cache[deleted]
         return text
 
     def render_all(
@@ -77,28 +85,27 @@ class InstanceJsonCache:
         view: View,
         ids: list[str],
         live_state: LiveState,
+        grants: Grants,
         more: Callable[[str], Mapping[str, Any]] | None = None,
     ) -> Iterator[msgspec.Raw]:
         """Yield the API objects of containers as JSON. `more` returns extra fields for a container ID."""
         for id in ids:
-            text = self.render(view, id, live_state)
+            text = self.render(view, id, live_state, grants)
             yield msgspec.Raw(text if more is None else text[:-1] + b"," + _encoder.encode(more(id))[1:])
 
 
-def _key(view: View, id: str, live_state: LiveState) -> _Key:
-    container = view.get(CONTAINERS, id)
-    assert container is not None
+def _key(view: View, id: str, container: InstanceRecord, live_state: LiveState) -> _Key:
     profiles = (view.revision(PROFILES, profile) for profile in container.profiles)
     member = view.revision(MEMBERS, str(container.member))
     own = (view.revision(CONTAINERS, id), view.revision(STATUS, id), member)
     return (*own, STATUS_CODES[live_state.state(view, id)], live_state.stored.get(id, -1), *profiles)
 
 
-def render_container(view: View, instance: Expanded, live_state: LiveState) -> Instance:
-    """Build the API object of a container."""
+def render_container(view: View, instance: Expanded, live_state: LiveState, grants: Grants) -> Instance:
+    """Build the API object of a container, as a client with `grants` may see it."""
     container, status = instance.container, instance.status
     state = displayed_state(instance, live_state.state(view, instance.id))
-    return Instance(
+    rendered = Instance(
         type=instance.type,
         architecture=container.architecture,
         config=instance.local,
@@ -117,12 +124,16 @@ def render_container(view: View, instance: Expanded, live_state: LiveState) -> I
         location=name_of(view, container.member),
         project=container.project,
     )
+    is_complete = config_secrets.may_read(grants, container.project, instance.id)
+    return rendered if is_complete else config_secrets.hide_in(rendered)
 
 
-def render_snapshot(view: View, id: str, snapshot: SnapshotRecord, *, size: int = -1, legacy: bool = False) -> Snapshot:
+def render_snapshot(
+    view: View, id: str, snapshot: SnapshotRecord, grants: Grants, *, size: int = -1, legacy: bool = False
+) -> Snapshot:
     """Build the API object of a snapshot of the container `id`. With `legacy`, its name is CONTAINER/SNAPSHOT."""
     as_instance = snapshot_db.as_container(view, id, snapshot)
-    return Snapshot(
+    rendered = Snapshot(
         architecture=snapshot.architecture,
         config=snapshot.config,
         created_at=to_datetime(snapshot.created_at),
@@ -137,6 +148,7 @@ def render_snapshot(view: View, id: str, snapshot: SnapshotRecord, *, size: int 
         stateful=snapshot.stateful,
         size=size,
     )
+    return rendered if config_secrets.may_read(grants, as_instance.project, id) else config_secrets.hide_in(rendered)
 
 
 def render_backup(container: str, backup: BackupRecord, *, legacy: bool = False) -> Backup | LegacyBackup:

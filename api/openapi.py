@@ -9,7 +9,7 @@ import msgspec
 
 from lxdnode.api.route import ANY, METHODS, Route
 
-_VARIABLE = re.compile(r"<(?:path:)?([a-z_]+)>")
+_VARIABLE = re.compile(r"<(?:path:|text:)?([a-z_]+)>")
 _REFERENCE = "#/components/schemas/{name}"
 
 

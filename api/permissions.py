@@ -1,17 +1,31 @@
-"""The permissions that routes declare, and the step that enforces them on clients that are restricted to projects."""
+"""The permissions that routes declare, and the step that enforces them on all clients but administrators."""
 
 from dataclasses import dataclass
 from enum import Enum
+from typing import Literal
 
 from lxdnode.api.request import ApiRequest
 from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import IMAGES_FEATURE, NETWORKS_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
+from lxdnode.node.projects.records import (
+    IMAGES_FEATURE,
+    NETWORKS_FEATURE,
+    PROFILES_FEATURE,
+    VOLUMES_FEATURE,
+    get_project,
+)
 from lxdnode.node.projects.uploads import Decompression, Upload
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
-_OWN_NETWORKS = f"if it has `{NETWORKS_FEATURE}` and is not `default`"
+Scope = Literal["server", "path", "project", "list", "instance"]
+_SCOPES: dict[Scope, str] = {
+    "server": "",
+    "path": ", for the project in the path",
+    "project": " in the project",
+    "list": " in the project. For its other clients, the list is empty",
+    "instance": ", for the project or this instance",
+}
 
 
 @dataclass(frozen=True)
@@ -20,18 +34,24 @@ class Rule:
 
     Attributes:
         text: Description for the manual.
-        entitlement: What the client needs in the project.
+        entitlements: The client needs one of these. If there are several, the handler must check which.
+        scope: Where the client needs it.
         feature: If the project lacks this feature, the client needs the entitlement in `default` too.
     """
 
     text: str
-    entitlement: Entitlement | None = None
+    entitlements: tuple[Entitlement, ...] = ()
+    scope: Scope = "project"
     feature: str = ""
 
 
-def _needs(entitlement: Entitlement, feature: str = "") -> Rule:
-    inherited = f", and in `default` if the project lacks `{feature}`" if feature else ""
-    return Rule(f"Clients that may {entitlement} in the project{inherited}", entitlement, feature)
+def _needs(*entitlements: Entitlement, scope: Scope = "project", feature: str = "") -> Rule:
+    text = f"Clients that may {', or '.join(entitlements)}{_SCOPES[scope]}"
+    if feature == NETWORKS_FEATURE:
+        text += f", if it has `{feature}` and is not `default`"
+    elif feature:
+        text += f", and in `default` if the project lacks `{feature}`"
+    return Rule(text, entitlements, scope, feature)
 
 
 class Permission(Enum):
@@ -39,22 +59,88 @@ class Permission(Enum):
 
     ADMIN = Rule("Administrators only")
     CLIENT = Rule("Every trusted client. A restricted client sees and changes only what is its own")
-    VIEW = _needs(Entitlement.VIEW)
-    EDIT = _needs(Entitlement.EDIT)
-    CHANGE_STATE = _needs(Entitlement.CHANGE_STATE)
-    EXEC = _needs(Entitlement.EXEC)
-    FILES = _needs(Entitlement.FILES)
-    SNAPSHOTS = _needs(Entitlement.SNAPSHOTS)
-    BACKUPS = _needs(Entitlement.BACKUPS)
-    PROJECT_LIST = Rule(f"{VIEW.text}. With `all-projects`, each client gets its own projects", Entitlement.VIEW)
-    PROJECT_IN_PATH = Rule(f"{VIEW.text} in the path", Entitlement.VIEW)
-    EDIT_IMAGES = _needs(Entitlement.EDIT, IMAGES_FEATURE)
-    VIEW_OWN_NETWORKS = Rule(f"{VIEW.text}, {_OWN_NETWORKS}", Entitlement.VIEW, NETWORKS_FEATURE)
-    EDIT_NETWORKS = Rule(f"{EDIT.text}, {_OWN_NETWORKS}", Entitlement.EDIT, NETWORKS_FEATURE)
-    EDIT_PROFILES = _needs(Entitlement.EDIT, PROFILES_FEATURE)
-    EDIT_VOLUMES = _needs(Entitlement.EDIT, VOLUMES_FEATURE)
-    VOLUME_SNAPSHOTS = _needs(Entitlement.SNAPSHOTS, VOLUMES_FEATURE)
-    VOLUME_BACKUPS = _needs(Entitlement.BACKUPS, VOLUMES_FEATURE)
+    IN_PROJECT = Rule("Clients with any access to the project", (Entitlement.VIEW_PROJECT,))
+    PROJECT_LIST = Rule(
+        f"{IN_PROJECT.text}, or all with `all-projects`. Each gets what it may view", IN_PROJECT.entitlements
+    )
+
+    VIEW = _needs(Entitlement.VIEW, scope="instance")
+    EDIT = _needs(Entitlement.EDIT, scope="instance")
+    DELETE = _needs(Entitlement.DELETE, scope="instance")
+    CHANGE_STATE = _needs(Entitlement.CHANGE_STATE, scope="instance")
+    EXEC = _needs(Entitlement.EXEC, scope="instance")
+    CONSOLE = _needs(Entitlement.CONSOLE, scope="instance")
+    FILES = _needs(Entitlement.FILES, scope="instance")
+    SFTP = _needs(Entitlement.SFTP, scope="instance")
+    SNAPSHOTS = _needs(Entitlement.SNAPSHOTS, scope="instance")
+    BACKUPS = _needs(Entitlement.BACKUPS, scope="instance")
+    EDIT_OR_COPY = _needs(Entitlement.EDIT, Entitlement.FILES, scope="instance")
+    SNAPSHOTS_OR_COPY = _needs(Entitlement.SNAPSHOTS, Entitlement.FILES, scope="instance")
+
+    CREATE = _needs(Entitlement.CREATE)
+    CHANGE_ALL_STATES = _needs(Entitlement.CHANGE_STATE)
+    LIST_IMAGES = _needs(Entitlement.VIEW_IMAGES, scope="list")
+    VIEW_IMAGES = _needs(Entitlement.VIEW_IMAGES)
+    CREATE_IMAGES = _needs(Entitlement.CREATE_IMAGES, feature=IMAGES_FEATURE)
+    EDIT_IMAGES = _needs(Entitlement.EDIT_IMAGES, feature=IMAGES_FEATURE)
+    DELETE_IMAGES = _needs(Entitlement.DELETE_IMAGES, feature=IMAGES_FEATURE)
+    LIST_ALIASES = _needs(Entitlement.VIEW_ALIASES, scope="list")
+    VIEW_ALIASES = _needs(Entitlement.VIEW_ALIASES)
+    CREATE_ALIASES = _needs(Entitlement.CREATE_ALIASES, feature=IMAGES_FEATURE)
+    EDIT_ALIASES = _needs(Entitlement.EDIT_ALIASES, feature=IMAGES_FEATURE)
+    DELETE_ALIASES = _needs(Entitlement.DELETE_ALIASES, feature=IMAGES_FEATURE)
+    LIST_PROFILES = _needs(Entitlement.VIEW_PROFILES, scope="list")
+    VIEW_PROFILES = _needs(Entitlement.VIEW_PROFILES)
+    CREATE_PROFILES = _needs(Entitlement.CREATE_PROFILES, feature=PROFILES_FEATURE)
+    EDIT_PROFILES = _needs(Entitlement.EDIT_PROFILES, feature=PROFILES_FEATURE)
+    DELETE_PROFILES = _needs(Entitlement.DELETE_PROFILES, feature=PROFILES_FEATURE)
+    LIST_NETWORKS = _needs(Entitlement.VIEW_NETWORKS, scope="list")
+    VIEW_NETWORKS = _needs(Entitlement.VIEW_NETWORKS)
+    CREATE_NETWORKS = _needs(Entitlement.CREATE_NETWORKS, feature=NETWORKS_FEATURE)
+    EDIT_NETWORKS = _needs(Entitlement.EDIT_NETWORKS, feature=NETWORKS_FEATURE)
+    DELETE_NETWORKS = _needs(Entitlement.DELETE_NETWORKS, feature=NETWORKS_FEATURE)
+    VIEW_ACLS = _needs(Entitlement.VIEW_ACLS, feature=NETWORKS_FEATURE)
+    CREATE_ACLS = _needs(Entitlement.CREATE_ACLS, feature=NETWORKS_FEATURE)
+    EDIT_ACLS = _needs(Entitlement.EDIT_ACLS, feature=NETWORKS_FEATURE)
+    DELETE_ACLS = _needs(Entitlement.DELETE_ACLS, feature=NETWORKS_FEATURE)
+    VIEW_VOLUMES = _needs(Entitlement.VIEW_VOLUMES)
+    CREATE_VOLUMES = _needs(Entitlement.CREATE_VOLUMES, feature=VOLUMES_FEATURE)
+    EDIT_VOLUMES = _needs(Entitlement.EDIT_VOLUMES, feature=VOLUMES_FEATURE)
+    DELETE_VOLUMES = _needs(Entitlement.DELETE_VOLUMES, feature=VOLUMES_FEATURE)
+    LIST_PLACEMENT = _needs(Entitlement.VIEW_PLACEMENT, scope="list")
+    VIEW_PLACEMENT = _needs(Entitlement.VIEW_PLACEMENT)
+    CREATE_PLACEMENT = _needs(Entitlement.CREATE_PLACEMENT)
+    EDIT_PLACEMENT = _needs(Entitlement.EDIT_PLACEMENT)
+    DELETE_PLACEMENT = _needs(Entitlement.DELETE_PLACEMENT)
+    VIEW_OWN_NETWORKS = _needs(Entitlement.VIEW_NETWORKS, feature=NETWORKS_FEATURE)
+    TRANSFER_IMAGES = _needs(Entitlement.EDIT_IMAGES)
+    EXPORT_VOLUMES = _needs(Entitlement.EDIT_VOLUMES)
+    VIEW_TRASH = _needs(Entitlement.VIEW, Entitlement.VIEW_VOLUMES)
+    RESTORE_TRASH = _needs(Entitlement.CREATE, Entitlement.CREATE_VOLUMES)
+    DELETE_TRASH = _needs(Entitlement.DELETE, Entitlement.DELETE_VOLUMES)
+    VIEW_OFFSITE = _needs(Entitlement.VIEW, Entitlement.VIEW_VOLUMES, Entitlement.VIEW_IMAGES)
+    OFFSITE = _needs(Entitlement.BACKUPS, Entitlement.EDIT_VOLUMES, Entitlement.EDIT_IMAGES)
+
+    VIEW_PROJECT = _needs(Entitlement.VIEW_PROJECT, scope="path")
+    EDIT_PROJECT = _needs(Entitlement.EDIT_PROJECT, scope="path")
+    DELETE_PROJECT = _needs(Entitlement.DELETE_PROJECT, scope="path")
+
+    CREATE_PROJECTS = _needs(Entitlement.CREATE_PROJECTS, scope="server")
+    VIEW_RESOURCES = _needs(Entitlement.VIEW_RESOURCES, scope="server")
+    VIEW_WARNINGS = _needs(Entitlement.VIEW_WARNINGS, scope="server")
+    VIEW_PERMISSIONS = _needs(Entitlement.VIEW_PERMISSIONS, scope="server")
+    VIEW_IDENTITIES = _needs(Entitlement.VIEW_IDENTITIES, scope="server")
+    CREATE_IDENTITIES = _needs(Entitlement.CREATE_IDENTITIES, scope="server")
+    EDIT_IDENTITIES = _needs(Entitlement.EDIT_IDENTITIES, scope="server")
+    DELETE_IDENTITIES = _needs(Entitlement.DELETE_IDENTITIES, scope="server")
+    VIEW_GROUPS = _needs(Entitlement.VIEW_GROUPS, scope="server")
+    CREATE_GROUPS = _needs(Entitlement.CREATE_GROUPS, scope="server")
+    EDIT_GROUPS = _needs(Entitlement.EDIT_GROUPS, scope="server")
+    DELETE_GROUPS = _needs(Entitlement.DELETE_GROUPS, scope="server")
+    VIEW_MAPPINGS = _needs(Entitlement.VIEW_MAPPINGS, scope="server")
+    CREATE_MAPPINGS = _needs(Entitlement.CREATE_MAPPINGS, scope="server")
+    EDIT_MAPPINGS = _needs(Entitlement.EDIT_MAPPINGS, scope="server")
+    DELETE_MAPPINGS = _needs(Entitlement.DELETE_MAPPINGS, scope="server")
 
 
 async def confirm_forwarded(request: ApiRequest) -> None:
@@ -71,7 +157,7 @@ async def confirm_forwarded(request: ApiRequest) -> None:
 
 async def check_target_allowed(request: ApiRequest) -> None:
     """Raise Forbidden if a restricted client chooses a member although its project does not allow that."""
-    if request.query.get("target") and not request.caller.is_admin:
+    if request.query.get("target") and not request.may(Entitlement.CHOOSE_MEMBER):
         restrictions.check_action(await request.view(), request.project, restrictions.TARGET)
 
 
@@ -87,21 +173,37 @@ async def check_restricted(permission: Permission | None, request: ApiRequest) -
     if permission is Permission.CLIENT:
         return
     rule: Rule = (permission or Permission.ADMIN).value
-    if rule.entitlement is None:
-        request.require_admin(f"{request.method} {request.path}")
-        return
     await request.refresh_caller()
-    if permission is Permission.PROJECT_IN_PATH:
-        request.require(rule.entitlement, request.arguments["name"])
+    if not rule.entitlements:
+        request.require_admin(f"{request.method} {request.path}")
+    elif rule.scope == "server":
+        request.require_on_server(rule.entitlements[0])
+    elif rule.scope == "path":
+        request.require(rule.entitlements[0], request.arguments["name"])
     elif not (permission is Permission.PROJECT_LIST and request.all_projects):
-        request.require(rule.entitlement)
+        _check_in_project(rule, request)
+
+
+def _check_in_project(rule: Rule, request: ApiRequest) -> None:
+    instance = request.arguments["name"] if rule.scope == "instance" else ""
+    if rule.scope == "list":
+        request.require(Entitlement.VIEW_PROJECT)
+    elif not any(request.may(other, instance=instance) for other in rule.entitlements[1:]):
+        request.require(rule.entitlements[0], instance=instance)
+    get_project(request.node.store.view(), request.project)  # An entitlement on the server fits any name.
     if rule.feature == NETWORKS_FEATURE:
         networks_owner(request)
     volume_type = request.arguments.get("type") if rule.feature == VOLUMES_FEATURE else None
     if volume_type == "image":  # All projects that have an image share its volume.
         request.require_admin("changing an image volume")
     if rule.feature and volume_type not in INSTANCE_TYPES:  # A root volume is never inherited.
-        request.require_feature(rule.feature, entitlement=rule.entitlement)
+        request.require_if_inherited(rule.feature, rule.entitlements[0])
+
+
+def is_list_hidden(permission: Permission | None, request: ApiRequest) -> bool:
+    """Return whether a route lists objects that the caller may not view. As in LXD, that is not an error."""
+    rule: Rule = (permission or Permission.ADMIN).value
+    return rule.scope == "list" and request.caller.trusted and not request.may(rule.entitlements[0])
 
 
 def networks_owner(request: ApiRequest) -> str:

@@ -26,6 +26,7 @@ from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, PreconditionFailed, TooLarge
 from lxdnode.node.history.queries import ENTRY_ID
 from lxdnode.node.http.destinations import DestinationFilter
+from lxdnode.node.instances.records import KIND as INSTANCE_KIND
 from lxdnode.node.members.db import resolve_target
 from lxdnode.node.projects.addresses import destination_filter
 from lxdnode.node.projects.records import effective_project, get_project, with_project
@@ -322,6 +323,9 @@ class ApiRequest:
         """Log index of the possibly stale snapshot that was read, if the read barrier timed out."""
         self._body: Body = scope["lxdnode.body"]
         self._body.is_authorized = partial(self.node.trust.may_proceed, self.caller)
+        self._update_client: Callable[[Caller], None] = scope.get("lxdnode.update_client", lambda caller: None)
+        self._granted_instances: dict[tuple[str, str], str] = {}
+        """By project and name, the IDs of the instances whose own permissions have admitted this request."""
         self._limiter = limiter
         self._shutting_down = shutting_down
 
@@ -471,9 +475,9 @@ class ApiRequest:
         """Whether a list or an event stream is requested for all projects."""
         return is_true(self.query.get("all-projects"))
 
-    def includes(self, project: str) -> bool:
+    def includes(self, project: str, entitlement: Entitlement = Entitlement.VIEW_PROJECT) -> bool:
         """Return whether a list that supports `all-projects` includes the objects of a project."""
-        return self.caller.may_view(project) if self.all_projects else project == self.project
+        return (self.all_projects or project == self.project) and self.caller.grants.allows(entitlement, project)
 
     def project_for(self, feature: str, project: str = "") -> str:
         """Return the project that holds the images, profiles or volumes (by `feature`) that the request refers to.
@@ -492,50 +496,77 @@ class ApiRequest:
         if self.project != DEFAULT_PROJECT and self.caller.trusted:
             get_project(await self.view(), self.project)
 
-    async def refresh_caller(self) -> None:
+    async def refresh_caller(self) -> View:
         """Identify a trusted caller again after a read barrier, so that a change of its restriction applies at once.
+
+        Returns:
+            The database snapshot from which the caller's grants are taken.
 
         Raises:
             Forbidden: The caller is no longer trusted.
         """
-        await self.view()
+        view = await self.view()
         self.caller = identify(self.node.trust, self.caller.peer, self.headers)
         self._body.is_authorized = partial(self.node.trust.may_proceed, self.caller)
         if not self.caller.trusted or not self.node.trust.is_still_trusted(self.caller):
             self.node.trust.oidc.check(self.headers)
             raise Forbidden
+        self._update_client(self.caller)
+        return view
 
     def require_admin(self, action: str) -> None:
         """Raise Forbidden, naming `action`, unless the caller is an administrator."""
         if not self.caller.is_admin:
-            raise Forbidden(f"not authorized: {action} needs an administrator, and this certificate is restricted")
+            raise Forbidden(f"not authorized: {action} needs an administrator, and your access is restricted")
 
-    def require(self, entitlement: Entitlement, project: str = "") -> None:
-        """Raise Forbidden unless the caller has an entitlement in a project, whether or not that exists.
+    def require_on_server(self, entitlement: Entitlement) -> None:
+        """Raise Forbidden unless the caller has an entitlement on the server."""
+        if not self.caller.grants.allows(entitlement):
+            raise Forbidden(f"not authorized: you may not {entitlement}: that needs an administrator to grant it")
+
+    def may(self, entitlement: Entitlement, project: str = "", instance: str = "") -> bool:
+        """Return whether the caller has an entitlement in a project, or on the instance `NAME[/SNAPSHOT]` in it."""
+        project = project or self.project
+        if self.caller.grants.allows(entitlement, project):
+            return True
+        name = instance.partition("/")[0]
+        id = self.node.store.view().find(INSTANCE_KIND, name, project) or ""
+        if is_allowed := self.caller.grants.allows(entitlement, project, id):
+            self._granted_instances.setdefault((project, name), id)
+        return is_allowed
+
+    def require(self, entitlement: Entitlement, project: str = "", instance: str = "") -> None:
+        """Raise Forbidden unless `may` is true. The error does not depend on whether the objects exist.
 
         Call this for each project that a request body names, before looking anything up in it. The default is the
         request's project.
         """
         project = project or self.project
-        if self.caller.grants.allows(entitlement, project):
+        if self.may(entitlement, project, instance):
             return
-        if project in self.caller.grants.projects:
-            raise Forbidden(f'not authorized: you may not {entitlement} in project "{project}": ask an administrator')
+        if not self.caller.may_view(project):
+            raise Forbidden(f'not authorized: you have no access to project "{project}": see "lxc project list"')
+        which = f' (instance "{instance}")' if instance else ""
         raise Forbidden(
-            f'not authorized: this certificate has no access to project "{project}": see "lxc project list"'
+            f'not authorized: you may not {entitlement} in project "{project}"{which}: ask an administrator'
         )
 
-    def require_feature(self, feature: str, project: str = "", entitlement: Entitlement = Entitlement.EDIT) -> None:
+    def require_feature(self, feature: str, entitlement: Entitlement, project: str = "") -> None:
         """Raise Forbidden unless the caller may change the images, profiles or volumes (by `feature`) of a project.
 
         Args:
             project: A project named in the body, to use instead of the request's.
         """
         self.require(entitlement, project)
-        if not self.caller.grants.allows(entitlement, self.project_for(feature, project)):
+        self.require_if_inherited(feature, entitlement, project)
+
+    def require_if_inherited(self, feature: str, entitlement: Entitlement, project: str = "") -> None:
+        """Raise Forbidden if a project lacks a feature, and the caller lacks an entitlement in the default project."""
+        project = project or self.project
+        if self.project_for(feature, project) != project and not self.may(entitlement, DEFAULT_PROJECT):
             raise Forbidden(
-                f'not authorized: project "{project or self.project}" has {feature}=false, so this would change '
-                f'project "{DEFAULT_PROJECT}", to which this certificate has no access'
+                f'not authorized: project "{project}" has {feature}=false, so this would change '
+                f'project "{DEFAULT_PROJECT}", in which you may not {entitlement}'
             )
 
     @property
@@ -582,6 +613,7 @@ class ApiRequest:
 
         def checked(tx: Tx) -> T:
             check_still_trusted(self.caller, tx)
+            self._check_same_instances(tx)
             return func(tx)
 
         return await self.node.store.transact(
@@ -601,7 +633,14 @@ class ApiRequest:
         self.stale = await self.node.store.barrier()
         if not self.caller.is_admin:
             await take_turn()  # A barrier releases all its requests in one pass of the event loop.
+            self._check_same_instances(self.node.store.view())
         return self.node.store.view()
+
+    def _check_same_instances(self, view: View) -> None:
+        """Raise Forbidden if a permitted instance's name has passed to another, as while a client delays its body."""
+        for (project, name), id in self._granted_instances.items():
+            if view.find(INSTANCE_KIND, name, project) not in (id, None):
+                raise Forbidden(f'not authorized: instance "{name}" was replaced during the request')
 
 
 def current_request(*, websocket: bool = False) -> ApiRequest:

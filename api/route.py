@@ -8,8 +8,8 @@ from typing import Any, TypedDict, TypeVar, Unpack
 from quart import Blueprint
 from quart.wrappers import Response
 
-from lxdnode.api import request_events, responses
-from lxdnode.api.permissions import Permission
+from lxdnode.api import audit, request_events, responses
+from lxdnode.api.permissions import Permission, is_list_hidden
 from lxdnode.api.request import CONTAINERS, INSTANCES, VIRTUAL_MACHINES, ApiRequest, current_request
 from lxdnode.node.store.lifecycle_events import attribute_to
 from lxdnode.node.store.store import reverting
@@ -113,7 +113,7 @@ class ApiBlueprint(Blueprint):
         async def view(**_arguments: str) -> Any:
             with unwrap_exception_groups():
                 request = current_request(websocket=route.websocket)
-                attribute_to(request.caller.author, request.caller.requestor)
+                attribute_to(request.caller.author, audit.requestor(request))
                 reverting.set((request.caller.author, request.reverts))
                 response = await _run_handler(route, request)
                 if event is not None and response is not None and response.status_code < 400:
@@ -133,6 +133,8 @@ class ApiBlueprint(Blueprint):
 
 
 async def _run_handler(route: Route, request: ApiRequest) -> Response | None:
+    if is_list_hidden(route.permission, request):
+        return responses.sync([])
     if route.long_running:
         response = await request.while_connected(partial(route.handler, request))
         return response or responses.error(503, "the daemon is shutting down")

@@ -69,10 +69,12 @@ class Account(NamedTuple):
     Attributes:
         projects: The projects that they may access. Rejected: the certificate, which a client can renew at will.
         is_essential: The account for reading, deleting, starting and stopping, which must work when the other is full.
+        groups: The IDs of their groups, so that a viewer cannot use up the budgets of a project's operators.
     """
 
     projects: frozenset[str]
     is_essential: bool = False
+    groups: frozenset[str] = frozenset()
 
 
 class Ledger:

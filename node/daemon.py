@@ -28,6 +28,9 @@ from lxdnode.drivers.command import kill_orphans
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
 from lxdnode.node import garbage_collector, logging, systemd
+from lxdnode.node.acme.renewal import Acme
+from lxdnode.node.auth import attachments
+from lxdnode.node.auth.groups import drop_orphaned_permissions
 from lxdnode.node.background import background_tasks
 from lxdnode.node.cluster import resync, voters
 from lxdnode.node.cluster.leave import ClusterLeave
@@ -224,6 +227,7 @@ class _Daemon:
             metrics=Metrics(node, containers.runner, storage, notifier, offsite.coverages),
             configuration=configuration,
             endpoints=endpoints,
+            acme=Acme(node),
             images=images,
             downloads=downloads,
             updates=ImageUpdater(node, images, downloads),
@@ -353,11 +357,13 @@ class _Daemon:
 
 def _admit(tx: Tx) -> None:
     """Enforce the rules that hold for every transaction, whichever request it comes from."""
+    attachments.check_transaction(tx)
     admission.check_transaction(tx)
     ports.update_affected(tx)
     failover_policy.check_transaction(tx)
     health_schema.check_transaction(tx)
     placement_groups.update_memberships(tx)
+    drop_orphaned_permissions(tx)
 
 
 def _manage_disk_reserve(path: Path) -> None:

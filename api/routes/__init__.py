@@ -4,6 +4,8 @@ from lxdnode.api.request import VIRTUAL_MACHINES
 from lxdnode.api.route import Route
 from lxdnode.api.routes import (
     acme,
+    auth_groups,
+    auth_identities,
     certificates,
     cluster,
     cluster_evacuation,
@@ -57,6 +59,8 @@ BLUEPRINTS = (
     server.blueprint,
     monitoring.blueprint,
     certificates.blueprint,
+    auth_identities.blueprint,
+    auth_groups.blueprint,
     acme.blueprint,
     logins.blueprint,
     oidc.blueprint,

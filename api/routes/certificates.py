@@ -13,7 +13,6 @@ from lxdnode.api.types.certificates import Certificate, CertificatePut, Certific
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.storage.keys import expiry_time
-from lxdnode.node.auth import logins
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.certificates import tokens
 from lxdnode.node.certificates.records import Certificate as Record
@@ -59,7 +58,7 @@ async def add_certificate(request: ApiRequest) -> Response:
     if body.token:
         return await _issue_token(request, body)
     if not request.caller.trusted and (secret := tokens.secret_of(body.trust_token or body.password)) is not None:
-        return await _redeem_token(request, body, secret)
+        return created(_url(await redeem_token(request, body, secret)))
     check = await request.services.configuration.authorize(body.password, is_trusted=request.caller.trusted)
     certificate_db.check_type(body.type)
     der, name = _presented(request, body)
@@ -81,23 +80,18 @@ async def _prepare_restriction(request: ApiRequest, body: CertificatesPost) -> N
         await request.view()
 
 
-async def _issue_token(request: ApiRequest, body: CertificatesPost) -> Response:
-    node, caller = request.node, request.caller
-    if not caller.trusted:
-        raise Forbidden
-    if body.certificate:
-        raise Invalid("Can't use certificate if token is requested")
-    if body.type != "client":
-        raise Invalid("Tokens can only be issued for client certificates")
+def new_token(request: ApiRequest, name: str, *, restricted: bool) -> Token:
+    """Return an unsaved trust token for a client. Raises Invalid if the server is not on the network."""
+    node = request.node
+    caller = request.caller
     addresses = addresses_of(node.settings.get(ADDRESS))
     if not addresses:
         raise Invalid(with_remedy("Can't issue token when server isn't listening on network", f"Set {ADDRESS}"))
     # The other members come last. They keep the token usable while this member is down.
     addresses += [member.address for _id, member in node.store.view().all(MEMBERS) if member.phase in SERVING]
-    await _prepare_restriction(request, body)
     now = datetime.now(UTC)
-    token = Token(
-        name=body.name,
+    return Token(
+        name=name,
         secret=new_secret(),
         addresses=list(dict.fromkeys(filter(None, addresses))),
         fingerprint=node.server_keypair.fingerprint,
@@ -105,8 +99,19 @@ async def _issue_token(request: ApiRequest, body: CertificatesPost) -> Response:
         expires_at=caller.limit_expiry(expiry_time(node.settings.get(TOKEN_EXPIRY), now)),
         issuer=caller.author,
         issuer_login=caller.login,
-        restricted=body.restricted,
+        restricted=restricted,
     )
+
+
+async def _issue_token(request: ApiRequest, body: CertificatesPost) -> Response:
+    if not request.caller.trusted:
+        raise Forbidden
+    if body.certificate:
+        raise Invalid("Can't use certificate if token is requested")
+    if body.type != "client":
+        raise Invalid("Tokens can only be issued for client certificates")
+    token = new_token(request, body.name, restricted=body.restricted)
+    await _prepare_restriction(request, body)
     id = ownerless_id()
 
     def issue(tx: Tx) -> Token:
@@ -117,17 +122,23 @@ async def _issue_token(request: ApiRequest, body: CertificatesPost) -> Response:
     return operation(tokens.TokenOperation(id, await request.transact(issue)))
 
 
-async def _redeem_token(request: ApiRequest, body: CertificatesPost, secret: str) -> Response:
+async def redeem_token(request: ApiRequest, body: CertificatesPost, secret: str) -> str:
+    """Trust a client's certificate in exchange for a token, and return its fingerprint, or raise Forbidden."""
     der, address = _presented(request, body)
     await request.view()  # Another member may have issued the token a moment ago.
 
     def redeem(tx: Tx) -> str:
         token = tokens.redeem(tx, secret)
         return certificate_db.add(
-            tx, der, token.name or address, restricted=token.restricted, projects=token.projects.values()
+            tx,
+            der,
+            token.name or address,
+            restricted=token.restricted,
+            projects=token.projects.values(),
+            groups=token.groups,
         )
 
-    return created(_url(await request.transact(redeem)))
+    return await request.transact(redeem)
 
 
 def _presented(request: ApiRequest, body: CertificatesPost) -> tuple[bytes, str]:
@@ -200,21 +211,25 @@ async def _change(request: ApiRequest, body: CertificatePut) -> Response:
         if (name, kind, restricted, projects) != (old.name, old.type, old.restricted, old.projects):
             request.require_admin("changing a certificate's name, type or restriction")
             certificate_db.change(tx, old.fingerprint, name, kind, restricted, projects)
-        is_renewed = der is not None and fingerprint_of(der) != old.fingerprint
-        if der is not None and is_renewed:
-            # The old certificate would leave the trust store, and the CA's signature would give it full access.
-            if is_true(value_of(tx, 0, TRUST_CA)):
-                request.require_admin(f"replacing a certificate while {TRUST_CA} is set")
-            if request.caller.session:  # It would turn a login into permanent access.
-                request.require_admin("replacing a certificate from a browser login")
-            certificate_db.renew(tx, old.fingerprint, der)
-            logins.revoke_all(tx, f"certificate:{old.fingerprint}")
-        if restricted or is_renewed:
+        if der is not None and fingerprint_of(der) != old.fingerprint:
+            renew(request, tx, old.fingerprint, der)
+        if restricted and not old.restricted:
             tokens.revoke_issued_by(tx, f"certificate:{old.fingerprint}")
 
     await request.view()  # Another member may have created a project a moment ago.
     await request.transact(change)
     return empty()
+
+
+def renew(request: ApiRequest, tx: Tx, fingerprint: str, der: bytes) -> None:
+    """Replace a trusted certificate by a DER certificate. Raises Forbidden if that would widen the caller's access."""
+    # The old certificate would leave the trust store, and the CA's signature would give it full access.
+    if is_true(value_of(tx, 0, TRUST_CA)):
+        request.require_admin(f"replacing a certificate while {TRUST_CA} is set")
+    if request.caller.session:  # It would turn a login into permanent access.
+        request.require_admin("replacing a certificate from a browser login")
+    certificate_db.renew(tx, fingerprint, der)
+    tokens.revoke_with_logins(tx, f"certificate:{fingerprint}")
 
 
 def _find(request: ApiRequest, view: View) -> Certificate:
@@ -233,8 +248,7 @@ async def delete_certificate(request: ApiRequest) -> Response:
 
     def remove(tx: Tx) -> None:
         fingerprint = certificate_db.remove(tx, request.arguments["fingerprint"])
-        tokens.revoke_issued_by(tx, f"certificate:{fingerprint}")
-        logins.revoke_all(tx, f"certificate:{fingerprint}")
+        tokens.revoke_with_logins(tx, f"certificate:{fingerprint}")
 
     await request.transact(remove)
     return empty()

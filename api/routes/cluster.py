@@ -209,7 +209,7 @@ def _etag(settings: MemberSettings) -> str:
 @blueprint.api_route(
     "GET",
     "/1.0/cluster/members/<name>/state",
-    permission=Permission.ADMIN,
+    permission=Permission.VIEW_RESOURCES,
     extension="cluster_member_state",
     response=MemberState,
 )

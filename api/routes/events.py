@@ -2,16 +2,20 @@
 
 import re
 from collections.abc import Awaitable
+from typing import Any
 
 import trio
 
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.route import ApiBlueprint
+from lxdnode.node.auth.grants import Entitlement, instance_in
 from lxdnode.node.cluster import status
 from lxdnode.node.errors import Invalid
+from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.operations.events import TYPES, Listener, encode, lifecycle
 from lxdnode.node.projects.records import named_since
+from lxdnode.node.store.tables import NAMES, View, names_group
 
 blueprint = ApiBlueprint("events", __name__)
 
@@ -45,7 +49,7 @@ async def listen(request: ApiRequest) -> None:
     replayed = since is not None and "lifecycle" in types and not local
     project = None if local or request.all_projects else request.project
     with request.services.events.listen(
-        types - {"lifecycle"} if replayed else types, local, project, request.caller
+        types - {"lifecycle"} if replayed else types, local, project, request.caller, request.node.store.view
     ) as listener:
         await request.socket.accept()
         async with trio.open_nursery() as nursery:
@@ -96,15 +100,30 @@ async def _send_health(request: ApiRequest, listener: Listener) -> None:
 
 async def _replay(request: ApiRequest, listener: Listener, since: tuple[int, float]) -> None:
     index, number = since
-    view = request.node.store.view()
-    first_index = {project: named_since(view, project) for project in request.caller.grants.projects}
+    connected = request.node.store.view()
     async for item in request.services.history.replay(request.node.log, index if number == float("inf") else index - 1):
         for message in filter(None, map(listener.select, lifecycle(item, after=since))):
-            if item.index >= first_index.get(message.get("project", ""), 0):
+            if item.index >= _first_index(request, connected, message):
                 await request.socket.send(encode(message))
     await request.socket.close(
         _RESTART, "this member's database was replaced: earlier event indexes are no longer valid"
     )
+
+
+def _first_index(request: ApiRequest, connected: View, message: dict[str, Any]) -> int:
+    """Return the log index before which an event was about an earlier project or instance of the same name.
+
+    Args:
+        connected: The database at the time when the client connected.
+    """
+    grants = request.caller.grants
+    if message["type"] == "gap" or grants.allows(Entitlement.VIEW_EVENTS):
+        return 0
+    project = message["project"]
+    if grants.allows(Entitlement.VIEW_EVENTS, project) or grants.allows(Entitlement.VIEW, project):
+        return named_since(connected, project)
+    key = (instance_in(message["metadata"]["source"]), names_group(CONTAINERS.kind, project))
+    return request.node.store.view().revision(NAMES, *key) or connected.state.index
 
 
 async def _cancel_on_disconnect(request: ApiRequest, scope: trio.CancelScope) -> None:

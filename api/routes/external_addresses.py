@@ -19,7 +19,9 @@ _ALL = "/1.0/cluster/addresses"
 _EXTENSION = "network_load_balancer"
 
 
-@blueprint.api_route("GET", _ALL, permission=Permission.ADMIN, extension=_EXTENSION, response=list[AddressStatus])
+@blueprint.api_route(
+    "GET", _ALL, permission=Permission.VIEW_RESOURCES, extension=_EXTENSION, response=list[AddressStatus]
+)
 async def list_addresses(request: ApiRequest) -> Response:
     """List the external addresses of all projects, with their holders and their protection."""
     view = await request.view()

@@ -23,7 +23,7 @@ blueprint = ApiBlueprint("failover", __name__)
 @blueprint.api_route(
     "GET",
     "/1.0/cluster/failover",
-    permission=Permission.ADMIN,
+    permission=Permission.VIEW_RESOURCES,
     extension="cluster_healing",
     response=list[FailoverStatus],
 )

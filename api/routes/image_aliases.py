@@ -20,7 +20,7 @@ from lxdnode.node.store.tables import Tx, View
 blueprint = ApiBlueprint("image_aliases", __name__)
 
 
-@blueprint.api_route("GET", "/1.0/images/aliases", permission=Permission.VIEW, response=list[Alias])
+@blueprint.api_route("GET", "/1.0/images/aliases", permission=Permission.LIST_ALIASES, response=list[Alias])
 async def list_aliases(request: ApiRequest) -> Response:
     """List the image aliases sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
@@ -29,7 +29,7 @@ async def list_aliases(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "POST", "/1.0/images/aliases", permission=Permission.EDIT_IMAGES, body=AliasesPost, idempotent=True
+    "POST", "/1.0/images/aliases", permission=Permission.CREATE_ALIASES, body=AliasesPost, idempotent=True
 )
 async def create_alias(request: ApiRequest) -> Response:
     """Create an image alias. The target may be a fingerprint prefix."""
@@ -41,7 +41,7 @@ async def create_alias(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "GET", "/1.0/images/aliases/<path:name>", permission=Permission.VIEW, allow_untrusted=True, response=Alias
+    "GET", "/1.0/images/aliases/<path:name>", permission=Permission.VIEW_ALIASES, allow_untrusted=True, response=Alias
 )
 async def show_alias(request: ApiRequest) -> Response:
     """Get an image alias and its ETag. Untrusted clients can only see aliases of public images."""
@@ -53,7 +53,7 @@ async def show_alias(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PUT", "/1.0/images/aliases/<path:name>", permission=Permission.EDIT_IMAGES, body=AliasPut, idempotent=True
+    "PUT", "/1.0/images/aliases/<path:name>", permission=Permission.EDIT_ALIASES, body=AliasPut, idempotent=True
 )
 async def replace_alias(request: ApiRequest) -> Response:
     """Replace an image alias's target and description."""
@@ -63,7 +63,7 @@ async def replace_alias(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "PATCH",
     "/1.0/images/aliases/<path:name>",
-    permission=Permission.EDIT_IMAGES,
+    permission=Permission.EDIT_ALIASES,
     extension="patch",
     body=AliasPut,
     idempotent=True,
@@ -74,7 +74,7 @@ async def patch_alias(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "POST", "/1.0/images/aliases/<path:name>", permission=Permission.EDIT_IMAGES, body=AliasPost, idempotent=True
+    "POST", "/1.0/images/aliases/<path:name>", permission=Permission.EDIT_ALIASES, body=AliasPost, idempotent=True
 )
 async def rename_alias(request: ApiRequest) -> Response:
     """Rename an image alias."""
@@ -85,7 +85,7 @@ async def rename_alias(request: ApiRequest) -> Response:
     return created(_url(request, body.name))
 
 
-@blueprint.api_route("DELETE", "/1.0/images/aliases/<path:name>", permission=Permission.EDIT_IMAGES, idempotent=True)
+@blueprint.api_route("DELETE", "/1.0/images/aliases/<path:name>", permission=Permission.DELETE_ALIASES, idempotent=True)
 async def delete_alias(request: ApiRequest) -> Response:
     """Delete an image alias, keeping the image."""
     await request.transact(lambda tx: image_db.remove_alias(tx, _project(request), request.arguments["name"]))

@@ -50,7 +50,9 @@ DOWNLOADING = "Downloading image"
 """Description of every operation that adds an image, whatever its source."""
 
 
-@blueprint.api_route("GET", "/1.0/images", permission=Permission.VIEW, allow_untrusted=True, response=list[Image])
+@blueprint.api_route(
+    "GET", "/1.0/images", permission=Permission.LIST_IMAGES, allow_untrusted=True, response=list[Image]
+)
 async def list_images(request: ApiRequest) -> Response:
     """List the images sorted by fingerprint, as URLs or, with `recursion`, as objects.
 
@@ -77,7 +79,7 @@ def _token(request: ApiRequest) -> Operation | None:
 @blueprint.api_route(
     "POST",
     "/1.0/images",
-    permission=Permission.EDIT_IMAGES,
+    permission=Permission.CREATE_IMAGES,
     body=ImagesPost,
     allow_if=lambda request: _token(request) is not None,
 )
@@ -170,6 +172,10 @@ def _import(
 
 async def _create_from_source(request: ApiRequest, body: ImagesPost) -> Response:
     source = body.source
+    if body.aliases:
+        request.require_feature(IMAGES_FEATURE, Entitlement.CREATE_ALIASES)
+    if body.public:  # The image may exist already, and anyone could then download it.
+        request.require_feature(IMAGES_FEATURE, Entitlement.EDIT_IMAGES)
     if source.type in ("instance", VIRTUAL_MACHINE):
         source.type = "container"
     if source.mode == "push" and not source.type:
@@ -179,7 +185,7 @@ async def _create_from_source(request: ApiRequest, body: ImagesPost) -> Response
     if source.image_type not in ("", *INSTANCE_TYPES):
         raise Invalid(f'Cannot add an image of type "{source.image_type}": use "container" or "virtual-machine"')
     if source.type in ("container", "snapshot"):  # Otherwise the project is one on the other server.
-        request.require(Entitlement.FILES, source.project)
+        request.require(Entitlement.FILES, source.project, source.name)
     else:
         leave_witness(request)
     is_snapshot = "/" in source.name
@@ -315,7 +321,7 @@ def _check_source(source: Asked) -> None:
 
 
 @blueprint.api_route(
-    "GET", "/1.0/images/<fingerprint>", permission=Permission.VIEW, allow_untrusted=True, response=Image
+    "GET", "/1.0/images/<fingerprint>", permission=Permission.VIEW_IMAGES, allow_untrusted=True, response=Image
 )
 async def show_image(request: ApiRequest) -> Response:
     """Get an image and its ETag by fingerprint or fingerprint prefix."""
@@ -349,7 +355,7 @@ async def patch_image(request: ApiRequest) -> Response:
     return await _change(request, merges=True)
 
 
-@blueprint.api_route("DELETE", "/1.0/images/<fingerprint>", permission=Permission.EDIT_IMAGES)
+@blueprint.api_route("DELETE", "/1.0/images/<fingerprint>", permission=Permission.DELETE_IMAGES)
 async def delete_image(request: ApiRequest) -> Response:
     """Delete an image, its aliases, and its files on every member."""
     given, requestor = request.arguments["fingerprint"], request.caller.author
@@ -372,7 +378,9 @@ async def delete_image(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/images/<fingerprint>/export", permission=Permission.FILES, allow_untrusted=True)
+@blueprint.api_route(
+    "GET", "/1.0/images/<fingerprint>/export", permission=Permission.TRANSFER_IMAGES, allow_untrusted=True
+)
 async def export_image(request: ApiRequest) -> Response:
     """Download an image's file, or both files of a split image as multipart, from any member that has them."""
     view = await request.view()
@@ -390,7 +398,9 @@ async def export_image(request: ApiRequest) -> Response:
     return await image_transfer.send(fingerprint, files, request.headers.get("range", ""))
 
 
-@blueprint.api_route("POST", "/1.0/images/<fingerprint>/export", permission=Permission.FILES, body=ImageExportPost)
+@blueprint.api_route(
+    "POST", "/1.0/images/<fingerprint>/export", permission=Permission.TRANSFER_IMAGES, body=ImageExportPost
+)
 async def push_image(request: ApiRequest) -> Response:
     """Push an image to another server that has issued a token for it."""
     fingerprint, _record = image_db.find(await request.view(), _project(request), request.arguments["fingerprint"])
@@ -421,7 +431,7 @@ async def push_image(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("POST", "/1.0/images/<fingerprint>/secret", permission=Permission.FILES)
+@blueprint.api_route("POST", "/1.0/images/<fingerprint>/secret", permission=Permission.TRANSFER_IMAGES)
 async def create_secret(request: ApiRequest) -> Response:
     """Create a token that lets an untrusted client download a private image once."""
     view = await request.view()

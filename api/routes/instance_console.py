@@ -2,6 +2,7 @@
 
 from quart.wrappers import Response
 
+from lxdnode.api import audit
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, operation, raw, sync
@@ -16,7 +17,7 @@ blueprint = ApiBlueprint("instance_console", __name__)
 
 
 @blueprint.api_route(
-    "POST", "/1.0/instances/<name>/console", permission=Permission.EXEC, extension="console", body=ConsolePost
+    "POST", "/1.0/instances/<name>/console", permission=Permission.CONSOLE, extension="console", body=ConsolePost
 )
 async def attach_console(request: ApiRequest) -> Response:
     """Attach to an instance's console or screen, with one websocket for the data and one for control messages."""
@@ -31,7 +32,7 @@ async def attach_console(request: ApiRequest) -> Response:
             resources={"containers": [instance_db.url(container.project, container.name)]},
             metadata={"fds": session.sockets.secrets},
             sockets=session.sockets,
-            run=session.run,
+            run=audit.logged_session(request, body.type or "console", session.run),
             delays_shutdown=False,
             requestor=request.caller.author,
             caller=request.caller,
@@ -39,7 +40,7 @@ async def attach_console(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>/console", permission=Permission.EXEC, extension="console")
+@blueprint.api_route("GET", "/1.0/instances/<name>/console", permission=Permission.CONSOLE, extension="console")
 async def show_console_log(request: ApiRequest) -> Response:
     """Get a container's console log."""
     container = await find_local_container(request)
@@ -47,7 +48,7 @@ async def show_console_log(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "GET", "/1.0/instances/<name>/console/output", permission=Permission.EXEC, long_running=True, response=Output
+    "GET", "/1.0/instances/<name>/console/output", permission=Permission.CONSOLE, long_running=True, response=Output
 )
 async def show_output(request: ApiRequest) -> Response:
     """Get the part of the console log that follows `cursor`, or the oldest part. `wait=true` waits up to 10 seconds."""
@@ -57,7 +58,7 @@ async def show_output(request: ApiRequest) -> Response:
     return sync(Output(*await console.read_output(request.services.containers.runner, instance, cursor, wait=wait)))
 
 
-@blueprint.api_route("DELETE", "/1.0/instances/<name>/console", permission=Permission.EXEC, extension="console")
+@blueprint.api_route("DELETE", "/1.0/instances/<name>/console", permission=Permission.CONSOLE, extension="console")
 async def clear_console_log(request: ApiRequest) -> Response:
     """Clear a container's console log."""
     container = await find_local_container(request)

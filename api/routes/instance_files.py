@@ -16,6 +16,7 @@ from urllib.parse import quote
 import trio
 from quart.wrappers import Response
 
+from lxdnode.api import audit
 from lxdnode.api.image_transfer import parse_range
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
@@ -341,14 +342,15 @@ async def delete_file(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>/sftp", permission=Permission.FILES)
+@blueprint.api_route("GET", "/1.0/instances/<name>/sftp", permission=Permission.SFTP)
 async def open_sftp(request: ApiRequest) -> Response:
     """Switch the connection to SFTP, for access to a container's files. The request needs `Upgrade: sftp`."""
     if not request.wants_sftp:
         raise Invalid("Missing or invalid upgrade header")
     container = await find_local_container(request)
     manager = request.services.containers
-    return Upgrade(partial(serve_sftp, request.node, manager.runner, manager.lease, container.id))
+    serve = partial(serve_sftp, request.node, manager.runner, manager.lease, container.id)
+    return Upgrade(audit.logged_session(request, "sftp", serve))
 
 
 async def _in_root(

@@ -17,7 +17,6 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import operation as answer
 from lxdnode.api.types.instances import Source, Target
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
-from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.client import pin
 from lxdnode.node.http.operation_websockets import OperationWebsockets
@@ -103,7 +102,6 @@ async def _send(
     target: Target | None,
     names: Sequence[str] = SOCKET_NAMES,
 ) -> Response:
-    request.require(Entitlement.FILES)
     if target is None:
         return answer(_start_listening(request, description, resources, work, names, cancel=True))
     unknown = sorted(set(target.secrets) - set(LIVE_SOCKET_NAMES))

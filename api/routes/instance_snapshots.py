@@ -17,6 +17,7 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import send_container
 from lxdnode.api.routes.instances import find_local_container, start_operation
 from lxdnode.api.types.instances import Snapshot, SnapshotPost, SnapshotPut, SnapshotsPost
+from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
@@ -85,7 +86,10 @@ async def _render(request: ApiRequest, view: View, id: str, snapshots: list[Reco
         elif snapshots and member in request.node.members.reachable():
             path = f"/internal/containers/{id}/snapshot-sizes?name={quote(only, safe='')}"
             sizes = (await request.node.peers.query(member, path)).metadata()
-    return (render_snapshot(view, id, one, size=sizes.get(one.name, -1), legacy=request.is_legacy) for one in snapshots)
+    return (
+        render_snapshot(view, id, one, request.caller.grants, size=sizes.get(one.name, -1), legacy=request.is_legacy)
+        for one in snapshots
+    )
 
 
 @blueprint.api_route("GET", "/internal/containers/<id>/snapshot-sizes", permission=Permission.ADMIN)
@@ -141,13 +145,14 @@ async def _set_expiry(request: ApiRequest, *, keep_if_absent: bool) -> Response:
     return start_operation(request, "Updating snapshot", name, already_done)
 
 
-@blueprint.api_route("POST", f"{_PATH}/<snapshot>", permission=Permission.SNAPSHOTS, body=SnapshotPost)
+@blueprint.api_route("POST", f"{_PATH}/<snapshot>", permission=Permission.SNAPSHOTS_OR_COPY, body=SnapshotPost)
 async def rename_snapshot(request: ApiRequest) -> Response:
     """Rename a container snapshot, or migrate it to another server."""
+    body = await request.json(SnapshotPost)
+    request.require(Entitlement.FILES if body.migration else Entitlement.SNAPSHOTS, instance=request.arguments["name"])
     container = await find_local_container(request)
     view, old = request.node.store.view(), request.arguments["snapshot"]
     snapshot_db.find(view, container.id, old)
-    body = await request.json(SnapshotPost)
     if body.migration:
         _check_migration(container.name, body)
         return await send_container(request, container, body.target, snapshot=old)

@@ -94,7 +94,7 @@ async def change_state(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "PUT",
     "/1.0/instances",
-    permission=Permission.CHANGE_STATE,
+    permission=Permission.CHANGE_ALL_STATES,
     extension="instance_bulk_state_change",
     body=InstancesPut,
 )

@@ -9,6 +9,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container, start_operation
 from lxdnode.api.types.instances import UpdatePost
+from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.instances.updates.updater import UpdateRequest
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE
@@ -25,9 +26,9 @@ async def update_image(request: ApiRequest) -> Response:
     """
     container = await find_local_container(request)
     body = await request.json(UpdatePost)
-    request.require_feature(IMAGES_FEATURE)
+    request.require_if_inherited(IMAGES_FEATURE, Entitlement.CREATE_IMAGES)
     if body.rollback_volumes:
-        request.require_feature(VOLUMES_FEATURE)
+        request.require_feature(VOLUMES_FEATURE, Entitlement.EDIT_VOLUMES)
     updater = request.services.containers.updater
     wanted = UpdateRequest(
         requestor=request.caller.author,

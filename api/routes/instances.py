@@ -8,6 +8,7 @@ from urllib.parse import quote
 import msgspec
 from quart.wrappers import Response
 
+from lxdnode.api import config_secrets
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import OnOtherMember, forward
 from lxdnode.api.instance_json import InstanceJsonCache, LiveState, render_backup, render_container, render_snapshot
@@ -72,17 +73,18 @@ async def list_containers(request: ApiRequest) -> Response:
     view = await request.view()
     containers = view.all(CONTAINERS) if request.all_projects else view.in_project(CONTAINERS, request.project)
     kind = _listed_type(request)
+    grants = request.caller.grants
     entries = [
         (container.name, container.project, id)
         async for id, container in Sliced(containers)
-        if kind in ("", container.type) and request.caller.may_view(container.project)
+        if kind in ("", container.type) and grants.allows(Entitlement.VIEW, container.project, id)
     ]
     entries.sort()
     live_state = _live_state(request, request.node.members.reachable())
     text = request.query.get("filter", "")
     if text:
         entries = await apply_filter(
-            text, ((entry, render_container(view, expand(view, entry[2]), live_state)) for entry in entries)
+            text, ((entry, render_container(view, expand(view, entry[2]), live_state, grants)) for entry in entries)
         )
     if not request.recursion:
         url = request.instances_url
@@ -90,7 +92,7 @@ async def list_containers(request: ApiRequest) -> Response:
     ids = [id for _, _, id in entries]
     if request.query["recursion"] == "2":
         return sync_list(await _render_full(request, view, ids))
-    return sync_list(_rendered.render_all(view, ids, live_state))
+    return sync_list(_rendered.render_all(view, ids, live_state, grants))
 
 
 def _listed_type(request: ApiRequest) -> str:
@@ -116,7 +118,7 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> Itera
         state = member_states.get(containers[id].member, {}).get(id)
         return {"state": state, "backups": _backups(request, view, id, containers[id].name)}
 
-    texts = _rendered.render_all(view, ids, _live_state(request, member_states), more)
+    texts = _rendered.render_all(view, ids, _live_state(request, member_states), request.caller.grants, more)
     return (_with_snapshots(request, view, id, bytes(text)) for id, text in zip(ids, texts, strict=True))
 
 
@@ -127,10 +129,11 @@ def _backups(request: ApiRequest, view: View, id: str, name: str) -> list[Any]:
 def _with_snapshots(request: ApiRequest, view: View, id: str, text: bytes) -> WithList:
     """Add the snapshots to a container's JSON. Each repeats the profiles, so they are rendered as they are sent."""
     records = snapshot_db.list_snapshots(view, id)
-    return WithList(text, "snapshots", (render_snapshot(view, id, one, legacy=request.is_legacy) for _, one in records))
+    rendered = (render_snapshot(view, id, one, request.caller.grants, legacy=request.is_legacy) for _, one in records)
+    return WithList(text, "snapshots", rendered)
 
 
-@blueprint.api_route("POST", "/1.0/instances", permission=Permission.EDIT, target=True, body=InstancesPost)
+@blueprint.api_route("POST", "/1.0/instances", permission=Permission.CREATE, target=True, body=InstancesPost)
 async def create_container(request: ApiRequest) -> Response:
     """Create a container on the member `target`, or on the best member of the cluster or of the group `@GROUP`.
 
@@ -142,6 +145,8 @@ async def create_container(request: ApiRequest) -> Response:
         return await _import(request)
     body = await request.json(InstancesPost)
     _authorize_source(request, body.source)
+    if body.start:
+        request.require(Entitlement.CHANGE_STATE)
     body.type = body.type or request.instance_type
     if body.type not in ("", *INSTANCE_TYPES):
         raise Invalid('Invalid instance type: use "container" or "virtual-machine"')
@@ -161,6 +166,7 @@ async def create_container(request: ApiRequest) -> Response:
         return forward(request, member)
     wanted, origin = creation.resolve_request(view, request.node, request.project, body)
     if refreshed := creation.container_to_refresh(view, request.project, body):
+        request.require(Entitlement.EDIT, instance=body.name)
         replace(origin, type=origin.type or body.type).check_type(expand(view, refreshed).type)
         return await _refresh(request, refreshed, body, origin)
     if body.source.type == "migration" or isinstance(origin, source.RemoteCopySource):
@@ -240,9 +246,11 @@ def _resolve_target(request: ApiRequest, view: View, workload: placement.Workloa
 def _authorize_source(request: ApiRequest, requested: Source) -> None:
     """Raise Forbidden if the caller may not create a container from a source."""
     if requested.type == "image" and is_remote(requested):  # The image is downloaded into the project.
-        request.require_feature(IMAGES_FEATURE)
-    elif requested.type == "copy" or requested.project:
-        request.require(Entitlement.FILES, requested.project)
+        request.require_if_inherited(IMAGES_FEATURE, Entitlement.CREATE_IMAGES)
+    elif requested.type == "copy":
+        request.require(Entitlement.FILES, requested.project, requested.source)
+    elif requested.project not in ("", request.project):  # The new instance reveals the image's files.
+        request.require(Entitlement.EDIT_IMAGES, requested.project)
     if requested.live and requested.type != "copy":  # CRIU restores whatever the other server sends as root.
         request.require_admin("accepting a live migration (use --stateless instead)")
 
@@ -299,15 +307,17 @@ async def show_container(request: ApiRequest) -> Response:
     view, reachable = await request.view(), request.node.members.reachable()
     instance = expand(view, instance_db.find(view, request.project, request.arguments["name"]))
     live_state = _live_state(request, reachable)
-    rendered = render_container(view, instance, live_state)
+    rendered = render_container(view, instance, live_state, request.caller.grants)
+    is_complete = config_secrets.may_read(request.caller.grants, instance.project, instance.id)
+    etag = _etag(instance) if is_complete else etag_of(rendered)  # The hash would confirm a guessed secret.
     if not request.recursion:
-        return sync(rendered, etag=_etag(instance))
+        return sync(rendered, etag=etag)
     state = None
     if instance.container.member in live_state.members:
         state = await states.read(request.services.containers.runner, await find_local_container(request))
     full = msgspec.structs.asdict(rendered) | {"state": state}
     full["backups"] = _backups(request, view, instance.id, instance.name)
-    return sync_with_list(_with_snapshots(request, view, instance.id, encoder.encode(full)), _etag(instance))
+    return sync_with_list(_with_snapshots(request, view, instance.id, encoder.encode(full)), etag)
 
 
 @blueprint.api_route("PUT", "/1.0/instances/<name>", permission=Permission.EDIT, body=InstancePut)
@@ -377,14 +387,14 @@ async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Map
     )
 
 
-@blueprint.api_route("POST", "/1.0/instances/<name>", permission=Permission.EDIT, target=True, body=InstancePost)
+@blueprint.api_route(
+    "POST", "/1.0/instances/<name>", permission=Permission.EDIT_OR_COPY, target=True, body=InstancePost
+)
 async def rename_or_move_container(request: ApiRequest) -> Response:
     """Rename a container, move it to the member `target`, a pool or a project, or migrate it to another server."""
     await check_target_allowed(request)
     body = await request.json(InstancePost)
-    request.require(Entitlement.EDIT, body.project)
-    if body.project not in ("", request.project):  # The client may be able to read files in the other project.
-        request.require(Entitlement.FILES)
+    _authorize_move(request, body)
     is_local_move = body.migration and (body.pool or body.project not in ("", request.project))
     if (
         not is_local_move
@@ -400,6 +410,8 @@ async def rename_or_move_container(request: ApiRequest) -> Response:
         return _move(request, container, body.name or container.name, body.live)
     if body.migration:
         live = request.services.containers.migrations.is_live(container.id, body.live)
+        if live:  # It stops the source.
+            request.require(Entitlement.EDIT, instance=container.name)
         container_only = body.container_only or body.instance_only
         return await send_container(
             request,
@@ -417,6 +429,16 @@ async def rename_or_move_container(request: ApiRequest) -> Response:
         container.name,
         lambda _op: request.services.containers.lifecycle.rename(container.id, body.name, request.caller.author),
     )
+
+
+def _authorize_move(request: ApiRequest, body: InstancePost) -> None:
+    name = request.arguments["name"]
+    is_copy = body.migration and not (body.pool or body.project or request.query.get("target"))
+    request.require(Entitlement.FILES if is_copy else Entitlement.EDIT, instance=name)
+    if body.project not in ("", request.project):  # The client may be able to do anything in the other project.
+        request.require(Entitlement.CREATE, body.project)
+        request.require(Entitlement.FILES, instance=name)
+        request.require(Entitlement.DELETE, instance=name)
 
 
 def _move_locally(request: ApiRequest, container: Expanded, body: InstancePost) -> Response:
@@ -522,7 +544,7 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
     return start_operation(request, "Moving instance", container.name, move, deferred_cancel=True)
 
 
-@blueprint.api_route("DELETE", "/1.0/instances/<name>", permission=Permission.EDIT)
+@blueprint.api_route("DELETE", "/1.0/instances/<name>", permission=Permission.DELETE)
 async def delete_container(request: ApiRequest) -> Response:
     """Delete a stopped container."""
     container = await find_local_container(request)

@@ -10,6 +10,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import raw
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.auth.grants import Entitlement
+from lxdnode.node.auth.trust import metrics_projects
 from lxdnode.node.cluster.health import unready_reason
 from lxdnode.node.metrics.exposition import CONTENT_TYPE
 
@@ -39,10 +40,10 @@ async def show_metrics(request: ApiRequest) -> Response:
         granted = request.node.trust.metrics_grants(request.caller.peer)
         request.caller = msgspec.structs.replace(request.caller, grants=granted)
     caller = request.caller
-    projects = frozenset(filter(caller.may_view, caller.grants.projects)) if caller.is_restricted else None
+    projects = metrics_projects(request.node.store.view(), caller.grants) if caller.is_restricted else None
     if request.query.get("project"):
         if caller.is_restricted:
-            request.require(Entitlement.VIEW)
+            request.require(Entitlement.VIEW_METRICS)
         projects = frozenset({request.project})
     if (target := request.other_target(request.node.store.view())) is not None:
         return forward(request, target)

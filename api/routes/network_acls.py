@@ -20,12 +20,9 @@ blueprint = ApiBlueprint("network_acls", __name__)
 
 _ALL, _ONE = "/1.0/network-acls", "/1.0/network-acls/<name>"
 _EXTENSION = "network_acl"
-_VIEW = Permission.VIEW_OWN_NETWORKS
-"""The rules of the default project's ACLs reveal the addresses and services of other projects."""
-_EDIT = Permission.EDIT_NETWORKS
 
 
-@blueprint.api_route("GET", _ALL, response=list[NetworkAcl], permission=_VIEW, extension=_EXTENSION)
+@blueprint.api_route("GET", _ALL, response=list[NetworkAcl], permission=Permission.VIEW_ACLS, extension=_EXTENSION)
 async def list_acls(request: ApiRequest) -> Response:
     """List the network ACLs sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
@@ -34,10 +31,12 @@ async def list_acls(request: ApiRequest) -> Response:
     if not request.recursion:
         return sync([_url(record.name) for record in records])
     nics = await used_by.urls_by_name(view, owner, acl.KEY)
-    return sync([_render(view, record, nics) async for record in Sliced(records)])
+    return sync([_render(request, view, record, nics) async for record in Sliced(records)])
 
 
-@blueprint.api_route("POST", _ALL, body=NetworkAclsPost, idempotent=True, permission=_EDIT, extension=_EXTENSION)
+@blueprint.api_route(
+    "POST", _ALL, body=NetworkAclsPost, idempotent=True, permission=Permission.CREATE_ACLS, extension=_EXTENSION
+)
 async def create_acl(request: ApiRequest) -> Response:
     """Create a network ACL."""
     body = await request.json(NetworkAclsPost)
@@ -46,17 +45,17 @@ async def create_acl(request: ApiRequest) -> Response:
     return created(_url(body.name))
 
 
-@blueprint.api_route("GET", _ONE, response=NetworkAcl, permission=_VIEW, extension=_EXTENSION)
+@blueprint.api_route("GET", _ONE, response=NetworkAcl, permission=Permission.VIEW_ACLS, extension=_EXTENSION)
 async def show_acl(request: ApiRequest) -> Response:
     """Get a network ACL and its ETag."""
     view = await request.view()
     record = view.get_by_name(ACLS, request.arguments["name"], networks_owner(request))[1]
     nics = await used_by.urls_by_name(view, record.project, acl.KEY)
-    return sync(_render(view, record, nics), etag=etag_of(record))
+    return sync(_render(request, view, record, nics), etag=etag_of(record))
 
 
-@blueprint.api_route("PUT", _ONE, body=NetworkAclPut, permission=_EDIT, extension=_EXTENSION)
-@blueprint.api_route("PATCH", _ONE, body=NetworkAclPut, permission=_EDIT, extension=_EXTENSION)
+@blueprint.api_route("PUT", _ONE, body=NetworkAclPut, permission=Permission.EDIT_ACLS, extension=_EXTENSION)
+@blueprint.api_route("PATCH", _ONE, body=NetworkAclPut, permission=Permission.EDIT_ACLS, extension=_EXTENSION)
 async def change_acl(request: ApiRequest) -> Response:
     """Replace an ACL's description, rules and config on all members. As in LXD, PATCH merges only the config."""
     body = await request.json(NetworkAclPut)
@@ -72,7 +71,9 @@ async def change_acl(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("POST", _ONE, body=NetworkPost, idempotent=True, permission=_EDIT, extension=_EXTENSION)
+@blueprint.api_route(
+    "POST", _ONE, body=NetworkPost, idempotent=True, permission=Permission.EDIT_ACLS, extension=_EXTENSION
+)
 async def rename_acl(request: ApiRequest) -> Response:
     """Rename a network ACL that no network or NIC uses."""
     body = await request.json(NetworkPost)
@@ -81,7 +82,7 @@ async def rename_acl(request: ApiRequest) -> Response:
     return created(_url(body.name))
 
 
-@blueprint.api_route("DELETE", _ONE, idempotent=True, permission=_EDIT, extension=_EXTENSION)
+@blueprint.api_route("DELETE", _ONE, idempotent=True, permission=Permission.DELETE_ACLS, extension=_EXTENSION)
 async def delete_acl(request: ApiRequest) -> Response:
     """Delete a network ACL that no network or NIC uses."""
     owner = networks_owner(request)
@@ -101,10 +102,10 @@ def _record(project: str, name: str, body: NetworkAclPut, kept: dict[str, str]) 
     )
 
 
-def _render(view: View, record: Acl, nics: dict[str, list[str]]) -> NetworkAcl:
+def _render(request: ApiRequest, view: View, record: Acl, nics: dict[str, list[str]]) -> NetworkAcl:
     networks = acls.users(view, record).values()
     urls = [with_project(f"/1.0/networks/{quote(network.name)}", record.project) for network in networks]
-    urls += nics.get(record.name, [])
+    urls = request.caller.visible_urls(urls + nics.get(record.name, []))
     return NetworkAcl(record.description, record.egress, record.ingress, record.config, record.name, urls)
 
 

@@ -26,6 +26,7 @@ from lxdnode.api.types.networks import (
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import interfaces
+from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid, NotFound, not_found
 from lxdnode.node.networks import allocations, used_by
@@ -42,7 +43,9 @@ _PUBLIC_KEYS = frozenset({"bridge.mtu", "dns.domain", "ipv4.address", "ipv4.nat"
 """The keys that restricted clients see of a shared network. Their containers can observe these values anyway."""
 
 
-@blueprint.api_route("GET", "/1.0/networks", permission=Permission.VIEW, extension="network", response=list[Network])
+@blueprint.api_route(
+    "GET", "/1.0/networks", permission=Permission.LIST_NETWORKS, extension="network", response=list[Network]
+)
 async def list_networks(request: ApiRequest) -> Response:
     """List the managed networks, sorted by name, followed by this host's unmanaged interfaces.
 
@@ -66,7 +69,7 @@ async def list_networks(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "POST",
     "/1.0/networks",
-    permission=Permission.EDIT_NETWORKS,
+    permission=Permission.CREATE_NETWORKS,
     extension="network",
     target=True,
     body=NetworksPost,
@@ -97,7 +100,12 @@ async def create_network(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "GET", "/1.0/networks/<name>", permission=Permission.VIEW, extension="network", target=True, response=Network
+    "GET",
+    "/1.0/networks/<name>",
+    permission=Permission.VIEW_NETWORKS,
+    extension="network",
+    target=True,
+    response=Network,
 )
 async def show_network(request: ApiRequest) -> Response:
     """Get a managed network or an unmanaged interface of this host, with its ETag."""
@@ -159,7 +167,7 @@ async def rename_network(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "DELETE", "/1.0/networks/<name>", permission=Permission.EDIT_NETWORKS, extension="network", idempotent=True
+    "DELETE", "/1.0/networks/<name>", permission=Permission.DELETE_NETWORKS, extension="network", idempotent=True
 )
 async def delete_network(request: ApiRequest) -> Response:
     """Delete an unused network from all members."""
@@ -172,7 +180,7 @@ async def delete_network(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "GET",
     "/1.0/networks/<name>/leases",
-    permission=Permission.VIEW,
+    permission=Permission.VIEW_NETWORKS,
     extension="network_leases",
     response=list[Lease],
 )
@@ -190,7 +198,7 @@ async def list_leases(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "GET",
     "/1.0/networks/<name>/state",
-    permission=Permission.VIEW,
+    permission=Permission.VIEW_NETWORKS,
     extension="network_state",
     target=True,
     response=NetworkState,
@@ -235,7 +243,7 @@ async def list_allocations(request: ApiRequest) -> Response:
     """List the addresses of networks, instances, forwards and load balancers, in a project or with `all-projects`."""
     view = await request.view()
     found = []
-    for project in filter(request.includes, project_names(view)):
+    for project in (name for name in project_names(view) if request.includes(name, Entitlement.VIEW_NETWORKS)):
         found += await allocations.of_project(
             request.services.networks, view, project, is_admin=request.caller.is_admin
         )

@@ -1,6 +1,6 @@
 """The /1.0/offsite-backups and /1.0/backup-status endpoints."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 
 from quart.wrappers import Response
@@ -36,7 +36,7 @@ from lxdnode.node.offsite.restore_files import normalized
 from lxdnode.node.operations.operations import Operation, Run
 from lxdnode.node.profiles.instance_keys import PLACEMENT_GROUP
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, get_project
+from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, project_names
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
@@ -48,6 +48,8 @@ blueprint = ApiBlueprint("offsite_backups", __name__)
 _ALL = "/1.0/offsite-backups"
 _ONE = f"{_ALL}/<id>"
 _MAX_TEST_TIMEOUT = 3600
+_VIEW = {"instance": Entitlement.VIEW, "volume": Entitlement.VIEW_VOLUMES, "image": Entitlement.VIEW_IMAGES}
+_BACK_UP = {"instance": Entitlement.BACKUPS, "volume": Entitlement.EDIT_VOLUMES, "image": Entitlement.EDIT_IMAGES}
 
 
 @blueprint.api_route("GET", "/1.0/backup-status", permission=Permission.PROJECT_LIST, response=BackupStatus)
@@ -55,7 +57,9 @@ async def show_status(request: ApiRequest) -> Response:
     """Get the state of the backups of each instance, volume and image, and of the configuration, on each target."""
     view = await request.view()
     scan = request.services.offsite.coverages.scan(view, _own_projects(request))
-    subjects = [_render_coverage(view, one) async for one in scan if _includes(request, one.subject.project)]
+    subjects = [
+        _render_coverage(view, one) async for one in scan if _includes(request, one.subject.project, one.subject.kind)
+    ]
     subjects.sort(key=lambda one: (one.project, one.kind, one.name, one.target))
     return sync(BackupStatus(is_paused(view), subjects))
 
@@ -67,7 +71,7 @@ async def list_backups(request: ApiRequest) -> Response:
     name = request.query.get("name", "")
     found = []
     async for series in Sliced(catalog.visible_series(view, _own_projects(request))):
-        if _includes(request, catalog.project_of(view, series)):
+        if _includes(request, catalog.project_of(view, series), series.kind):
             for backup in catalog.backups_of(view, series):
                 volumes = (catalog.volume_name(view, volume) for volume in backup.volumes)
                 if not name or name == catalog.name_of(view, series) or name in volumes:
@@ -78,7 +82,7 @@ async def list_backups(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("POST", _ALL, permission=Permission.BACKUPS, body=OffsiteBackupsPost)
+@blueprint.api_route("POST", _ALL, permission=Permission.OFFSITE, body=OffsiteBackupsPost)
 async def back_up(request: ApiRequest) -> Response:
     """Back up one object now. The operation's metadata gets the IDs of the new backups as `backups`."""
     body = await request.json(OffsiteBackupsPost)
@@ -102,7 +106,7 @@ async def back_up(request: ApiRequest) -> Response:
     return _start(request, f"Backing up {subject.kind}", run, subject.url)
 
 
-@blueprint.api_route("GET", _ONE, permission=Permission.VIEW, response=OffsiteBackup)
+@blueprint.api_route("GET", _ONE, permission=Permission.VIEW_OFFSITE, response=OffsiteBackup)
 async def show_backup(request: ApiRequest) -> Response:
     """Get an off-site backup."""
     view = await request.view()
@@ -122,7 +126,7 @@ async def delete_backup(request: ApiRequest) -> Response:
     return _start(request, "Deleting off-site backup", run, catalog.backup_url(view, found))
 
 
-@blueprint.api_route("POST", f"{_ONE}/restore", permission=Permission.BACKUPS, body=OffsiteRestorePost)
+@blueprint.api_route("POST", f"{_ONE}/restore", permission=Permission.OFFSITE, body=OffsiteRestorePost)
 async def restore_backup(request: ApiRequest) -> Response:
     """Restore an instance with its volumes, one volume, single files or an image, on the member `target`.
 
@@ -130,7 +134,7 @@ async def restore_backup(request: ApiRequest) -> Response:
     """
     body = await request.json(OffsiteRestorePost)
     if body.project:
-        request.require(Entitlement.EDIT, body.project)
+        request.require(Entitlement.VIEW_PROJECT, body.project)
     view = await request.view()
     found = await _find_restorable(request, view)
     project = get_project(view, body.project or catalog.project_of(view, found.series)).name
@@ -148,7 +152,7 @@ async def restore_backup(request: ApiRequest) -> Response:
     return _start(request, "Restoring off-site backup", run, catalog.backup_url(view, found))
 
 
-@blueprint.api_route("POST", f"{_ONE}/test", permission=Permission.BACKUPS, body=OffsiteTestPost)
+@blueprint.api_route("POST", f"{_ONE}/test", permission=Permission.OFFSITE, body=OffsiteTestPost)
 async def test_backup(request: ApiRequest) -> Response:
     """Start a copy of a backed-up instance without a network, run a command in it, and remove it.
 
@@ -185,20 +189,26 @@ def _own_projects(request: ApiRequest) -> Collection[str] | None:
     """Return the projects to which a restricted client's request is confined, or None for an administrator."""
     if request.caller.is_admin:
         return None
-    return [project for project in request.caller.grants.projects if request.includes(project)]
+    return list(filter(request.includes, project_names(request.node.store.view())))
 
 
-def _includes(request: ApiRequest, project: str) -> bool:
+def _includes(request: ApiRequest, project: str, kind: str) -> bool:
     """Return whether a list has the backups of a project. Administrators see the configuration's in `default`."""
-    return request.includes(project or DEFAULT_PROJECT) and (bool(project) or request.caller.is_admin)
+    if request.caller.is_admin:
+        return request.includes(project or DEFAULT_PROJECT)
+    return bool(project) and request.includes(project, _VIEW[kind])
 
 
-async def _find(request: ApiRequest, view: View) -> Found:
-    return await catalog.find(view, request.arguments["id"], None if request.caller.is_admin else [request.project])
+async def _find(request: ApiRequest, view: View, needs: Mapping[str, Entitlement] = _VIEW) -> Found:
+    """Return the backup in the request's path. `needs` has the entitlement that the caller needs for each kind."""
+    found = await catalog.find(view, request.arguments["id"], None if request.caller.is_admin else [request.project])
+    if not request.caller.is_admin:
+        request.require(needs[found.series.kind])
+    return found
 
 
 async def _find_restorable(request: ApiRequest, view: View) -> Found:
-    found = await _find(request, view)
+    found = await _find(request, view, _BACK_UP)
     if found.series.kind == "configuration":
         raise Invalid('A backup of the configuration is restored on a new server, with "lxd-node backup recover"')
     if found.backup.is_missing:
@@ -211,10 +221,11 @@ def _find_subject(request: ApiRequest, view: View, body: OffsiteBackupsPost) -> 
         request.require_admin("backing up the configuration")
         return coverage.configuration_subject(view, request.node)
     if body.kind == "instance":
+        request.require(Entitlement.BACKUPS)
         instance = expand(view, instance_db.find(view, request.project, body.name))
         return coverage.instance_subject(view, instance.id, instance.container)
     feature = IMAGES_FEATURE if body.kind == "image" else VOLUMES_FEATURE
-    request.require_feature(feature, entitlement=Entitlement.BACKUPS)
+    request.require_feature(feature, _BACK_UP[body.kind])
     project = request.project_for(feature)
     if body.kind == "image":
         return coverage.image_subject(view, request.node, project, image_db.find(view, project, body.name)[0])
@@ -237,11 +248,18 @@ def _holder(request: ApiRequest, view: View, holders: Collection[int], name: str
 
 
 def _authorize_restore(request: ApiRequest, found: Found, project: str, body: OffsiteRestorePost) -> None:
-    request.require(Entitlement.FILES if body.path else Entitlement.EDIT, project)
+    is_instance = found.series.kind == "instance" and not body.volume
+    if is_instance:
+        request.require(Entitlement.FILES if body.path else Entitlement.CREATE, project)
+        if body.replace:
+            request.require(Entitlement.EDIT, project)
     if found.series.kind == "image":
-        request.require_feature(IMAGES_FEATURE, project)
-    if found.backup.volumes and not (body.path and found.series.kind == "instance" and not body.volume):
-        request.require_feature(VOLUMES_FEATURE, project)
+        request.require_feature(IMAGES_FEATURE, Entitlement.CREATE_IMAGES, project)
+    if found.backup.volumes and not (body.path and is_instance):
+        request.require(Entitlement.EDIT_VOLUMES)
+        request.require_feature(VOLUMES_FEATURE, Entitlement.EDIT_VOLUMES, project)
+        if not body.path:
+            request.require_feature(VOLUMES_FEATURE, Entitlement.CREATE_VOLUMES, project)
 
 
 def _options(view: View, found: Found, project: str, body: OffsiteRestorePost) -> RestoreOptions:
@@ -283,7 +301,7 @@ def _choose_member(request: ApiRequest, view: View, found: Found, options: Resto
     if request.caller.member is not None:
         return node.member  # The forwarding member has chosen.
     if target := request.query.get("target"):
-        if not request.caller.is_admin:
+        if not request.may(Entitlement.CHOOSE_MEMBER):
             restrictions.check_action(view, options.project, restrictions.TARGET)
         return placement.resolve_target(view, node, workload, target)
     original = next((member.number for member in members(view) if member.name == found.backup.location), 0)

@@ -23,7 +23,7 @@ from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, not_fou
 from lxdnode.node.http.operation_websockets import CONTROL, NO_SECRET
 from lxdnode.node.members.db import find_member
 from lxdnode.node.operations.operations import CANCELLED, RUNNING, SUCCESS, Operation, lost_operation, parse_id
-from lxdnode.node.operations.visibility import redact_operation
+from lxdnode.node.operations.visibility import redact_operation, shows_operation
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 from lxdnode.node.trio_util import Sliced
 
@@ -52,9 +52,9 @@ async def list_operations(request: ApiRequest) -> Response:
             ]
         listed = [(item.pop("project"), item.pop("author"), item) for item in rendered]
         rendered = [
-            redact_operation(item, author, request.caller)
+            redact_operation(item, project, author, request.caller)
             for project, author, item in listed
-            if request.includes(project)
+            if request.includes(project) and shows_operation(item, project, author, request.caller, None)
         ]
     else:
         share = _EXCHANGE_SIZE // (len(rendered) or 1)
@@ -161,18 +161,16 @@ def _find(request: ApiRequest) -> Operation:
     """Return this member's operation with the ID in the request's path.
 
     Raises:
-        NotFound: There is no such operation in the caller's projects.
+        NotFound: There is no such operation that the caller may see.
     """
     operation = request.node.operations.get(request.arguments["id"])
-    caller = request.caller
-    is_own = caller.owns(operation.author) and operation.project in caller.grants.projects
-    if not (is_own or caller.may_view(operation.project)):
+    if not shows_operation(operation.render(), operation.project, operation.author, request.caller, None):
         raise not_found("Operation", operation.id)
     return operation
 
 
 def _render(request: ApiRequest, operation: Operation) -> dict[str, Any]:
-    return redact_operation(operation.render(), operation.author, request.caller)
+    return redact_operation(operation.render(), operation.project, operation.author, request.caller)
 
 
 async def _find_token(request: ApiRequest) -> TokenOperation | None:

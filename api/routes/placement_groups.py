@@ -24,18 +24,23 @@ blueprint = ApiBlueprint("placement_groups", __name__)
 
 _ALL = "/1.0/placement-groups"
 _ONE = f"{_ALL}/<name>"
-_EDIT = Permission.EDIT
 
 
-@blueprint.api_route("GET", _ALL, response=list[PlacementGroup], permission=Permission.VIEW, extension=EXTENSION)
+@blueprint.api_route(
+    "GET", _ALL, response=list[PlacementGroup], permission=Permission.LIST_PLACEMENT, extension=EXTENSION
+)
 async def list_placement_groups(request: ApiRequest) -> Response:
     """List a project's placement groups sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
     groups = Sliced(view.in_project(PLACEMENT_GROUPS, request.project))
-    return sync([_render(view, one) if request.recursion else _url(request, one.name) async for _id, one in groups])
+    return sync(
+        [_render(request, view, one) if request.recursion else _url(request, one.name) async for _id, one in groups]
+    )
 
 
-@blueprint.api_route("POST", _ALL, body=PlacementGroupsPost, idempotent=True, permission=_EDIT, extension=EXTENSION)
+@blueprint.api_route(
+    "POST", _ALL, body=PlacementGroupsPost, idempotent=True, permission=Permission.CREATE_PLACEMENT, extension=EXTENSION
+)
 async def create_placement_group(request: ApiRequest) -> Response:
     """Create a placement group."""
     body = await request.json(PlacementGroupsPost)
@@ -46,16 +51,16 @@ async def create_placement_group(request: ApiRequest) -> Response:
     return created(_url(request, body.name))
 
 
-@blueprint.api_route("GET", _ONE, response=PlacementGroup, permission=Permission.VIEW, extension=EXTENSION)
+@blueprint.api_route("GET", _ONE, response=PlacementGroup, permission=Permission.VIEW_PLACEMENT, extension=EXTENSION)
 async def show_placement_group(request: ApiRequest) -> Response:
     """Get a placement group and its ETag."""
     view = await request.view()
     group = view.get_by_name(PLACEMENT_GROUPS, request.arguments["name"], request.project)[1]
-    return sync(_render(view, group), etag=etag_of(group))
+    return sync(_render(request, view, group), etag=etag_of(group))
 
 
-@blueprint.api_route("PUT", _ONE, body=PlacementGroupPut, permission=_EDIT, extension=EXTENSION)
-@blueprint.api_route("PATCH", _ONE, body=PlacementGroupPut, permission=_EDIT, extension=EXTENSION)
+@blueprint.api_route("PUT", _ONE, body=PlacementGroupPut, permission=Permission.EDIT_PLACEMENT, extension=EXTENSION)
+@blueprint.api_route("PATCH", _ONE, body=PlacementGroupPut, permission=Permission.EDIT_PLACEMENT, extension=EXTENSION)
 async def change_placement_group(request: ApiRequest) -> Response:
     """Replace or merge a placement group's description and config. No instance is moved."""
     body = await request.json(PlacementGroupPut)
@@ -72,7 +77,9 @@ async def change_placement_group(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("POST", _ONE, body=PlacementGroupPost, idempotent=True, permission=_EDIT, extension=EXTENSION)
+@blueprint.api_route(
+    "POST", _ONE, body=PlacementGroupPost, idempotent=True, permission=Permission.EDIT_PLACEMENT, extension=EXTENSION
+)
 async def rename_placement_group(request: ApiRequest) -> Response:
     """Rename a placement group that is not in use."""
     body = await request.json(PlacementGroupPost)
@@ -82,15 +89,15 @@ async def rename_placement_group(request: ApiRequest) -> Response:
     return created(_url(request, body.name))
 
 
-@blueprint.api_route("DELETE", _ONE, idempotent=True, permission=_EDIT, extension=EXTENSION)
+@blueprint.api_route("DELETE", _ONE, idempotent=True, permission=Permission.DELETE_PLACEMENT, extension=EXTENSION)
 async def delete_placement_group(request: ApiRequest) -> Response:
     """Delete a placement group that is not in use."""
     await request.transact(lambda tx: placement_groups.delete(tx, request.project, request.arguments["name"]))
     return empty()
 
 
-def _render(view: View, group: records.PlacementGroup) -> PlacementGroup:
-    used_by = placement_groups.used_by(view, group)
+def _render(request: ApiRequest, view: View, group: records.PlacementGroup) -> PlacementGroup:
+    used_by = request.caller.visible_urls(placement_groups.used_by(view, group))
     return PlacementGroup(group.name, group.description, group.config, group.project, used_by)
 
 

@@ -6,11 +6,13 @@ from functools import partial
 import trio
 from quart.wrappers import Response
 
+from lxdnode.api import config_secrets
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.profiles import Profile, ProfilePost, ProfilePut, ProfilesPost
+from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import NotFound, error_context
 from lxdnode.node.instances import cloud_init
 from lxdnode.node.networks.records import is_on_overlay
@@ -27,7 +29,7 @@ Content = Callable[[Record, ProfilePut], Fields]
 """Function that computes a profile's new (description, config, devices) from its record and a request."""
 
 
-@blueprint.api_route("GET", "/1.0/profiles", permission=Permission.VIEW, response=list[Profile])
+@blueprint.api_route("GET", "/1.0/profiles", permission=Permission.LIST_PROFILES, response=list[Profile])
 async def list_profiles(request: ApiRequest) -> Response:
     """List the profiles sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
@@ -37,7 +39,7 @@ async def list_profiles(request: ApiRequest) -> Response:
     return sync_list(profile_url(record.project, record.name) for _id, record in records)
 
 
-@blueprint.api_route("POST", "/1.0/profiles", permission=Permission.EDIT_PROFILES, body=ProfilesPost, idempotent=True)
+@blueprint.api_route("POST", "/1.0/profiles", permission=Permission.CREATE_PROFILES, body=ProfilesPost, idempotent=True)
 async def create_profile(request: ApiRequest) -> Response:
     """Create a profile."""
     body = await request.json(ProfilesPost)
@@ -52,13 +54,14 @@ async def create_profile(request: ApiRequest) -> Response:
     return created(profile_url(_project(request), body.name))
 
 
-@blueprint.api_route("GET", "/1.0/profiles/<name>", permission=Permission.VIEW, response=Profile)
+@blueprint.api_route("GET", "/1.0/profiles/<name>", permission=Permission.VIEW_PROFILES, response=Profile)
 async def show_profile(request: ApiRequest) -> Response:
     """Get a profile and its ETag."""
     view = await request.view()
     with error_context("Fetch profile"):
         id, record = view.get_by_name(PROFILES, request.arguments["name"], _project(request))
-    return sync(_render(request, view, id, record), etag=_etag(record))
+    rendered = _render(request, view, id, record)
+    return sync(rendered, etag=_etag(rendered))
 
 
 @blueprint.api_route(
@@ -92,7 +95,7 @@ async def rename_profile(request: ApiRequest) -> Response:
     return created(profile_url(_project(request), body.name))
 
 
-@blueprint.api_route("DELETE", "/1.0/profiles/<name>", permission=Permission.EDIT_PROFILES, idempotent=True)
+@blueprint.api_route("DELETE", "/1.0/profiles/<name>", permission=Permission.DELETE_PROFILES, idempotent=True)
 async def delete_profile(request: ApiRequest) -> Response:
     """Delete a profile that no container uses."""
     await request.transact(lambda tx: profile_db.remove(tx, _project(request), request.arguments["name"]))
@@ -154,7 +157,7 @@ def _find(view: View, project: str, name: str) -> Record:
     return record
 
 
-def _etag(record: Record) -> str:
+def _etag(record: Record | Profile) -> str:
     return etag_of([record.config, record.description, record.devices])
 
 
@@ -164,4 +167,5 @@ def _project(request: ApiRequest) -> str:
 
 def _render(request: ApiRequest, view: View, id: str, record: Record) -> Profile:
     used_by = [container_url(user.project, user.name) for _, user in profile_db.containers_using(view, id)]
-    return Profile(record.name, record.description, record.config, record.devices, request.caller.visible_urls(used_by))
+    config = record.config if request.may(Entitlement.EDIT_PROFILES) else config_secrets.hide(record.config)
+    return Profile(record.name, record.description, config, record.devices, request.caller.visible_urls(used_by))

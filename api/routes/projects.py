@@ -38,15 +38,17 @@ blueprint = ApiBlueprint("projects", __name__, needs_project=False)
 )
 async def list_projects(request: ApiRequest) -> Response:
     """List the projects sorted by name, as URLs or, with `recursion`, as objects."""
-    view = await request.view()
+    view = await request.refresh_caller()
     names = filter(request.caller.may_view, project_names(view))
-    return sync_list(_render(view, get_project(view, name)) if request.recursion else _url(name) for name in names)
+    return sync_list(
+        _render(request, view, get_project(view, name)) if request.recursion else _url(name) for name in names
+    )
 
 
 @blueprint.api_route(
     "POST",
     "/1.0/projects",
-    permission=Permission.ADMIN,
+    permission=Permission.CREATE_PROJECTS,
     body=ProjectsPost,
     idempotent=True,
     extension="projects",
@@ -61,7 +63,7 @@ async def create_project(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "GET",
     "/1.0/projects/<name>",
-    permission=Permission.PROJECT_IN_PATH,
+    permission=Permission.VIEW_PROJECT,
     response=Project,
     extension="projects",
 )
@@ -69,13 +71,13 @@ async def show_project(request: ApiRequest) -> Response:
     """Get a project and its ETag."""
     view = await request.view()
     record = get_project(view, request.arguments["name"])
-    return sync(_render(view, record), etag=_etag(record))
+    return sync(_render(request, view, record), etag=_etag(record))
 
 
 @blueprint.api_route(
     "PUT",
     "/1.0/projects/<name>",
-    permission=Permission.ADMIN,
+    permission=Permission.EDIT_PROJECT,
     body=ProjectPut,
     idempotent=True,
     extension="projects",
@@ -88,7 +90,7 @@ async def replace_project(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "PATCH",
     "/1.0/projects/<name>",
-    permission=Permission.ADMIN,
+    permission=Permission.EDIT_PROJECT,
     body=ProjectPut,
     idempotent=True,
     extension="projects",
@@ -101,7 +103,7 @@ async def patch_project(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "POST",
     "/1.0/projects/<name>",
-    permission=Permission.ADMIN,
+    permission=Permission.EDIT_PROJECT,
     body=ProjectPost,
     extension="projects",
 )
@@ -127,7 +129,7 @@ async def rename_project(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "DELETE",
     "/1.0/projects/<name>",
-    permission=Permission.ADMIN,
+    permission=Permission.DELETE_PROJECT,
     idempotent=True,
     extension="projects",
 )
@@ -140,7 +142,7 @@ async def delete_project(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "GET",
     "/1.0/projects/<name>/state",
-    permission=Permission.PROJECT_IN_PATH,
+    permission=Permission.VIEW_PROJECT,
     response=ProjectState,
     extension="project_usage",
 )
@@ -202,5 +204,6 @@ def _etag(record: Record) -> str:
     return etag_of([record.description, record.config])
 
 
-def _render(view: View, record: Record) -> Project:
-    return Project(record.name, record.description, record.config, project_db.used_by(view, record.name))
+def _render(request: ApiRequest, view: View, record: Record) -> Project:
+    used_by = request.caller.visible_urls(project_db.used_by(view, record.name))
+    return Project(record.name, record.description, record.config, used_by)

@@ -17,7 +17,7 @@ _ALL = "/1.0/registries"
 _ONE = f"{_ALL}/<name>"
 
 
-@blueprint.api_route("GET", _ALL, response=list[Registry], permission=Permission.VIEW)
+@blueprint.api_route("GET", _ALL, response=list[Registry], permission=Permission.LIST_IMAGES)
 async def list_registries(request: ApiRequest) -> Response:
     """List a project's logins to OCI registries, as URLs or, with `recursion`, as objects."""
     logins = (await request.view()).in_project(records.REGISTRIES, request.project)
@@ -26,13 +26,13 @@ async def list_registries(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", _ONE, response=Registry, permission=Permission.VIEW)
+@blueprint.api_route("GET", _ONE, response=Registry, permission=Permission.VIEW_IMAGES)
 async def show_registry(request: ApiRequest) -> Response:
     """Get a project's login to an OCI registry, without the password."""
     return sync(_render(registries.find(await request.view(), request.project, request.arguments["name"])[1]))
 
 
-@blueprint.api_route("PUT", _ONE, body=RegistryPut, idempotent=True, permission=Permission.EDIT)
+@blueprint.api_route("PUT", _ONE, body=RegistryPut, idempotent=True, permission=Permission.TRANSFER_IMAGES)
 async def replace_registry(request: ApiRequest) -> Response:
     """Create or replace a project's login to an OCI registry. The registry is not contacted."""
     body = await request.json(RegistryPut)
@@ -47,7 +47,7 @@ async def replace_registry(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("DELETE", _ONE, idempotent=True, permission=Permission.EDIT)
+@blueprint.api_route("DELETE", _ONE, idempotent=True, permission=Permission.TRANSFER_IMAGES)
 async def delete_registry(request: ApiRequest) -> Response:
     """Delete a project's login to an OCI registry. Its images stay."""
     await request.transact(lambda tx: registries.delete(tx, request.project, request.arguments["name"]))

@@ -135,7 +135,12 @@ async def patch_configuration(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "GET", "/1.0/resources", permission=Permission.ADMIN, extension="resources", target=True, response=Inventory
+    "GET",
+    "/1.0/resources",
+    permission=Permission.VIEW_RESOURCES,
+    extension="resources",
+    target=True,
+    response=Inventory,
 )
 async def show_resources(request: ApiRequest) -> Response:
     """Get a member's hardware: CPUs, memory, GPUs, network cards, disks, USB and PCI devices, and DMI data."""

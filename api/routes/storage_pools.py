@@ -24,7 +24,9 @@ from lxdnode.node.trio_util import take_turn
 blueprint = ApiBlueprint("storage_pools", __name__)
 
 
-@blueprint.api_route("GET", "/1.0/storage-pools", permission=Permission.VIEW, extension="storage", response=list[Pool])
+@blueprint.api_route(
+    "GET", "/1.0/storage-pools", permission=Permission.IN_PROJECT, extension="storage", response=list[Pool]
+)
 async def list_pools(request: ApiRequest) -> Response:
     """List the storage pools sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
@@ -69,7 +71,12 @@ async def create_pool(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "GET", "/1.0/storage-pools/<name>", permission=Permission.VIEW, extension="storage", target=True, response=Pool
+    "GET",
+    "/1.0/storage-pools/<name>",
+    permission=Permission.IN_PROJECT,
+    extension="storage",
+    target=True,
+    response=Pool,
 )
 async def show_pool(request: ApiRequest) -> Response:
     """Get a storage pool and its ETag. Member-specific keys are included only with `target`.
@@ -142,7 +149,7 @@ async def delete_pool(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "GET",
     "/1.0/storage-pools/<name>/resources",
-    permission=Permission.VIEW,
+    permission=Permission.IN_PROJECT,
     extension="resources",
     target=True,
     response=Resources,

@@ -34,7 +34,7 @@ _ONE = f"{_ALL}/<backup>"
 _route = partial(blueprint.api_route, extension="custom_volume_backup", target=True)
 
 
-@_route("GET", _ALL, permission=Permission.VIEW, response=list[VolumeBackup])
+@_route("GET", _ALL, permission=Permission.VIEW_VOLUMES, response=list[VolumeBackup])
 async def list_volume_backups(request: ApiRequest) -> Response:
     """List a custom volume's backups, oldest first, as URLs or, with `recursion`, as objects."""
     view = await request.view()
@@ -47,7 +47,7 @@ async def list_volume_backups(request: ApiRequest) -> Response:
     )
 
 
-@_route("POST", _ALL, permission=Permission.VOLUME_BACKUPS, body=VolumeBackupsPost)
+@_route("POST", _ALL, permission=Permission.EDIT_VOLUMES, body=VolumeBackupsPost)
 async def create_volume_backup(request: ApiRequest) -> Response:
     """Create a backup of a custom volume. With `optimized_storage`, it holds the send streams of btrfs or ZFS.
 
@@ -83,14 +83,14 @@ async def create_volume_backup(request: ApiRequest) -> Response:
     return _start_operation(request, "Creating", name, create, deferred_cancel=True)
 
 
-@_route("GET", _ONE, permission=Permission.VIEW, response=VolumeBackup)
+@_route("GET", _ONE, permission=Permission.VIEW_VOLUMES, response=VolumeBackup)
 async def show_volume_backup(request: ApiRequest) -> Response:
     """Get a backup of a custom volume."""
     view = await request.view()
     return sync(_render(backup_db.volumes.find(view, _locate_volume(request, view)[1], request.arguments["backup"])[1]))
 
 
-@_route("POST", _ONE, permission=Permission.VOLUME_BACKUPS, body=BackupPost)
+@_route("POST", _ONE, permission=Permission.EDIT_VOLUMES, body=BackupPost)
 async def rename_volume_backup(request: ApiRequest) -> Response:
     """Rename a backup of a custom volume."""
     volume, id = await _find_local(request)
@@ -101,14 +101,14 @@ async def rename_volume_backup(request: ApiRequest) -> Response:
     )
 
 
-@_route("DELETE", _ONE, permission=Permission.VOLUME_BACKUPS)
+@_route("DELETE", _ONE, permission=Permission.EDIT_VOLUMES)
 async def delete_volume_backup(request: ApiRequest) -> Response:
     """Delete a backup of a custom volume."""
     delete = partial(request.services.storage.backups.delete, *await _find_local(request))
     return _start_operation(request, "Deleting", request.arguments["backup"], delete)
 
 
-@_route("GET", f"{_ONE}/export", permission=Permission.BACKUPS)
+@_route("GET", f"{_ONE}/export", permission=Permission.EXPORT_VOLUMES)
 async def export_volume_backup(request: ApiRequest) -> Response:
     """Download a backup of a custom volume as a tarball."""
     _volume, id = await _find_local(request)

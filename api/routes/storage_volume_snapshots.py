@@ -33,7 +33,7 @@ _EXTENSION = "storage_api_volume_snapshots"
 
 
 @blueprint.api_route(
-    "GET", _ALL, permission=Permission.VIEW, extension=_EXTENSION, target=True, response=list[VolumeSnapshot]
+    "GET", _ALL, permission=Permission.VIEW_VOLUMES, extension=_EXTENSION, target=True, response=list[VolumeSnapshot]
 )
 async def list_volume_snapshots(request: ApiRequest) -> Response:
     """List a volume's snapshots, oldest first, as URLs or, with `recursion`, as objects."""
@@ -48,7 +48,7 @@ async def list_volume_snapshots(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "POST", _ALL, permission=Permission.VOLUME_SNAPSHOTS, extension=_EXTENSION, target=True, body=VolumeSnapshotsPost
+    "POST", _ALL, permission=Permission.EDIT_VOLUMES, extension=_EXTENSION, target=True, body=VolumeSnapshotsPost
 )
 async def create_volume_snapshot(request: ApiRequest) -> Response:
     """Create a snapshot of a custom volume in a background operation."""
@@ -62,7 +62,7 @@ async def create_volume_snapshot(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "GET", _ONE, permission=Permission.VIEW, extension=_EXTENSION, target=True, response=VolumeSnapshot
+    "GET", _ONE, permission=Permission.VIEW_VOLUMES, extension=_EXTENSION, target=True, response=VolumeSnapshot
 )
 async def show_volume_snapshot(request: ApiRequest) -> Response:
     """Get a volume snapshot and its ETag."""
@@ -76,7 +76,7 @@ async def show_volume_snapshot(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "PUT",
     _ONE,
-    permission=Permission.VOLUME_SNAPSHOTS,
+    permission=Permission.EDIT_VOLUMES,
     extension=_EXTENSION,
     target=True,
     body=VolumeSnapshotPut,
@@ -91,7 +91,7 @@ async def replace_volume_snapshot(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "PATCH",
     _ONE,
-    permission=Permission.VOLUME_SNAPSHOTS,
+    permission=Permission.EDIT_VOLUMES,
     extension=_EXTENSION,
     target=True,
     body=VolumeSnapshotPut,
@@ -103,7 +103,7 @@ async def patch_volume_snapshot(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "POST", _ONE, permission=Permission.VOLUME_SNAPSHOTS, extension=_EXTENSION, target=True, body=VolumeSnapshotPost
+    "POST", _ONE, permission=Permission.EDIT_VOLUMES, extension=_EXTENSION, target=True, body=VolumeSnapshotPost
 )
 async def rename_volume_snapshot(request: ApiRequest) -> Response:
     """Rename a volume snapshot, or start its migration. Returns an operation."""
@@ -123,7 +123,7 @@ async def rename_volume_snapshot(request: ApiRequest) -> Response:
     return _operation(request, member, "Renaming", rename)
 
 
-@blueprint.api_route("DELETE", _ONE, permission=Permission.VOLUME_SNAPSHOTS, extension=_EXTENSION, target=True)
+@blueprint.api_route("DELETE", _ONE, permission=Permission.EDIT_VOLUMES, extension=_EXTENSION, target=True)
 async def delete_volume_snapshot(request: ApiRequest) -> Response:
     """Delete a volume snapshot in a background operation."""
     view, name = await request.view(), request.arguments["snapshot"]

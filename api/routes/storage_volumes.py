@@ -110,7 +110,7 @@ async def list_volumes_of_all_pools(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "POST",
     "/1.0/storage-pools/<pool>/volumes",
-    permission=Permission.EDIT_VOLUMES,
+    permission=Permission.CREATE_VOLUMES,
     extension="storage",
     target=True,
     body=VolumesPost,
@@ -118,7 +118,7 @@ async def list_volumes_of_all_pools(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "POST",
     "/1.0/storage-pools/<pool>/volumes/<type>",
-    permission=Permission.EDIT_VOLUMES,
+    permission=Permission.CREATE_VOLUMES,
     extension="storage",
     target=True,
     body=VolumesPost,
@@ -133,7 +133,9 @@ async def create_volume(request: ApiRequest) -> Response:
         return await _import(request)
     body = await request.json(VolumesPost)
     if body.source.name or body.source.project:
-        request.require(Entitlement.FILES, body.source.project)
+        request.require(Entitlement.EDIT_VOLUMES, body.source.project)
+    if body.source.refresh:
+        request.require_feature(VOLUMES_FEATURE, Entitlement.EDIT_VOLUMES)
     view = await request.view()
     pool = request.arguments["pool"]
     view.get_by_name(POOLS, pool)
@@ -269,7 +271,7 @@ def _copy(request: ApiRequest, requested: VolumeSource, target: CopyTarget) -> O
 @blueprint.api_route(
     "GET",
     "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>",
-    permission=Permission.VIEW,
+    permission=Permission.VIEW_VOLUMES,
     extension="storage",
     target=True,
     response=Volume,
@@ -284,7 +286,7 @@ async def show_volume(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "GET",
     "/1.0/storage-pools/<pool>/volumes/<type>/<name>/state",
-    permission=Permission.VIEW,
+    permission=Permission.VIEW_VOLUMES,
     extension="storage_volume_state",
     target=True,
     response=VolumeState,
@@ -343,9 +345,9 @@ async def patch_volume(request: ApiRequest) -> Response:
 async def rename_volume(request: ApiRequest) -> Response:
     """Rename a custom volume, or start an operation that moves it to another pool, project or server."""
     body = await request.json(VolumePost)
-    request.require_feature(VOLUMES_FEATURE, body.project)
-    if body.project not in ("", request.project):  # The client may be able to read files in the other project.
-        request.require(Entitlement.FILES)
+    if body.project not in ("", request.project):
+        request.require_feature(VOLUMES_FEATURE, Entitlement.CREATE_VOLUMES, body.project)
+        request.require_feature(VOLUMES_FEATURE, Entitlement.DELETE_VOLUMES)
     if request.arguments["type"] != "custom":
         raise Invalid(f'Renaming storage volumes of type "{request.arguments["type"]}" is not allowed')
     pool = request.arguments["pool"]
@@ -402,7 +404,7 @@ def _move(request: ApiRequest, id: str, pool: str, project: str, name: str) -> O
 @blueprint.api_route(
     "DELETE",
     "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>",
-    permission=Permission.EDIT_VOLUMES,
+    permission=Permission.DELETE_VOLUMES,
     extension="storage",
     target=True,
 )
@@ -530,11 +532,13 @@ def _is_visible(request: ApiRequest, view: View, volume: Record) -> bool:
 def _is_accessible(request: ApiRequest, view: View, volume: Record) -> bool:
     """Return whether a volume belongs to any project that the caller may access."""
     owners = image_db.projects_with(view, volume.name) if volume.kind == "image" else [volume.project]
-    return request.caller.is_admin or any(map(request.caller.may_view, owners))
+    return request.caller.is_admin or any(request.may(Entitlement.VIEW_VOLUMES, owner) for owner in owners)
 
 
 async def _all(request: ApiRequest, view: View, pool_id: str, pool: Pool) -> list[Volume]:
     """Render the requested projects' volumes and snapshots in a pool, sorted by type, name and member."""
+    if not (request.all_projects or request.may(Entitlement.VIEW_VOLUMES)):
+        return []
     volumes = [volume async for volume in Sliced(volumes_db.root_volumes(view, pool.name))]
     async for id, _volume in Sliced(volumes_db.all_volumes(view, pool_id)):
         volumes += snapshots_db.volume_with_snapshots(view, pool_id, id)

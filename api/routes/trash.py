@@ -5,6 +5,7 @@ from functools import partial
 import msgspec
 from quart.wrappers import Response
 
+from lxdnode.api import config_secrets
 from lxdnode.api.forward import forward, leave_witness
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
@@ -19,7 +20,7 @@ from lxdnode.node.members.records import settings_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import trash
 from lxdnode.node.projects.records import project_names
-from lxdnode.node.store.tables import View, in_batches
+from lxdnode.node.store.tables import Tx, View, in_batches
 from lxdnode.node.timeutil import to_datetime
 from lxdnode.node.trio_util import Sliced
 
@@ -27,6 +28,9 @@ blueprint = ApiBlueprint("trash", __name__)
 
 _ALL = "/1.0/trash"
 _ONE = f"{_ALL}/<id>"
+_VIEW = {"instance": Entitlement.VIEW, "volume": Entitlement.VIEW_VOLUMES}
+_RESTORE = {"instance": Entitlement.CREATE, "volume": Entitlement.CREATE_VOLUMES}
+_DELETE = {"instance": Entitlement.DELETE, "volume": Entitlement.DELETE_VOLUMES}
 
 
 @blueprint.api_route("GET", _ALL, response=list[TrashEntry], permission=Permission.PROJECT_LIST)
@@ -37,6 +41,7 @@ async def list_entries(request: ApiRequest) -> Response:
         (project, id, entry)
         async for project in Sliced(filter(request.includes, project_names(view)))
         for id, entry in trash.restorable(view, project)
+        if request.may(_VIEW[entry.type], project)
     ]
     entries.sort(key=lambda item: -item[2].deleted_at)
     return sync_list(
@@ -45,34 +50,41 @@ async def list_entries(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("DELETE", _ALL, permission=Permission.EDIT)
+@blueprint.api_route("DELETE", _ALL, permission=Permission.DELETE_TRASH)
 async def empty_trash(request: ApiRequest) -> Response:
     """Delete all entries of a project's trash permanently. Their members free the space in the background."""
-    for ids in in_batches(id for id, _entry in trash.restorable(await request.view(), request.project)):
+    entries = dict(trash.restorable(await request.view(), request.project))
+    for kind in {entry.type for entry in entries.values()}:
+        request.require(_DELETE[kind])
+    for ids in in_batches(entries):
         await request.transact(partial(trash.discard_settled, ids=ids, reason="deleted"), pure=True)
     return empty()
 
 
-@blueprint.api_route("GET", _ONE, response=TrashEntryFull, permission=Permission.VIEW)
+@blueprint.api_route("GET", _ONE, response=TrashEntryFull, permission=Permission.VIEW_TRASH)
 async def show_entry(request: ApiRequest) -> Response:
     """Get a trash entry with the configuration of its instance or volume."""
     view = await request.view()
     id = request.arguments["id"]
     entry, contents = trash.get(view, request.project, id)
+    request.require(_VIEW[entry.type])
     saved = contents.instance or contents.volume
     assert saved is not None, "a restorable entry has contents"
+    config = saved.config | (contents.status or Status()).volatile
     return sync(
         TrashEntryFull(
             **msgspec.structs.asdict(_render(request, view, id, entry)),
             description=saved.description,
-            config=saved.config | (contents.status or Status()).volatile,
+            config=config
+            if config_secrets.may_read(request.caller.grants, request.project)
+            else config_secrets.hide(config),
             devices=contents.instance.devices if contents.instance else {},
             profiles=contents.profiles,
         )
     )
 
 
-@blueprint.api_route("POST", _ONE, body=TrashEntryPost, permission=Permission.EDIT)
+@blueprint.api_route("POST", _ONE, body=TrashEntryPost, permission=Permission.RESTORE_TRASH)
 async def restore_entry(request: ApiRequest) -> Response:
     """Restore an instance or volume with its snapshots. An instance's attached volumes in the trash are restored too.
 
@@ -82,6 +94,7 @@ async def restore_entry(request: ApiRequest) -> Response:
     view = await request.view()
     id = request.arguments["id"]
     entry = trash.get(view, request.project, id)[0]
+    request.require(_RESTORE[entry.type])
     if entry.member != request.node.member:
         is_shared = request.services.storage.shared.is_shared(trash.pool_name(view, entry))
         is_available = (
@@ -94,7 +107,7 @@ async def restore_entry(request: ApiRequest) -> Response:
         project=request.project,
         id=id,
         requestor=request.caller.author,
-        may_edit=partial(request.caller.grants.allows, Entitlement.EDIT),
+        may_edit=partial(request.caller.grants.allows, Entitlement.CREATE_VOLUMES),
         **msgspec.structs.asdict(body),
     )
     restorer = request.services.containers.undelete
@@ -116,10 +129,18 @@ async def restore_entry(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("DELETE", _ONE, idempotent=True, permission=Permission.EDIT)
+@blueprint.api_route("DELETE", _ONE, idempotent=True, permission=Permission.DELETE_TRASH)
 async def delete_entry(request: ApiRequest) -> Response:
     """Delete a trash entry permanently. Its member frees the space in the background."""
-    await request.transact(lambda tx: trash.delete(tx, request.project, request.arguments["id"]), pure=True)
+    id = request.arguments["id"]
+
+    def delete(tx: Tx) -> None:
+        entry = tx.get(trash.TRASH, id)
+        trash.delete(tx, request.project, id)  # First, so that another project's entry is not found.
+        assert entry is not None
+        request.require(_DELETE[entry.type])
+
+    await request.transact(delete, pure=True)
     return empty()
 
 

@@ -3,6 +3,7 @@
 import msgspec
 from quart.wrappers import Response
 
+from lxdnode.api import audit
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import OnOtherMember, forward
 from lxdnode.api.permissions import Permission
@@ -24,7 +25,7 @@ class WarningPut(msgspec.Struct):
     status: str = ""
 
 
-@blueprint.api_route("GET", "/1.0/warnings", permission=Permission.ADMIN, extension="warnings")
+@blueprint.api_route("GET", "/1.0/warnings", permission=Permission.VIEW_WARNINGS, extension="warnings")
 async def list_warnings(request: ApiRequest) -> Response:
     """Run the health checks on all reachable members and list their warnings. Supports `recursion` and `filter`."""
     service = request.services.warnings
@@ -33,7 +34,7 @@ async def list_warnings(request: ApiRequest) -> Response:
     return sync(warnings if request.recursion else [f"/1.0/warnings/{one['uuid']}" for one in warnings])
 
 
-@blueprint.api_route("GET", "/1.0/warnings/<uuid>", permission=Permission.ADMIN, extension="warnings")
+@blueprint.api_route("GET", "/1.0/warnings/<uuid>", permission=Permission.VIEW_WARNINGS, extension="warnings")
 async def show_warning(request: ApiRequest) -> Response:
     """Get a warning as of its member's last check."""
     return sync(request.services.warnings.render(await _local_id(request)))
@@ -53,7 +54,7 @@ async def update_warning(request: ApiRequest) -> Response:
     if status not in STATUS_ACTIONS:
         raise Invalid(f'Invalid warning status "{status}": use "acknowledged" or "new"')
     await request.services.warnings.set_status(await _local_id(request), "new" if status == "new" else "acknowledged")
-    event = Event(STATUS_ACTIONS[status], request.path, {}, requestor=request.caller.requestor)
+    event = Event(STATUS_ACTIONS[status], request.path, {}, requestor=audit.requestor(request))
     request.services.events.request_served(event)
     return empty()
 

@@ -235,6 +235,7 @@ class Protocol:
             "state": {"peer": peer},
             "extensions": {},
             "lxdnode.headers": headers_of(raw),
+            "lxdnode.update_client": self._client.update_client,
             "lxdnode.site": sent.get(b"origin") or b"https://" + sent.get(b"host", b""),
         }
 

@@ -14,7 +14,7 @@ import trio
 
 from lxdnode.api.app import App
 from lxdnode.node.auth.identity import Caller, Peer
-from lxdnode.node.auth.records import LOGINS
+from lxdnode.node.auth.records import GROUPS, IDENTITIES, LOGINS, PROVIDER_GROUPS
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.records import MEMBERS
@@ -80,6 +80,11 @@ class Connection:
         self._sending = trio.Lock()
         self._is_distrusted = False
         self._is_mutating = self._is_last_request = False
+
+    def update_client(self, caller: Caller) -> None:
+        """Note the access that a request has gained at a read barrier, so that losing it ends the request."""
+        if self.client is not None:
+            self.client = caller
 
     def require_trust(self, caller: Caller) -> None:
         """Keep this websocket open only for as long as `caller` is trusted."""
@@ -230,7 +235,8 @@ class Server:
         the secrets of other users' exec sessions. Runs until cancelled.
         """
         is_still_trusted, logins = self._app.node.trust.is_still_trusted, self._app.node.trust.browser_logins
-        tables = (CERTIFICATES, METRICS_CERTIFICATES, PROJECTS, MEMBERS, SETTINGS, LOGINS)
+        access = (CERTIFICATES, METRICS_CERTIFICATES, LOGINS, IDENTITIES, GROUPS, PROVIDER_GROUPS)
+        tables = (*access, PROJECTS, MEMBERS, SETTINGS)
         async with log.watch(*(table.name for table in tables)) as changes:
             while True:
                 # First, so that an expiry during the checks is not missed.

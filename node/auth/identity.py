@@ -11,7 +11,6 @@ import msgspec
 
 from lxdnode.node.auth.grants import NO_ACCESS, Entitlement, Grants
 from lxdnode.node.budgets import Account
-from lxdnode.node.projects.records import project_of_url
 
 current_requestor: ContextVar[str] = ContextVar("asking", default="")
 """Requestor of the operation that the current task works for, or "" for the daemon's own work.
@@ -133,7 +132,7 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_restricted(self) -> bool:
         """Whether the caller is confined to its roles, unlike an administrator or an anonymous client."""
-        return not self.grants.is_admin and (self.trusted or bool(self.grants.roles))
+        return not self.grants.is_admin and (self.trusted or self.grants.is_restricted)
 
     @property
     def certificate(self) -> str:
@@ -142,15 +141,15 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
 
     def account(self, *, is_essential: bool = False) -> Account | None:
         """Return the account whose budgets the caller uses, or None if it is not restricted."""
-        return Account(self.grants.projects, is_essential) if self.is_restricted else None
+        return Account(self.grants.projects, is_essential, self.grants.groups) if self.is_restricted else None
 
     def may_view(self, project: str) -> bool:
-        """Return whether the caller may see the objects of a project. This is the filter for all lists and events."""
-        return self.grants.allows(Entitlement.VIEW, project)
+        """Return whether the caller may see a project. Its objects need further entitlements."""
+        return self.grants.allows(Entitlement.VIEW_PROJECT, project)
 
     def visible_urls(self, urls: Iterable[str]) -> list[str]:
         """Return those API URLs whose objects the caller may see."""
-        return list(urls) if self.is_admin else [url for url in urls if self.may_view(project_of_url(url))]
+        return list(urls) if self.is_admin else list(filter(self.grants.shows, urls))
 
     def limit_expiry(self, expires_at: float) -> float:
         """Return the Unix time at which a token that the caller issues must expire. As in the argument, 0 is never."""

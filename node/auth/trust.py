@@ -16,18 +16,20 @@ import trio
 from cryptography import x509
 
 from lxdnode.drivers.config import InvalidKey, is_true
-from lxdnode.node.auth.grants import ADMIN, NO_ACCESS, Grants, operator_of
+from lxdnode.node.auth.entitlements import operator_of
+from lxdnode.node.auth.grants import ADMIN, NO_ACCESS, Entitlement, Grants
+from lxdnode.node.auth.groups import grants_of
 from lxdnode.node.auth.identities import display_name
 from lxdnode.node.auth.identity import Caller, Identity, IdentityKind, Peer
 from lxdnode.node.auth.logins import BrowserLogins, id_of, is_local, unexpired
 from lxdnode.node.auth.oidc import OidcLogins
-from lxdnode.node.auth.records import IDENTITIES, LOGINS, OIDC, IdentityRecord
+from lxdnode.node.auth.records import IDENTITIES, LOGINS, OIDC, TLS, IdentityRecord
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES
 from lxdnode.node.errors import Forbidden, NodeError, Unavailable
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.projects.records import names_of_ids
+from lxdnode.node.projects.records import names_of_ids, project_names
 from lxdnode.node.settings import candid as rules
 from lxdnode.node.settings.keys import METRICS_AUTHENTICATION, ORIGIN, SERVER_KEYS, TRUST_CA
 from lxdnode.node.settings.oidc import CONNECTION_GRACE, ISSUER
@@ -204,7 +206,7 @@ class Authenticator:
         if projects is None:
             return ADMIN if identity else NO_ACCESS
         own = grants(self._store.view(), identity)
-        return own.within(projects) if own and projects <= own.projects else operator_of(projects)
+        return own.within(projects) if own and own.is_restricted and projects <= own.projects else operator_of(projects)
 
     def _authenticate_session(self, peer: Peer, secret: str) -> Caller | None:
         view = self._store.view()
@@ -239,13 +241,17 @@ class Authenticator:
         if not self._settings.flag(METRICS_AUTHENTICATION):
             return True
         view = self._store.view()
+        if _tls_identity(view, peer.fingerprint).blocked:
+            return False
         is_known = any(view.get(table, peer.fingerprint) for table in TABLES.values())
         return is_known and is_valid(peer) and _is_origin_allowed(headers.get("origin"), view)
 
     def metrics_grants(self, peer: Peer) -> Grants:
         """Return the grants that select the metrics for an otherwise untrusted client that may read any."""
         is_open = not self._settings.flag(METRICS_AUTHENTICATION)
-        return ADMIN if is_open else _certificate_grants(self._store.view(), peer.fingerprint)
+        view = self._store.view()
+        projects = None if is_open else metrics_projects(view, _certificate_grants(view, peer.fingerprint))
+        return ADMIN if projects is None else operator_of(projects)
 
     def is_still_trusted(self, caller: Caller) -> bool:
         """Return whether the caller of a running websocket or operation still has all the access that it had.
@@ -328,8 +334,8 @@ class Authenticator:
 
     def is_client(self, peer: Peer) -> bool:
         """Return whether a peer's certificate is trusted with full access and currently valid."""
-        record = self._store.view().get(CERTIFICATES, peer.fingerprint)
-        return record is not None and record.type == "client" and not record.restricted and is_valid(peer)
+        granted = grants(self._store.view(), Identity(IdentityKind.CERTIFICATE, peer.fingerprint))
+        return granted is not None and granted.is_admin and is_valid(peer)
 
 
 def is_valid(peer: Peer) -> bool:
@@ -370,14 +376,28 @@ def _ca_grants_access(view: View, fingerprint: str) -> bool:
     if not is_true(value_of(view, 0, TRUST_CA)) or view.get(METRICS_CERTIFICATES, fingerprint) is not None:
         return False
     record = view.get(CERTIFICATES, fingerprint)
-    return record is None or not record.restricted
+    return record is None or not (record.restricted or _tls_identity(view, fingerprint).blocked)
+
+
+def _tls_identity(view: View, fingerprint: str) -> IdentityRecord:
+    return view.get(IDENTITIES, fingerprint, TLS) or IdentityRecord()
 
 
 def _certificate_grants(view: View, fingerprint: str) -> Grants:
     record = view.get(CERTIFICATES, fingerprint) or view.get(METRICS_CERTIFICATES, fingerprint)
     if record is None:
         return operator_of(frozenset())
-    return operator_of(frozenset(names_of_ids(view, record.projects))) if record.restricted else ADMIN
+    if not record.restricted:
+        return ADMIN
+    projects = frozenset(names_of_ids(view, record.projects))
+    return operator_of(projects, grants_of(view, _tls_identity(view, fingerprint)))
+
+
+def metrics_projects(view: View, granted: Grants) -> frozenset[str] | None:
+    """Return the projects whose metrics some grants allow to read, or None for all metrics, including the member's."""
+    if granted.allows(Entitlement.VIEW_SERVER_METRICS):
+        return None
+    return frozenset(name for name in project_names(view) if granted.allows(Entitlement.VIEW_METRICS, name))
 
 
 def grants(view: View, identity: Identity | None) -> Grants | None:
@@ -392,14 +412,17 @@ def grants(view: View, identity: Identity | None) -> Grants | None:
         case IdentityKind.UNIX | IdentityKind.MEMBER:
             return ADMIN
         case IdentityKind.CERTIFICATE:
-            return _certificate_grants(view, identity.name) if view.get(CERTIFICATES, identity.name) else None
+            is_trusted = view.get(CERTIFICATES, identity.name) and not _tls_identity(view, identity.name).blocked
+            return _certificate_grants(view, identity.name) if is_trusted else None
         case IdentityKind.CA:
             return ADMIN if _ca_grants_access(view, identity.name) else None
         case IdentityKind.CANDID:
             return ADMIN if identity.revision == rules.secret(view)[1] else None
         case IdentityKind.OIDC:
             user = view.get(IDENTITIES, identity.name, OIDC)
-            return NO_ACCESS if user and not user.blocked else None
+            if user is None or user.blocked or user.issuer != value_of(view, 0, ISSUER):
+                return None
+            return grants_of(view, user)
         case unknown:
             assert_never(unknown)
 
@@ -410,8 +433,6 @@ def _oidc_user(caller: Caller, view: View) -> IdentityRecord | None:
 
 
 def _is_caller_revoked(caller: Caller, view: View) -> bool:
-    if (user := _oidc_user(caller, view)) and user.issuer != value_of(view, 0, ISSUER):
-        return True
     if caller.session and not is_local(caller.session) and not unexpired(view.get(LOGINS, caller.session)):
         return True
     if not _is_origin_allowed(caller.origin, view):
@@ -422,7 +443,7 @@ def _is_caller_revoked(caller: Caller, view: View) -> bool:
 def is_revoked(view: View, identity: Identity | None, held: Grants) -> bool:
     """Return whether an identity is no longer trusted, or has lost any of the access `held`."""
     current = grants(view, identity)
-    return current is None or not current.covers(held)
+    return current is None or not current.covers(held, view)
 
 
 def _macaroons() -> ModuleType:

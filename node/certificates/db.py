@@ -9,6 +9,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from lxdnode.node.auth.records import IDENTITIES, TLS, IdentityRecord
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES, Certificate
 from lxdnode.node.errors import AlreadyExists, Invalid, not_found
 from lxdnode.node.projects.records import get_project, project_id
@@ -100,12 +101,20 @@ def project_ids(tx: Tx, names: Iterable[str]) -> dict[str, str]:
 
 
 def add(
-    tx: Tx, der: bytes, name: str, kind: str = "client", *, restricted: bool = False, projects: Iterable[str] = ()
+    tx: Tx,
+    der: bytes,
+    name: str,
+    kind: str = "client",
+    *,
+    restricted: bool = False,
+    projects: Iterable[str] = (),
+    groups: list[str] | None = None,
 ) -> str:
     """Add a DER certificate of a valid type to the trust store, and return its fingerprint.
 
     Args:
         projects: Values from `project_ids`.
+        groups: The IDs of the groups that add to the access of a restricted certificate.
     """
     fingerprint = fingerprint_of(der)
     if _get(tx, fingerprint) is not None:
@@ -113,6 +122,8 @@ def add(
     pem = ssl.DER_cert_to_PEM_cert(der)
     record = Certificate(name=name, type=kind, certificate=pem, restricted=restricted, projects=sorted(projects))
     tx.put(TABLES[kind], fingerprint, record)
+    if groups:
+        tx.put(IDENTITIES, fingerprint, IdentityRecord(groups=groups), TLS)
     return fingerprint
 
 
@@ -128,7 +139,7 @@ def change(tx: Tx, fingerprint: str, name: str, kind: str, restricted: bool, pro
 
 
 def renew(tx: Tx, fingerprint: str, der: bytes) -> None:
-    """Replace a trusted certificate by another DER certificate, which takes over its name, type and restriction.
+    """Replace a trusted certificate by another DER certificate, which takes over its name, type and access.
 
     Raises:
         Invalid: The new certificate is in the trust store already, or is not valid now and would lock its client out.
@@ -138,7 +149,9 @@ def renew(tx: Tx, fingerprint: str, der: bytes) -> None:
     if not start <= datetime.now(UTC) <= end:
         raise Invalid(f"The new certificate is not valid now: it is valid from {start} until {end}")
     old = find(tx, fingerprint)[1]
-    add(tx, der, old.name, old.type, restricted=old.restricted, projects=old.projects)
+    new = add(tx, der, old.name, old.type, restricted=old.restricted, projects=old.projects)
+    if identity := tx.get(IDENTITIES, fingerprint, TLS):
+        tx.put(IDENTITIES, new, identity, TLS)
     remove(tx, fingerprint)
 
 
@@ -148,4 +161,6 @@ def remove(tx: Tx, fingerprint: str) -> str:
     for table in TABLES.values():
         if tx.get(table, full) is not None:
             tx.delete(table, full)
+    if tx.get(IDENTITIES, full, TLS):
+        tx.delete(IDENTITIES, full, TLS)
     return full

@@ -38,6 +38,7 @@ class Token(Record, frozen=True):
         restricted: The client's certificate gets access only to `projects`.
         projects: The IDs of projects by the names that they had when the token was issued.
         claimed_by: Key fingerprint of the server that has begun to join with the token, and alone may try again.
+        groups: The IDs of the groups of a pending identity, or None for any other token.
     """
 
     name: str
@@ -51,6 +52,7 @@ class Token(Record, frozen=True):
     restricted: bool = False
     projects: dict[str, str] = {}
     claimed_by: str = ""
+    groups: list[str] | None = None
 
 
 TOKENS = Table("certificate_tokens", Token)

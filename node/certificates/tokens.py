@@ -13,7 +13,8 @@ from typing import Any
 import msgspec
 
 from lxdnode.drivers.errors import with_remedy
-from lxdnode.node.auth.grants import ADMIN
+from lxdnode.node.auth import logins
+from lxdnode.node.auth.grants import ADMIN, Entitlement, Grants
 from lxdnode.node.auth.identity import Identity
 from lxdnode.node.auth.trust import is_revoked
 from lxdnode.node.certificates.records import JOIN_TOKENS, TOKEN_TABLES, TOKENS, Token
@@ -41,7 +42,7 @@ def secret_of(text: str) -> str | None:
 
 
 def list_valid(view: View) -> dict[str, "TokenOperation"]:
-    """Return the tokens that can still be used, by ID: those that have not expired and whose issuer has full access."""
+    """Return the tokens that can still be used, by ID: those that have not expired and could be issued again."""
     return {
         id: TokenOperation(id, token, is_join=table is JOIN_TOKENS)
         for table in TOKEN_TABLES
@@ -55,7 +56,8 @@ def _is_expired(token: Token) -> bool:
 
 
 def _is_orphaned(view: View, token: Token) -> bool:
-    return is_revoked(view, Identity.parse(token.issuer, token.issuer_login), ADMIN)
+    needed = ADMIN if token.groups is None else Grants(frozenset({Entitlement.CREATE_IDENTITIES}))
+    return is_revoked(view, Identity.parse(token.issuer, token.issuer_login), needed)
 
 
 def issue(tx: Tx, id: str, token: Token, table: Table[Token] = TOKENS) -> None:
@@ -87,6 +89,12 @@ def revoke_issued_by(tx: Tx, issuer: str) -> None:
         for id, token in list(tx.all(table)):
             if token.issuer == issuer:
                 tx.delete(table, id)
+
+
+def revoke_with_logins(tx: Tx, issuer: str) -> None:
+    """Delete the tokens and the browser logins of a client that is no longer trusted."""
+    revoke_issued_by(tx, issuer)
+    logins.revoke_all(tx, issuer)
 
 
 def revoke(tx: Tx, id: str) -> None:

@@ -21,7 +21,7 @@ from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.operations.visibility import redact_event
 from lxdnode.node.projects.records import project_of_url
-from lxdnode.node.store.tables import DEFAULT_PROJECT
+from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.raft.fsm.transaction import Event
 from lxdnode.raft.fsm.watch import Change
 from lxdnode.raft.node import RaftNode
@@ -52,7 +52,9 @@ class Listener:
         local: bool,
         project: str | None = None,
         caller: Caller | None = None,
+        view: Callable[[], View | None] = lambda: None,
     ) -> None:
+        self._view = view
         self.types = types
         self._restricted = None if caller is None or caller.is_admin else caller
         self.project = project
@@ -91,7 +93,7 @@ class Listener:
         if self.project is not None and message.get("project", self.project) != self.project:
             return None
         if self._restricted is not None:
-            return redact_event(message, author, self._restricted)
+            return redact_event(message, author, self._restricted, self._view())
         return message | {"author": author} if self.local and author else message
 
     def render(self, message: dict[str, Any], author: str) -> str:
@@ -137,16 +139,21 @@ class Events:
 
     @contextmanager
     def listen(
-        self, types: frozenset[str], local: bool = False, project: str | None = None, caller: Caller | None = None
+        self,
+        types: frozenset[str],
+        local: bool = False,
+        project: str | None = None,
+        caller: Caller | None = None,
+        view: Callable[[], View | None] = lambda: None,
     ) -> Iterator[Listener]:
         """Subscribe to the given event types for the duration of the block.
 
         `local` is used by other members. It omits relayed events, and the lifecycle events of transactions, which every
         member emits itself. `project` selects one project, and None all of them. A restricted `caller` gets only what
-        it may see.
+        it may see, for which `view` returns the current database.
         """
         self._loop = trio.lowlevel.current_trio_token()
-        listener = Listener(self._ledger, types, local, project, caller)
+        listener = Listener(self._ledger, types, local, project, caller, view)
         self._listeners.add(listener)
         self._notify_changed()
         try:

@@ -1,10 +1,12 @@
-"""What a client that is restricted to projects sees of operations and events."""
+"""What a restricted client sees of operations and events."""
 
 import re
 from collections.abc import Mapping
 from typing import Any
 
+from lxdnode.node.auth.grants import Entitlement, instance_in
 from lxdnode.node.auth.identity import Caller
+from lxdnode.node.store.tables import View
 
 _PROJECT_OBJECT = re.compile(
     r"/1\.0/(?:instances|containers|images|placement-groups|profiles|projects|storage-pools/[^/]+/volumes|trash)/"
@@ -16,39 +18,61 @@ _SECRET_PARAMETER = re.compile(r"secret=[\w%-]+")
 """Matches a secret of another server in a URL, which the error of a failed download or migration may quote."""
 
 
-def redact_operation(operation: dict[str, Any], author: str, caller: Caller) -> dict[str, Any]:
+def shows_operation(operation: dict[str, Any], project: str, author: str, caller: Caller, view: View | None) -> bool:
+    """Return whether `caller` may see a rendered operation. `view` is as for `Grants.shows`."""
+    grants = caller.grants
+    if grants.allows(Entitlement.VIEW_OPERATIONS, project):
+        return True
+    if caller.owns(author) and grants.groups:  # It may have deleted the only instance that the caller had access to.
+        return True
+    urls = (operation["resources"] or {}).get("instances", ())
+    return len(urls) == 1 and grants.shows(urls[0], view)
+
+
+def redact_operation(operation: dict[str, Any], project: str, author: str, caller: Caller) -> dict[str, Any]:
     """Return a rendered operation as `caller` may see it: only its `author` and administrators get its secrets.
 
-    The metadata of a websocket or token operation consists of secrets. A task has at most the one named `secret`.
+    The metadata of a websocket or token operation consists of secrets. A task has at most the one named `secret`,
+    and the `output` of a command.
     """
     if caller.owns(author):
         return operation
     metadata = operation["metadata"] if operation["class"] == "task" else None
     resources = operation["resources"]
+    hidden = ("secret",) if caller.grants.allows(Entitlement.EXEC, project) else ("secret", "output")
     return operation | {
         **{
             key: _SECRET_PARAMETER.sub("secret=(hidden)", operation[key])
             for key in operation.keys() & {"err", "remedy"}
         },
-        "metadata": metadata and {key: value for key, value in metadata.items() if key != "secret"},
+        "metadata": metadata and {key: value for key, value in metadata.items() if key not in hidden},
         "resources": resources and {kind: caller.visible_urls(urls) for kind, urls in resources.items()},
     }
 
 
-def redact_event(message: dict[str, Any], author: str, caller: Caller) -> dict[str, Any] | None:
+def _shows_events_of(source: str, project: str, caller: Caller, view: View | None) -> bool:
+    if caller.grants.allows(Entitlement.VIEW_EVENTS, project):
+        return bool(_PROJECT_OBJECT.match(source))
+    return bool(instance_in(source)) and caller.grants.shows(source, view)
+
+
+def redact_event(message: dict[str, Any], author: str, caller: Caller, view: View | None) -> dict[str, Any] | None:
     """Return an event as a restricted `caller` may see it, or None if it is hidden.
 
     Args:
         author: The creator of the operation, for an operation event.
+        view: As for `Grants.shows`.
     """
     if message["type"] == "gap":
         return message
     if message["type"] == "logging" or not caller.may_view(message["project"]):
         return None
     metadata: dict[str, Any] = message["metadata"]
+    project = message["project"]
     if message["type"] == "operation":
-        return message | {"metadata": redact_operation(metadata, author, caller)}
-    if not _PROJECT_OBJECT.match(metadata["source"]):
+        is_shown = shows_operation(metadata, project, author, caller, view)
+        return message | {"metadata": redact_operation(metadata, project, author, caller)} if is_shown else None
+    if not _shows_events_of(metadata["source"], project, caller, view):
         return None
     requestor: Mapping[str, str] = metadata.get("requestor", {})
     if caller.certificate and requestor.get("username") == caller.certificate:

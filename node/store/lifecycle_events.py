@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 import trio
 
+from lxdnode.node.auth.records import GROUPS, IDENTITIES, PROVIDER_GROUPS, Group, IdentityRecord, ProviderGroup
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, Certificate
 from lxdnode.node.cluster_resources.records import ClusterResource
 from lxdnode.node.images.records import ALIASES, IMAGES, REGISTRIES, Alias, Image, Registry
@@ -76,6 +77,11 @@ def requestor_of(author: str) -> dict[str, str]:
         return {}
     known_author, client, task = attribution
     return client if author == known_author or task() is trio.lowlevel.current_task() else {}
+
+
+def person_of(requestor: dict[str, str]) -> str:
+    """Return the name by which people know the `requestor` of an event, or "" if it has none."""
+    return requestor.get("name" if requestor.get("protocol") == "tls" else "username", "")
 
 
 def location_of(view: View, member: int) -> str:
@@ -218,6 +224,19 @@ def _certificate(_view: View, _group: str, fingerprint: str, record: Certificate
     return _Visible(url("certificates", fingerprint), content=record)
 
 
+def _identity(_view: View, method: str, id: str, record: IdentityRecord) -> _Visible:
+    content = (record.name, record.email, record.groups, record.provider_groups, record.blocked)
+    return _Visible(url("auth", "identities", method, id), content=content)
+
+
+def _auth_group(_view: View, _group: str, _id: str, record: Group) -> _Visible:
+    return _Visible(url("auth", "groups", record.name), record.name, (record.description, record.permissions))
+
+
+def _provider_group(_view: View, _group: str, name: str, record: ProviderGroup) -> _Visible:
+    return _Visible(url("auth", "identity-provider-groups", name), content=record)
+
+
 def _channel(_view: View, _group: str, _id: str, record: Channel) -> _Visible:
     return _Visible(url("notification-channels", record.name), content=record)
 
@@ -263,6 +282,9 @@ OBJECT_TYPES = (
     ObjectType("storage-volume-snapshot", VOLUME_SNAPSHOTS, _volume_snapshot),
     ObjectType("storage-volume-backup", VOLUME_BACKUPS, _volume_backup, ("created", "", "renamed", "deleted")),
     ObjectType("certificate", CERTIFICATES, _certificate, _NO_RENAME),
+    ObjectType("identity", IDENTITIES, _identity, _NO_RENAME),
+    ObjectType("auth-group", GROUPS, _auth_group),
+    ObjectType("identity-provider-group", PROVIDER_GROUPS, _provider_group, _NO_RENAME),
     ObjectType("notification-channel", CHANNELS, _channel, _NO_RENAME),
     ObjectType("cluster-member", MEMBERS, _member, ("added", "updated", "renamed", "removed")),
 )
@@ -298,6 +320,7 @@ EXPLICIT_ACTIONS = {
     "login-redeemed": "A browser used a login link.",
     "login-deleted": "A login was revoked, or its browser logged out.",
     "config-updated": "The server configuration changed.",
+    "acme-certificate-updated": "The certificate for `acme.domain` was obtained or renewed.",
     "cluster-enabled": "A standalone server became the first member of a cluster.",
     "cluster-token-created": "A join token was issued.",
     "cluster-group-created": "A cluster group was created.",

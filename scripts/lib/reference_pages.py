@@ -40,7 +40,7 @@ def _code(names: Iterable[str]) -> str:
 
 
 def _path(path: str) -> str:
-    return re.sub(r"<(?:path:)?(\w+)>", r"{\1}", path)
+    return re.sub(r"<(?:path:|text:)?(\w+)>", r"{\1}", path)
 
 
 def configuration() -> Iterator[str]:

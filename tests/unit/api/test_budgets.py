@@ -20,7 +20,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.drivers import cpu_work, sandbox
 from lxdnode.drivers.storage import archive
 from lxdnode.node import budgets
-from lxdnode.node.auth.grants import operator_of
+from lxdnode.node.auth.entitlements import operator_of
 from lxdnode.node.auth.identity import Caller, Identity, Peer
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.errors import OverBudget

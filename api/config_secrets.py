@@ -1,0 +1,29 @@
+"""Hide the configuration values that commonly hold passwords from clients that may only view an object."""
+
+from typing import TypeVar
+
+import msgspec
+
+from lxdnode.api.types.instances import Instance, Snapshot
+from lxdnode.node.auth.grants import Entitlement, Grants
+
+_PREFIXES = ("environment.", "cloud-init.", "user.user-data", "user.vendor-data", "user.network-config")
+_HIDDEN = "(hidden)"
+T = TypeVar("T", Instance, Snapshot)
+
+
+def may_read(grants: Grants, project: str, id: str = "") -> bool:
+    """Return whether grants reveal an instance's secrets. Clients that edit or copy it send its configuration back."""
+    return grants.allows(Entitlement.EDIT, project, id) or grants.allows(Entitlement.FILES, project, id)
+
+
+def hide(config: dict[str, str]) -> dict[str, str]:
+    """Return the configuration of an instance or profile without its secret values."""
+    return {key: _HIDDEN if key.startswith(_PREFIXES) else value for key, value in config.items()}
+
+
+def hide_in(rendered: T) -> T:
+    """Return an instance or snapshot without its secret values."""
+    return msgspec.structs.replace(
+        rendered, config=hide(rendered.config), expanded_config=hide(rendered.expanded_config)
+    )

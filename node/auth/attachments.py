@@ -1,0 +1,59 @@
+"""Keep a client from reaching volumes and profiles by attaching them to an instance that it controls.
+
+This compares records instead of requests, so it covers copies, imports and restores too.
+"""
+
+from lxdnode.drivers.cpu_work import origin
+from lxdnode.node.auth import trust
+from lxdnode.node.auth.grants import NO_ACCESS, Entitlement
+from lxdnode.node.auth.identity import Identity
+from lxdnode.node.errors import Forbidden
+from lxdnode.node.instances.records import CONTAINERS, Instance
+from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.projects.records import VOLUMES_FEATURE, effective_project
+from lxdnode.node.store.tables import Tx
+
+
+def check_transaction(tx: Tx) -> None:
+    """Raise Forbidden if a transaction attaches something that the restricted client behind it may not use."""
+    if tx.is_mandatory or origin.get().account is None:
+        return
+    for table, _group, id in tx.written_keys:
+        if table == PROFILES.name and (profile := tx.get(PROFILES, id)):
+            _check_volumes(tx, tx.peek.get(PROFILES, id), profile)
+        elif table == CONTAINERS.name and (instance := tx.get(CONTAINERS, id)):
+            old = tx.peek.get(CONTAINERS, id)
+            _check_volumes(tx, old, instance)
+            if old and set(instance.profiles) - set(old.profiles):
+                _check_profiles(tx, instance.project)
+
+
+def _check_volumes(tx: Tx, old: Instance | Profile | None, new: Instance | Profile) -> None:
+    if added := _volumes(new) - (_volumes(old) if old and old.project == new.project else set()):
+        owner = effective_project(tx.peek, new.project, VOLUMES_FEATURE)
+        if not any(_allows(tx, Entitlement.EDIT_VOLUMES, project) for project in (new.project, owner)):
+            raise Forbidden(
+                f'not authorized: attaching volume "{min(added)[1]}" needs can_edit_storage_volumes on project '
+                f'"{new.project}": ask an administrator'
+            )
+
+
+def _check_profiles(tx: Tx, project: str) -> None:
+    """Refuse further profiles to the editor of a single instance. They may have the volumes and secrets of others."""
+    if not any(_allows(tx, one, project) for one in (Entitlement.CREATE, Entitlement.EDIT, Entitlement.EDIT_PROFILES)):
+        raise Forbidden(
+            f'not authorized: adding a profile needs can_edit_instances on project "{project}": ask an administrator'
+        )
+
+
+def _volumes(record: Instance | Profile) -> set[tuple[str, str, str]]:
+    """Return the pool, source and `readonly` of each disk that is a custom volume."""
+    return {
+        (device["pool"], device["source"], device.get("readonly", ""))
+        for device in record.devices.values()
+        if device.get("pool") and device.get("source")
+    }
+
+
+def _allows(tx: Tx, entitlement: Entitlement, project: str) -> bool:
+    return (trust.grants(tx.peek, Identity.parse(origin.get().author)) or NO_ACCESS).allows(entitlement, project)

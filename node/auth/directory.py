@@ -1,0 +1,121 @@
+"""All identities in one form: OIDC users, client certificates, and the trust tokens of pending certificates.
+
+A certificate that has only the access of its groups is a trust store entry that is restricted to no project.
+"""
+
+import time
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import msgspec
+
+from lxdnode.node.auth.identities import display_name
+from lxdnode.node.auth.identity import Identity, IdentityKind
+from lxdnode.node.auth.records import IDENTITIES, OIDC, TLS, IdentityRecord
+from lxdnode.node.certificates.records import CERTIFICATES, TOKENS, Certificate, Token
+from lxdnode.node.errors import Invalid, not_found
+from lxdnode.node.store.schema_version import Feature, require_schema_version
+from lxdnode.node.store.tables import Tx, View
+
+METHODS = (OIDC, TLS)
+FINE_GRAINED = "Client certificate"
+
+
+class Entry(NamedTuple):
+    """An identity. One with the method `tls` has a `certificate` or, while it is pending, a `token`."""
+
+    method: str
+    id: str
+    name: str
+    record: IdentityRecord
+    certificate: Certificate | None = None
+    token: Token | None = None
+
+    @property
+    def type(self) -> str:
+        """LXD's name for the type of the identity."""
+        if self.certificate is None:
+            return f"{FINE_GRAINED} (pending)" if self.token else "OIDC client"
+        if not self.certificate.restricted:
+            return f"{FINE_GRAINED} (unrestricted)"
+        return f"{FINE_GRAINED} (restricted)" if self.certificate.projects else FINE_GRAINED
+
+    @property
+    def identity(self) -> Identity:
+        """The identity as which the client is authenticated."""
+        return Identity(IdentityKind.OIDC if self.method == OIDC else IdentityKind.CERTIFICATE, self.id)
+
+    @property
+    def author(self) -> str:
+        """The client's `Caller.author`."""
+        return f"{self.identity.kind}:{self.id}"
+
+
+def check_method(method: str) -> None:
+    """Raise Invalid for an unknown authentication method."""
+    if method not in METHODS:
+        raise Invalid(f'Invalid authentication method "{method}": use "{OIDC}" or "{TLS}"')
+
+
+def get(view: View, method: str, id: str) -> Entry | None:
+    """Return the identity with this ID, or None."""
+    record = view.get(IDENTITIES, id, method)
+    if method == OIDC:
+        return Entry(OIDC, id, record.name or display_name(record), record) if record else None
+    if certificate := view.get(CERTIFICATES, id):
+        return Entry(TLS, id, certificate.name, record or IdentityRecord(), certificate)
+    token = view.get(TOKENS, id)
+    if token is None or token.groups is None or 0 < token.expires_at <= time.time():
+        return None
+    return Entry(TLS, id, token.name, IdentityRecord(groups=token.groups), token=token)
+
+
+def entry_of(view: View, identity: Identity | None) -> Entry | None:
+    """Return the entry of an authenticated client, or None for one that has none, such as a user of the Unix socket."""
+    if identity is None or identity.kind not in (IdentityKind.OIDC, IdentityKind.CERTIFICATE):
+        return None
+    return get(view, OIDC if identity.kind is IdentityKind.OIDC else TLS, identity.name)
+
+
+def list_all(view: View, method: str = "") -> Iterator[Entry]:
+    """Yield all identities, or those of one authentication method."""
+    for own, table, group in ((OIDC, IDENTITIES.name, OIDC), (TLS, CERTIFICATES.name, ""), (TLS, TOKENS.name, "")):
+        if method in ("", own):
+            yield from filter(None, (get(view, own, id) for id in sorted(view.raw_records(table, group))))
+
+
+def find(view: View, method: str, name: str) -> Entry:
+    """Return the identity that has `name` as its ID, name or email address.
+
+    Raises:
+        NotFound: There is none.
+        Invalid: The method is unknown, or several match. A user may have chosen another's name to get their access.
+    """
+    check_method(method)
+    if entry := get(view, method, name):
+        return entry
+    matches = [one for one in list_all(view, method) if name and name in (one.name, one.record.email)]
+    if not matches:
+        raise not_found("Identity", name)
+    if len(matches) > 1:
+        raise Invalid(f'Several identities are called "{name}". Use an ID: {", ".join(one.id for one in matches[:10])}')
+    return matches[0]
+
+
+def update(tx: Tx, entry: Entry, groups: list[str], *, blocked: bool) -> None:
+    """Set the IDs of an identity's groups, and whether it is blocked. Raises Invalid if that would have no effect."""
+    record = msgspec.structs.replace(entry.record, groups=groups, blocked=blocked)
+    if record == entry.record:
+        return
+    require_schema_version(tx, Feature.IDENTITIES)
+    if entry.certificate and not entry.certificate.restricted and set(groups) - set(entry.record.groups):
+        raise Invalid(
+            f'Certificate "{entry.name}" has full access, so groups would have no effect. First set '
+            f'"restricted: true" with "lxc config trust edit {entry.id[:12]}"'
+        )
+    if entry.token is None:
+        tx.put(IDENTITIES, entry.id, record, entry.method)
+    elif blocked:
+        raise Invalid(f'Identity "{entry.name}" is pending and cannot be blocked. Delete it to revoke its token')
+    else:
+        tx.put(TOKENS, entry.id, msgspec.structs.replace(entry.token, groups=groups))
