@@ -66,6 +66,7 @@ PARTS = {
     "maintenance": Part("a rolling upgrade under database load", _LONG, r"test_rolling_maintenance\.py"),
     "offsite": Part("backups to S3, and with Debian 13's restic", _LONG, "integration/offsite/"),
     "applications": Part("application containers, and Incus 7's client", _LONG, "integration/applications/"),
+    "identity": Part("single sign-on, roles and ACME", _LONG, "integration/identity/"),
     "vms": Part("virtual machines, under emulation where KVM does not work", _LONG, "integration/vms/"),
     "vm-kernel": Part("a virtual machine with KVM, kernel vsock and AppArmor", "lab", "vms/test_stock_kernel", _LAB),
     "debian-13": Part(
