@@ -56,4 +56,4 @@ def _volumes(record: Instance | Profile) -> set[tuple[str, str, str]]:
 
 
 def _allows(tx: Tx, entitlement: Entitlement, project: str) -> bool:
-    return (trust.grants(tx.peek, Identity.parse(origin.get().author)) or NO_ACCESS).allows(entitlement, project)
+    return (trust.grants(tx.peek, Identity.parse(origin.get().client)) or NO_ACCESS).allows(entitlement, project)
