@@ -28,6 +28,9 @@ nav:
       - overlays.md
       - external-addresses.md
       - authentication.md
+      - single-sign-on.md
+      - acme.md
+      - access.md
       - projects.md
       - migrating-from-lxd.md
       - maas.md
@@ -60,6 +63,7 @@ nav:
       - reference/commands.md
       - reference/rest-api.md
       - reference/extensions.md
+      - reference/entitlements.md
       - reference/metrics.md
       - reference/events.md
       - request-limits.md

@@ -15,6 +15,7 @@ _MODULES = {
     "activateifneeded": "activation",
     "address": "addresses",
     "adopt": "orphans",
+    "auth": "auth",
     "backup": "backups",
     "certificate": "certificates",
     "cluster": "cluster",

@@ -61,25 +61,31 @@ class Client:
         """Send a request that starts a background operation, and return the operation's URL."""
         return str(self._envelope(method, path, body)["operation"])
 
-    def _envelope(self, method: str, path: str, body: object) -> Any:
+    def update(self, path: str, change: Callable[[Any], object]) -> None:
+        """Replace an object with what `change` makes of it. This fails if someone else changes it in between."""
+        current = self._envelope("GET", path, None)
+        self._envelope("PUT", path, change(current["metadata"]), current["etag"])
+
+    def _envelope(self, method: str, path: str, body: object, if_match: str = "") -> Any:
+        """Return the decoded response, with its ETag under `etag`."""
         data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
-        status, response = self._exchange(method, path, data)
+        status, response, etag = self._exchange(method, path, data, if_match)
         try:
             envelope = json.loads(response or b"{}")
         except json.JSONDecodeError as error:
             raise ApiError(f"{method} {path}: the response is not valid JSON: {error}") from error
         if status >= 400:
             raise ApiError(_error_text(envelope) or f"HTTP status {status}", status)
-        return envelope
+        return envelope | {"etag": etag}
 
     def fetch(self, path: str) -> bytes:
         """Send a GET request and return the raw response body."""
-        status, response = self._exchange("GET", path, None)
+        status, response, _etag = self._exchange("GET", path, None)
         if status >= 400:
             raise ApiError(_error_text(json.loads(response)) or f"HTTP status {status}", status)
         return response
 
-    def _exchange(self, method: str, path: str, body: bytes | None) -> tuple[int, bytes]:
+    def _exchange(self, method: str, path: str, body: bytes | None, if_match: str = "") -> tuple[int, bytes, str]:
         import httpcore  # Imported here, so that commands that send no request do not wait for it.
 
         kind = "application/json" if body is None or body[:1] in (b"{", b"[") else "application/octet-stream"
@@ -88,13 +94,14 @@ class Client:
                 response = pool.request(
                     method,
                     httpcore.URL(scheme="http", host="lxd-node", target=path),
-                    headers={"Content-Type": kind},
+                    headers={"Content-Type": kind} | ({"If-Match": if_match} if if_match else {}),
                     content=body,
                     extensions={"timeout": dict.fromkeys(("connect", "read", "write"), self._timeout)},
                 )
         except (httpcore.NetworkError, httpcore.TimeoutException, httpcore.ProtocolError) as error:
             raise ApiError(f"{self.socket}: {error}. {_advice(error)}") from error
-        return response.status, response.content
+        etag = next((value.decode() for name, value in response.headers if name.lower() == b"etag"), "")
+        return response.status, response.content, etag
 
     def exists(self, path: str) -> bool:
         """Return whether an API resource exists, that is, whether a GET succeeds rather than returning 404."""

@@ -48,6 +48,8 @@ def _show_table(rows: Sequence[dict[str, Any]], columns: Sequence[str]) -> None:
 def _text(value: object) -> str:
     if isinstance(value, bool):
         return "YES" if value else "NO"
+    if isinstance(value, list):
+        return " ".join(map(_text, value))
     return "" if value is None else escape_unprintable(str(value))
 
 

@@ -11,6 +11,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import error_message, is_internal_error
 from lxdnode.node.health import (
+    access_checks,
     acme_checks,
     address_checks,
     backup_checks,
@@ -59,6 +60,7 @@ CHECKS: dict[str, Check] = {
     "certificates": _in_thread(cluster_checks.check_certificates),
     "acme": _in_thread(acme_checks.check_acme),
     "single-sign-on": oidc_checks.check_single_sign_on,
+    "access": _in_thread(access_checks.check_access),
     "failover": failover_checks.check_failover,
     "instances": instance_checks.check_instances,
     "backups": backup_checks.check_backups,

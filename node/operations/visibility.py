@@ -46,6 +46,7 @@ def redact_operation(operation: dict[str, Any], project: str, author: str, calle
             for key in operation.keys() & {"err", "remedy"}
         },
         "metadata": metadata and {key: value for key, value in metadata.items() if key not in hidden},
+        "may_cancel": False,
         "resources": resources and {kind: caller.visible_urls(urls) for kind, urls in resources.items()},
     }
 

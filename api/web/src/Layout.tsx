@@ -2,14 +2,14 @@
 
 import { Component, type ReactNode, useEffect, useState } from "react";
 import { Link, NavLink, Navigate, Route, Routes, useLocation, useNavigate } from "react-router-dom";
-import { call, query, session } from "./api/client";
-import { messageOf, useApi, useEventStream, useLive, useOperations } from "./api/live";
-import type { Identity, Named, Server } from "./api/types";
+import { call, query } from "./api/client";
+import { session } from "./api/session";
+import { messageOf, refresh, useApi, useEventStream, useLive, useOperations } from "./api/live";
+import type { CurrentIdentity, Named, Server } from "./api/types";
 import * as urls from "./api/urls";
 import { Action, Toasts } from "./components/actions";
 import { Empty, Load, Notice, Page, Select } from "./components/basics";
 import { ScopeContext, useParameter, useScope } from "./context";
-import * as format from "./format";
 import { Cluster, MemberSettings } from "./pages/Cluster";
 import { History } from "./pages/History";
 import { ImageDetail, Images } from "./pages/Images";
@@ -17,9 +17,10 @@ import { Instance } from "./pages/Instance";
 import { Instances, Launch } from "./pages/Instances";
 import { Operations, isRunning } from "./pages/Operations";
 import { Trash } from "./pages/Trash";
-import { CertificateDetail, Certificates } from "./pages/access";
+import { AccessPage, accessTabs } from "./pages/access";
 import { BackupTargetDetail, BackupTargets } from "./pages/backupTargets";
 import { Backups } from "./pages/backups";
+import { CertificateDetail, Certificates } from "./pages/certificates";
 import {
   PlacementGroupDetail,
   PlacementGroups,
@@ -29,10 +30,14 @@ import {
   Projects,
   Settings,
 } from "./pages/configuration";
+import { GroupDetail } from "./pages/groups";
+import { IdentityDetail } from "./pages/identities";
 import { FORWARD, ListenerDetail, LOAD_BALANCER } from "./pages/listeners";
 import { AclDetail, Acls, Addresses, NetworkDetail, Networks } from "./pages/networks";
 import { NotificationChannelDetail, NotificationChannels } from "./pages/notifications";
+import { nameOf } from "./pages/roles";
 import { PoolDetail, Pools, VolumeDetail, Volumes } from "./pages/storage";
+import { type Rights, rightsOf } from "./rights";
 
 const ROUTES: Record<string, ReactNode> = {
   cluster: <Cluster />,
@@ -59,6 +64,9 @@ const ROUTES: Record<string, ReactNode> = {
   "volumes/:pool/:member/:name/*": <VolumeDetail />,
   projects: <Projects />,
   "projects/:name/*": <ProjectDetail />,
+  "access/*": <AccessPage />,
+  "identities/:method/:id": <IdentityDetail />,
+  "groups/:name": <GroupDetail />,
   certificates: <Certificates />,
   "certificates/:name/*": <CertificateDetail />,
   trash: <Trash />,
@@ -94,17 +102,44 @@ const OF_SERVER = [
   "Pools",
   "Backup targets",
   "Projects",
+  "Access",
   "Certificates",
   "Notifications",
   "History",
   "Settings",
 ];
-const FOR_ADMINS = ["Cluster", "Backup targets", "Certificates", "Notifications", "History", "Settings"];
+const forAdmins = ({ isAdmin }: Rights) => isAdmin;
+const seesProject = ({ onProject }: Rights) => onProject("can_view");
+const seesData = ({ may }: Rights) => may("view", "instances") || may("view", "storage_volumes");
+/** Who may open the pages, by the first segment of their paths. */
+const AUDIENCE: Record<string, (rights: Rights) => boolean> = {
+  cluster: ({ onServer }) => onServer("can_view_resources") || onServer("can_view_warnings"),
+  instances: seesProject,
+  launch: ({ may }) => may("create", "instances"),
+  images: ({ may }) => may("view", "images"),
+  profiles: ({ may }) => may("view", "profiles"),
+  volumes: ({ may }) => may("view", "storage_volumes"),
+  networks: ({ may }) => may("view", "networks"),
+  acls: ({ may }) => may("view", "network_acls"),
+  addresses: ({ may }) => may("view", "networks"),
+  "placement-groups": ({ may }) => may("view", "placement_groups"),
+  trash: seesData,
+  backups: seesData,
+  operations: seesProject,
+  pools: seesData,
+  projects: (rights) => seesProject(rights) || rights.onServer("can_create_projects"),
+  access: (rights) => accessTabs(rights).length > 0,
+  identities: ({ onServer }) => onServer("can_view_identities"),
+  groups: ({ onServer }) => onServer("can_view_groups"),
+  "*": () => true,
+};
+const mayOpen = (rights: Rights, path: string) => (AUDIENCE[path.split("/")[0]] ?? forAdmins)(rights);
+/** The first of these that the user may open is the start page. */
+const HOMES = ["cluster", "instances", "access", "projects"];
 const sectionOf = (title: string) => title.toLowerCase().replace(" ", "-");
-const isForAdmins = (path: string) => FOR_ADMINS.some((title) => path.startsWith(sectionOf(title)));
 const FORBIDDEN = (
   <Page title="Not allowed">
-    <Empty title="This page is for administrators">Your login is restricted to some projects.</Empty>
+    <Empty title="Your roles do not include this page">Choose another project, or ask an administrator.</Empty>
   </Page>
 );
 const THEME = "lxd-node.theme";
@@ -115,49 +150,71 @@ export function applyTheme(theme = localStorage.getItem(THEME) ?? ""): void {
 }
 
 export function Layout({ server }: { server: Server }) {
-  useEventStream();
-  const identity = useApi<Identity>(urls.server.identity);
+  const identity = useApi<CurrentIdentity>(urls.identities.current);
   const projects = useApi<Named[]>(urls.projects.expanded);
-  const [chosen] = useParameter("project");
-  const { pathname, search } = useLocation();
-  useEffect(() => void scrollTo(0, 0), [pathname]);
-  const names = projects.data?.map((project) => project.name) ?? [];
-  const project = chosen || (names.includes("default") ? "default" : (names[0] ?? "default"));
-  const isClustered = server.environment?.server_clustered ?? false;
   return (
     <Load from={projects.data ? identity : { ...projects, data: undefined }}>
-      {({ admin, author }) => (
-        <ScopeContext value={{ isAdmin: admin, isClustered, project }}>
-          <a className="skip" href="#main">
-            Skip to content
-          </a>
-          <div className="layout">
-            <Sidebar projects={names} author={author} member={server.environment?.server_name ?? ""} />
-            {/* The address changes before the page does. Browser tests wait for data-path. */}
-            <main id="main" tabIndex={-1} data-path={pathname}>
-              <Connection />
-              <Boundary key={project} resetOn={pathname}>
-                <Routes>
-                  <Route
-                    index
-                    element={<Navigate to={{ pathname: admin ? "/cluster" : "/instances", search }} replace />}
-                  />
-                  {Object.entries(ROUTES).map(([path, element]) => (
-                    <Route key={path} path={path} element={admin || !isForAdmins(path) ? element : FORBIDDEN} />
-                  ))}
-                </Routes>
-              </Boundary>
-            </main>
-          </div>
-          <Toasts />
-        </ScopeContext>
-      )}
+      {(user) => <Frame server={server} user={user} projects={projects.data!} />}
     </Load>
   );
 }
 
+function Frame({ server, user, projects }: { server: Server; user: CurrentIdentity; projects: Named[] }) {
+  useEventStream(user.access);
+  const [chosen] = useParameter("project");
+  const { pathname, search } = useLocation();
+  useEffect(() => void scrollTo(0, 0), [pathname]);
+  const names = projects.map((project) => project.name);
+  const project = chosen || (names.includes("default") ? "default" : (names[0] ?? "default"));
+  const isClustered = server.environment?.server_clustered ?? false;
+  const rights = rightsOf(user.access, projects, project);
+  const home = HOMES.find((path) => mayOpen(rights, path));
+  const refusal = home || names.length ? FORBIDDEN : <NoAccess user={user} />;
+  return (
+    <ScopeContext value={{ ...rights, isClustered, project }}>
+      <a className="skip" href="#main">
+        Skip to content
+      </a>
+      <div className="layout">
+        <Sidebar projects={names} author={nameOf(user)} member={server.environment?.server_name ?? ""} />
+        {/* The address changes before the page does. Browser tests wait for data-path. */}
+        <main id="main" tabIndex={-1} data-path={pathname}>
+          <Connection />
+          <Boundary key={project} resetOn={pathname}>
+            <Routes>
+              <Route index element={home ? <Navigate to={{ pathname: `/${home}`, search }} replace /> : refusal} />
+              {Object.entries(ROUTES).map(([path, element]) => (
+                <Route key={path} path={path} element={mayOpen(rights, path) ? element : refusal} />
+              ))}
+            </Routes>
+          </Boundary>
+        </main>
+      </div>
+      <Toasts />
+    </ScopeContext>
+  );
+}
+
+function NoAccess({ user }: { user: CurrentIdentity }) {
+  return (
+    <Page title="No access">
+      <Empty title={`You are logged in as ${nameOf(user)}, but have no role`}>
+        <div className="stack">
+          <p>
+            Ask an administrator to grant one to <code>{`${user.authentication_method}/${user.id.slice(0, 12)}`}</code>.
+          </p>
+          <div>
+            <button onClick={() => refresh("/")}>Check again</button>
+          </div>
+        </div>
+      </Empty>
+    </Page>
+  );
+}
+
 function Sidebar({ projects, author, member }: { projects: string[]; author: string; member: string }) {
-  const { link, project, isAdmin, isClustered } = useScope();
+  const scope = useScope();
+  const { link, project, isClustered } = scope;
   const { pathname } = useLocation();
   const navigate = useNavigate();
   const running = useOperations(project).filter((one) => isRunning(one) && one.class === "task").length;
@@ -166,7 +223,7 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
   const section = pathname.split("/")[1];
   const links = (titles: string[]) =>
     titles
-      .filter((title) => isAdmin || !FOR_ADMINS.includes(title))
+      .filter((title) => mayOpen(scope, sectionOf(title)))
       .filter((title) => isClustered || title !== "Placement groups")
       .map((title) => (
         <NavLink key={title} to={link(`/${sectionOf(title)}`)}>
@@ -191,12 +248,20 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
         </button>
       </div>
       <div className="menu">
-        <Select
-          label="Project"
-          options={projects}
-          value={project}
-          onChange={(event) => navigate(query(`/${section}`, { project: event.target.value }))}
-        />
+        {projects.length > 0 && (
+          <Select
+            label="Project"
+            options={[...new Set([...projects, project])]}
+            value={project}
+            onChange={(event) =>
+              navigate(
+                query(section in ROUTES || `${section}/*` in ROUTES ? `/${section}` : "/", {
+                  project: event.target.value,
+                }),
+              )
+            }
+          />
+        )}
         <nav aria-label="Project">{links(OF_PROJECT)}</nav>
         <nav aria-label="Server">{links(OF_SERVER)}</nav>
         <div className="stack account">
@@ -211,7 +276,7 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
             ]}
           />
           <small className="muted">
-            {format.shorten(author)} on {member}
+            {author} on {member}
           </small>
           {session.get() && <Action label="Log out" run={logOut} />}
         </div>

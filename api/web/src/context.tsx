@@ -6,14 +6,18 @@ import { query } from "./api/client";
 import { useApi } from "./api/live";
 import type { Member, Named, Server } from "./api/types";
 import * as urls from "./api/urls";
+import { type Rights, rightsOf } from "./rights";
 
-export interface Scope {
-  isAdmin: boolean;
+export interface Scope extends Rights {
   isClustered: boolean;
   project: string;
 }
 
-export const ScopeContext = createContext<Scope>({ isAdmin: false, isClustered: false, project: "default" });
+export const ScopeContext = createContext<Scope>({
+  ...rightsOf({ admin: false, server: [], projects: {}, instances: {} }, [], "default"),
+  isClustered: false,
+  project: "default",
+});
 
 /** Return the scope, and functions that add the project to a URL of the API and to a link. */
 export function useScope() {
@@ -45,19 +49,11 @@ export function useParameter(name: string): [string, (value: string) => void] {
 
 /** Return the names of the members that can take containers, or none if the user cannot choose. */
 export function useTargets(): string[] {
-  const { isClustered } = useScope();
-  const members = useApi<Member[]>(isClustered ? urls.members.expanded : null).data ?? [];
+  const { isClustered, mayTarget } = useScope();
+  const members = useApi<Member[]>(isClustered && mayTarget ? urls.members.expanded : null).data ?? [];
   return members
     .filter((one) => one.status === "Online" && !one.roles.includes("witness"))
     .map((one) => one.server_name);
-}
-
-/** Return whether the project has its own networks and ACLs, and whether the user may change those that it uses. */
-export function useNetworkAccess() {
-  const { isAdmin, project } = useScope();
-  const config = useApi<Named[]>(urls.projects.expanded).data?.find((one) => one.name === project)?.config;
-  const hasOwn = project !== "default" && /^(true|1|yes|on)$/i.test(config?.["features.networks"] ?? "");
-  return { hasOwn, mayManage: isAdmin || hasOwn };
 }
 
 /** Return the project's `trash.retention`, "" if its trash is off, or undefined if the user may not read the server's. */

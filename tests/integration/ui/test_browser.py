@@ -212,7 +212,7 @@ def test_restricted_login_sees_only_its_project_until_it_is_revoked(
         ui.go("/projects/own")
         ui.see("Use of database")
         ui.go("/cluster")
-        ui.see("This page is for administrators")
+        ui.see("Your roles do not include this page")
         assert ui.take_errors() == []
         member.delete(f"/1.0/logins/{login['id']}")
         ui.see("Your login has expired or was revoked")

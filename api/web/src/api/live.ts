@@ -3,7 +3,7 @@
 import { type Query, QueryCache, QueryClient, useQuery } from "@tanstack/react-query";
 import { useEffect, useSyncExternalStore } from "react";
 import { ApiError, get, query, socket } from "./client";
-import type { Health, Operation } from "./types";
+import type { Access, Health, Operation } from "./types";
 import * as urls from "./urls";
 
 export const cache = new QueryClient({
@@ -34,6 +34,7 @@ export interface Loaded<T> {
   reload: () => Promise<unknown>;
 }
 
+const AUTH = "/1.0/auth/";
 /** The objects that list their users. */
 const WITH_USERS = [urls.profiles.all, urls.projects.all, urls.placementGroups.all, "/1.0/network", "/1.0/storage-"];
 /** The URL prefixes to read again after a lifecycle event, by the start of its action. */
@@ -41,12 +42,16 @@ const AFFECTED: Record<string, string[]> = {
   "instance-": [urls.instances.all, urls.offsiteBackups.status, urls.server.failover, ...WITH_USERS],
   "image-": [urls.images.all],
   "profile-": [urls.instances.all, ...WITH_USERS],
-  "project-": [urls.projects.all],
+  "project-": [urls.projects.all, AUTH],
+  "instance-renamed": [AUTH],
+  "instance-deleted": [AUTH],
+  "identity-": [AUTH, urls.certificates.all],
+  "auth-": [AUTH],
   "network-": ["/1.0/network", urls.externalAddresses.all, urls.projects.all],
   "placement-": [urls.placementGroups.all],
   "registry-": [urls.registries.all, urls.projects.all],
   "storage-": [urls.pools.all, urls.volumes.all],
-  "certificate-": [urls.certificates.all],
+  "certificate-": [urls.certificates.all, AUTH],
   "cluster-": ["/1.0/cluster", urls.instances.all],
   "config-": ["/1.0?", urls.offsiteBackups.status],
   "login-": [urls.logins.all],
@@ -133,9 +138,9 @@ function handle(event: Event): void {
   }
 }
 
-/** Follow the event stream while the component is mounted. */
-export function useEventStream(): void {
-  useEffect(() => followEvents(), []);
+/** Follow the event stream while the component is mounted. A stream keeps its first `access`, so a change reopens it. */
+export function useEventStream(access: Access): void {
+  useEffect(() => followEvents(), [access]);
 }
 
 /** Follow the event stream, and reconnect whenever it ends, until the returned function is called. */

@@ -13,6 +13,7 @@ export interface Editable {
 
 export interface Server {
   auth: "trusted" | "untrusted";
+  auth_methods: string[];
   config?: Config;
   environment?: { server_name: string; server_clustered: boolean; storage_supported_drivers?: { Name: string }[] };
 }
@@ -24,9 +25,68 @@ export interface Login {
   expires_at: string;
 }
 
-export interface Identity {
-  author: string;
+export interface AuthIdentity {
+  authentication_method: string;
+  type: string;
+  id: string;
+  name: string;
+  email: string;
+  issuer: string;
+  subject: string;
+  groups: string[];
+  identity_provider_groups: string[];
+  blocked: boolean;
+}
+
+/** The caller's entitlements. `instances` has them by project and name, and under "*" those on all instances. */
+export interface Access {
   admin: boolean;
+  server: string[];
+  projects: Record<string, string[]>;
+  instances: Record<string, Record<string, string[]>>;
+}
+
+export interface CurrentIdentity extends AuthIdentity {
+  access: Access;
+}
+
+export interface Permission {
+  entity_type: string;
+  url: string;
+  entitlement: string;
+}
+
+export interface Group {
+  name: string;
+  description: string;
+  permissions: Permission[];
+  identities: Record<string, string[]>;
+  identity_provider_groups: string[];
+}
+
+export interface ProviderGroup {
+  name: string;
+  groups: string[];
+}
+
+export interface Role {
+  name: string;
+  entity_type: string;
+  title: string;
+  description: string;
+}
+
+export interface Grant {
+  identity: string;
+  provider_group: string;
+  name: string;
+  description: string;
+  group: string;
+}
+
+export interface Explanation {
+  allowed: boolean;
+  reasons: string[];
 }
 
 export interface Instance {
@@ -245,6 +305,7 @@ export interface HistoryEntry {
   author: string;
   request: string;
   revertible: boolean;
+  author_name: string;
   changes: { key: string; before: unknown; after: unknown }[];
   events: { action: string; source: string }[];
 }
@@ -258,6 +319,7 @@ export interface KeyHelp {
 }
 
 export interface Metadata {
+  entities: Record<string, { entitlements: { name: string; description: string }[] }>;
   configs: Record<string, Record<string, { keys: Record<string, KeyHelp>[] }>>;
 }
 

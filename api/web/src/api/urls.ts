@@ -11,7 +11,6 @@ function collection<Part extends string = never>(all: string, ...parts: Part[]) 
 
 export const server = {
   root: "/1.0",
-  identity: "/1.0/identity",
   events: "/1.0/events",
   configurationKeys: "/1.0/metadata/configuration",
   failover: "/1.0/cluster/failover",
@@ -33,6 +32,16 @@ export const registries = collection("/1.0/registries");
 export const pools = collection("/1.0/storage-pools");
 export const certificates = collection("/1.0/certificates");
 export const logins = { ...collection("/1.0/logins"), redeem: "/1.0/logins/redeem", current: "/1.0/logins/current" };
+export const identities = {
+  ...collection("/1.0/auth/identities"),
+  current: "/1.0/auth/identities/current",
+  tls: "/1.0/auth/identities/tls",
+  explain: "/1.0/auth/explain",
+};
+export const groups = collection("/1.0/auth/groups");
+export const providerGroups = collection("/1.0/auth/identity-provider-groups");
+export const grants = { all: "/1.0/auth/grants", revoke: "/1.0/auth/grants/revoke", roles: "/1.0/auth/roles" };
+export const oidc = { login: "/oidc/login", callback: "/oidc/callback" };
 export const members = collection("/1.0/cluster/members", "state", "evacuation");
 export const operations = collection("/1.0/operations", "websocket");
 export const trash = collection("/1.0/trash");

@@ -57,13 +57,14 @@ function fromYaml(text: string): Editable {
 
 export function Editor(props: Props) {
   const loaded = useApi<Editable>(props.url);
-  const pick = (data: Editable) => Object.fromEntries(props.fields.map((field) => [field, data[field]]));
+  const pick = (data: Editable, fields = props.fields) =>
+    Object.fromEntries(fields.map((field) => [field, data[field]]));
   return (
     <Load from={loaded}>
       {(data) =>
         props.readOnly ? (
           <pre className="log card" tabIndex={0}>
-            {toYaml(pick(data))}
+            {toYaml(pick(data, props.only))}
           </pre>
         ) : (
           <Form key={props.url} {...props} pick={pick} current={{ data: pick(data), etag: loaded.etag! }} />

@@ -7,7 +7,7 @@ import { Notice } from "./basics";
 
 interface Toast {
   id: number;
-  kind: "good" | "bad";
+  kind: "good" | "warn" | "bad";
   text: string;
 }
 
@@ -27,7 +27,7 @@ function subscribe(listener: () => void): () => void {
 
 const dismiss = (id: number) => setToasts(toasts.filter((one) => one.id !== id));
 
-/** Report an outcome. A failure stays until it is dismissed. */
+/** Report an outcome. A warning or failure stays until it is dismissed. */
 export function notify(kind: Toast["kind"], text: string): void {
   const id = ++lastId;
   setToasts([...toasts.slice(-3), { id, kind, text }]);

@@ -83,6 +83,7 @@ export function Notice({ kind, children }: { kind: "bad" | "warn" | "info"; chil
 
 /** Show the result of a request, or that it is loading or has failed. Data that was loaded earlier stays visible. */
 export function Load<T>({ from, children }: { from: Loaded<T>; children: (data: T) => ReactNode }) {
+  if (hasStatus(from.error, 403)) return <Empty title="Not allowed">{from.error!.message}</Empty>;
   if (from.data !== undefined && !hasStatus(from.error, 404)) return children(from.data);
   if (!from.error) {
     return (

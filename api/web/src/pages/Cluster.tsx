@@ -17,14 +17,14 @@ import { ExternalAddresses } from "./listeners";
 const USAGE_SECONDS = 10;
 
 export function Cluster() {
-  const { isClustered } = useScope();
+  const { isClustered, isAdmin, onServer } = useScope();
   const health = useLive((live) => live.health);
   const members = useApi<Member[]>(urls.members.expanded);
   const online = members.data?.filter(
     (member) => member.status !== "Offline" && !health?.offline.includes(member.server_name),
   );
   return (
-    <Page title={isClustered ? "Cluster" : "Server"} actions={isClustered && <AddMember />}>
+    <Page title={isClustered ? "Cluster" : "Server"} actions={isClustered && isAdmin && <AddMember />}>
       {isClustered && (
         <dl className="grid figures">
           <Figure label="Members online" value={online && `${online.length} of ${members.data!.length}`} />
@@ -33,20 +33,22 @@ export function Cluster() {
           <Figure label="Members that may still fail" value={health && String(health.may_fail)} />
         </dl>
       )}
-      <Section title={isClustered ? "Members" : "Usage"}>
-        <Load from={members}>
-          {(all) => (
-            <div className="grid">
-              {all.map((member) => (
-                <MemberCard key={member.server_name} member={member} isOnline={online!.includes(member)} />
-              ))}
-            </div>
-          )}
-        </Load>
-      </Section>
-      <Warnings />
-      {isClustered && <Failover />}
-      {isClustered && <ExternalAddresses />}
+      {onServer("can_view_resources") && (
+        <Section title={isClustered ? "Members" : "Usage"}>
+          <Load from={members}>
+            {(all) => (
+              <div className="grid">
+                {all.map((member) => (
+                  <MemberCard key={member.server_name} member={member} isOnline={online!.includes(member)} />
+                ))}
+              </div>
+            )}
+          </Load>
+        </Section>
+      )}
+      {onServer("can_view_warnings") && <Warnings />}
+      {isClustered && onServer("can_view_resources") && <Failover />}
+      {isClustered && onServer("can_view_resources") && <ExternalAddresses />}
     </Page>
   );
 }
@@ -81,7 +83,7 @@ function AddMember() {
 }
 
 function MemberCard({ member, isOnline }: { member: Member; isOnline: boolean }) {
-  const { isClustered } = useScope();
+  const { isClustered, isAdmin } = useScope();
   const name = member.server_name;
   const { data: state, error } = useApi<MemberState>(isOnline ? urls.members.state(name) : null, USAGE_SECONDS);
   const roles = [member.role, ...member.roles.filter((role) => !role.startsWith("database"))];
@@ -101,7 +103,9 @@ function MemberCard({ member, isOnline }: { member: Member; isOnline: boolean })
       ) : (
         <p className="muted">{isOnline ? (error?.message ?? "Loading…") : "It does not respond."}</p>
       )}
-      {isClustered && !member.roles.includes("witness") && <Maintenance member={member} isOnline={isOnline} />}
+      {isClustered && !member.roles.includes("witness") && isAdmin && (
+        <Maintenance member={member} isOnline={isOnline} />
+      )}
     </article>
   );
 }
@@ -128,7 +132,7 @@ function Usage({ state: { sysinfo, storage_pools } }: { state: MemberState }) {
 }
 
 function Warnings() {
-  const { isClustered } = useScope();
+  const { isClustered, isAdmin } = useScope();
   return (
     <Section title="Warnings">
       <Load from={useApi<Warning[]>(urls.warnings.expanded)}>
@@ -156,6 +160,7 @@ function Warnings() {
               },
             ]}
             actions={(row) =>
+              isAdmin &&
               row.status === "new" && (
                 <Action
                   label="Acknowledge"
@@ -221,6 +226,7 @@ function ForceFailover({ status }: { status: FailoverStatus }) {
 }
 
 function Failover() {
+  const { isAdmin } = useScope();
   return (
     <Section title="Failover">
       <Load from={useApi<FailoverStatus[]>(urls.server.failover, USAGE_SECONDS)}>
@@ -260,7 +266,7 @@ function Failover() {
               { title: "Replica", render: (row) => row.standby && <ReplicaAge status={row} /> },
               { title: "Last failover", text: lastFailover, minor: true },
             ]}
-            actions={(row) => <ForceFailover status={row} />}
+            actions={(row) => isAdmin && <ForceFailover status={row} />}
           />
         )}
       </Load>
@@ -275,6 +281,7 @@ export function MemberSettings() {
       <Editor
         url={urls.members.one(name)}
         entity="cluster"
+        readOnly={!useScope().isAdmin}
         fields={["description", "config", "groups", "failure_domain", "roles"]}
       >
         {(value, change) => (

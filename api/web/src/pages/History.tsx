@@ -24,7 +24,7 @@ export function History() {
     <Page title="History">
       <form className="key toolbar" onSubmit={onSubmit}>
         <Input label="Object" name="object" defaultValue={object} placeholder="/1.0/profiles/default" />
-        <Input label="Author" name="author" defaultValue={author} placeholder="unix:0" />
+        <Input label="Author" name="author" defaultValue={author} placeholder="Name, email or unix:0" />
         <button>Filter</button>
       </form>
       <HistoryList object={object} author={author} />
@@ -91,6 +91,7 @@ function Entry({ entry }: { entry: HistoryEntry }) {
         <summary>
           <span>{format.shorten(entry.request)}</span>
           <span className="muted">
+            {entry.author_name && `${entry.author_name} · `}
             {format.shorten(entry.author)} · {format.time(entry.at)}
           </span>
         </summary>

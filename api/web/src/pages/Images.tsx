@@ -45,13 +45,15 @@ export function remoteSource(text: (name: string) => string) {
 }
 
 export function Images() {
-  const { api } = useScope();
+  const { api, may } = useScope();
   const add = async (body: unknown, { text }: Values) => {
     const { metadata } = await call("POST", api(urls.images.all), body);
     if (text("alias"))
       await call("POST", api(urls.imageAliases.all), { name: text("alias"), target: metadata!.fingerprint });
   };
-  const alias = <Input label="Alias" name="alias" help="A name by which to launch it" />;
+  const alias = may("create", "image_aliases") && (
+    <Input label="Alias" name="alias" help="A name by which to launch it" />
+  );
   return (
     <ListPage<Image>
       title="Images"
@@ -80,46 +82,48 @@ export function Images() {
         { title: "Size", text: (row) => String(row.size), render: (row) => format.bytes(row.size) },
       ]}
       actions={
-        <>
-          <DialogAction
-            label="Upload"
-            title="Upload an image"
-            done="Imported the image"
-            run={(values) => add(values.form.get("file"), values)}
-          >
-            <Input
-              label="Tarball"
-              name="file"
-              type="file"
-              required
-              help="A unified image, with metadata.yaml and rootfs, or a file of docker save"
-            />
-            {alias}
-          </DialogAction>
-          <DialogAction
-            label="Pull"
-            title="Pull an image from an OCI registry"
-            done="Pulled the image"
-            run={(values) => add({ source: registrySource(values.text), auto_update: values.flag("update") }, values)}
-          >
-            <ReferenceField />
-            {alias}
-            <Check name="update" label="Keep it up to date" />
-            <LatestProgress description="Downloading image" />
-          </DialogAction>
-          <DialogAction
-            label="Download"
-            kind="primary"
-            title="Download an image"
-            done="Downloaded the image"
-            run={(values) => add({ source: remoteSource(values.text), auto_update: values.flag("update") }, values)}
-          >
-            <RemoteImageFields />
-            {alias}
-            <Check name="update" label="Keep it up to date" />
-            <LatestProgress description="Downloading image" />
-          </DialogAction>
-        </>
+        may("create", "images") && (
+          <>
+            <DialogAction
+              label="Upload"
+              title="Upload an image"
+              done="Imported the image"
+              run={(values) => add(values.form.get("file"), values)}
+            >
+              <Input
+                label="Tarball"
+                name="file"
+                type="file"
+                required
+                help="A unified image, with metadata.yaml and rootfs, or a file of docker save"
+              />
+              {alias}
+            </DialogAction>
+            <DialogAction
+              label="Pull"
+              title="Pull an image from an OCI registry"
+              done="Pulled the image"
+              run={(values) => add({ source: registrySource(values.text), auto_update: values.flag("update") }, values)}
+            >
+              <ReferenceField />
+              {alias}
+              <Check name="update" label="Keep it up to date" />
+              <LatestProgress description="Downloading image" />
+            </DialogAction>
+            <DialogAction
+              label="Download"
+              kind="primary"
+              title="Download an image"
+              done="Downloaded the image"
+              run={(values) => add({ source: remoteSource(values.text), auto_update: values.flag("update") }, values)}
+            >
+              <RemoteImageFields />
+              {alias}
+              <Check name="update" label="Keep it up to date" />
+              <LatestProgress description="Downloading image" />
+            </DialogAction>
+          </>
+        )
       }
     >
       <Registries />
@@ -135,6 +139,7 @@ export function ImageDetail() {
   return (
     <DetailPage
       noun="image"
+      kind="images"
       name={image ? imageLabel(image) : fingerprint.slice(0, 12)}
       parent={["Images", "/images"]}
       base={path`/images/${fingerprint}`}
@@ -182,7 +187,7 @@ export function ImageDetail() {
 }
 
 function Aliases({ image }: { image: Image }) {
-  const { api } = useScope();
+  const { api, may } = useScope();
   const add = (
     <DialogAction
       label="Add alias"
@@ -193,16 +198,18 @@ function Aliases({ image }: { image: Image }) {
     </DialogAction>
   );
   return (
-    <Section title="Aliases" actions={add}>
+    <Section title="Aliases" actions={may("create", "image_aliases") && add}>
       <Table
         label="aliases"
         rows={image.aliases}
         id={(row) => row.name}
         empty={<p className="muted">It has none.</p>}
         columns={[{ title: "Name", text: (row) => row.name }]}
-        actions={({ name }) => (
-          <Delete noun="alias" name={name} run={async () => call("DELETE", api(urls.imageAliases.one(name)))} />
-        )}
+        actions={({ name }) =>
+          may("delete", "image_aliases") && (
+            <Delete noun="alias" name={name} run={async () => call("DELETE", api(urls.imageAliases.one(name)))} />
+          )
+        }
       />
     </Section>
   );

@@ -33,21 +33,23 @@ interface Props {
 
 export function Instance() {
   const [name] = useNames();
-  const { api, link, isAdmin } = useScope();
+  const { api, link, isAdmin, may, onInstance } = useScope();
   const navigate = useNavigate();
   const url = urls.instances.one(name);
   const loaded = useApi<InstanceType>(api(url));
-  const tabs = [
-    "Terminal",
-    "Console",
-    ...(loaded.data && isVm(loaded.data) ? ["Screen"] : []),
-    "Logs",
-    "Snapshots",
-    "Backups",
-    "Devices",
-    "Configuration",
-    ...(isAdmin ? ["History"] : []),
-  ];
+  const can = (entitlement: string) => onInstance(entitlement, name);
+  const tabsOf = (instance: InstanceType) =>
+    Object.entries({
+      Terminal: can("can_exec") && <WhileRunning instance={instance} kind="exec" />,
+      Console: can("can_access_console") && <WhileRunning instance={instance} kind="console" />,
+      Screen: can("can_access_console") && isVm(instance) && <WhileRunning instance={instance} kind="screen" />,
+      Logs: (can("can_exec") || can("can_access_console")) && <Logs instance={instance} url={url} />,
+      Snapshots: <Snapshots url={url} noun="instance" name={name} />,
+      Backups: may("view", "instances") && <BackupsOf kind="instance" name={name} />,
+      Devices: <Devices instance={instance} url={url} />,
+      Configuration: <Configuration instance={instance} url={url} />,
+      History: isAdmin && <HistoryList object={api(url)} />,
+    }).filter(([, element]) => element);
   return (
     <Page
       title={name}
@@ -56,10 +58,10 @@ export function Instance() {
       actions={
         loaded.data && (
           <>
-            <UpdateImage instance={loaded.data} />
-            <Rename instance={loaded.data} url={url} />
-            <Move instance={loaded.data} url={url} />
-            <Export instance={loaded.data} url={url} />
+            {can("can_edit") && <UpdateImage instance={loaded.data} />}
+            {can("can_edit") && <Rename instance={loaded.data} url={url} />}
+            {can("can_edit") && <Move instance={loaded.data} url={url} />}
+            {can("can_manage_backups") && <Export instance={loaded.data} url={url} />}
             <PowerActions instances={[loaded.data]} onDeleted={() => navigate(link("/instances"))} />
           </>
         )
@@ -70,20 +72,21 @@ export function Instance() {
           <>
             <Tabs
               base={path`/instances/${name}`}
-              tabs={[["Overview", ""], ...tabs.map((tab): [string, string] => [tab, `/${tab.toLowerCase()}`])]}
+              tabs={[
+                ["Overview", ""],
+                ...tabsOf(instance).map(([tab]): [string, string] => [tab, `/${tab.toLowerCase()}`]),
+              ]}
             />
             <Suspense>
               <Routes>
                 <Route index element={<Overview key={url} instance={instance} />} />
-                <Route path="terminal" element={<WhileRunning instance={instance} kind="exec" />} />
-                <Route path="console" element={<WhileRunning instance={instance} kind="console" />} />
-                <Route path="screen" element={<WhileRunning instance={instance} kind="screen" />} />
-                <Route path="logs" element={<Logs url={url} />} />
-                <Route path="snapshots" element={<Snapshots url={url} noun="instance" name={name} />} />
-                <Route path="backups" element={<BackupsOf kind="instance" name={name} />} />
-                <Route path="devices" element={<Devices instance={instance} url={url} />} />
-                <Route path="configuration" element={<Configuration url={url} />} />
-                <Route path="history" element={<HistoryList object={api(url)} />} />
+                {tabsOf(instance).map(([tab, element]) => (
+                  <Route key={tab} path={tab.toLowerCase()} element={element} />
+                ))}
+                <Route
+                  path="*"
+                  element={<Empty title="This section does not exist, or your roles do not include it" />}
+                />
               </Routes>
             </Suspense>
           </>
@@ -100,14 +103,14 @@ function WhileRunning({ instance, kind }: { instance: InstanceType; kind: "exec"
     ) : (
       <Terminal key={kind} name={instance.name} kind={kind} />
     );
-  return <Empty title={`${instance.name} is not running`}>Start it to connect.</Empty>;
+  return <Empty title={`${instance.name} is not running`}>It must be started before you can connect.</Empty>;
 }
 
 const percent = (value: number) => `${value.toFixed(value < 10 ? 1 : 0)} %`;
 const byteRate = (value: number) => `${format.bytes(value)}/s`;
 
 function Overview({ instance }: Pick<Props, "instance">) {
-  const { api, link, isClustered } = useScope();
+  const { api, link, isClustered, may } = useScope();
   // Usage causes no events, so it is sampled while the page is visible.
   const state = useApi<InstanceState>(
     instance.status === "Error" ? null : api(urls.instances.state(instance.name)),
@@ -140,11 +143,13 @@ function Overview({ instance }: Pick<Props, "instance">) {
           [
             "Profiles",
             <span className="row">
-              {instance.profiles.map((name) => (
-                <Link key={name} to={link(path`/profiles/${name}`)}>
-                  {name}
-                </Link>
-              ))}
+              {may("view", "profiles")
+                ? instance.profiles.map((name) => (
+                    <Link key={name} to={link(path`/profiles/${name}`)}>
+                      {name}
+                    </Link>
+                  ))
+                : instance.profiles.join(", ")}
             </span>,
           ],
           ["Failover", failover && [failover.status, failover.message].filter(Boolean).join(": ")],
@@ -217,30 +222,28 @@ function Usage({ state }: { state: InstanceState }) {
 const CONSOLE = "console output";
 const MAX_LOG_LENGTH = 500_000;
 
-function Logs({ url }: { url: string }) {
-  const { api } = useScope();
-  const files = (useApi<string[]>(api(urls.logs(url).all)).data ?? []).map((file) =>
-    decodeURIComponent(file.split("?")[0].split("/").at(-1)!),
-  );
+function Logs({ instance, url }: Props) {
+  const { api, onInstance } = useScope();
+  const files = (
+    useApi<string[]>(onInstance("can_exec", instance.name) ? api(urls.logs(url).all) : null).data ?? []
+  ).map((file) => decodeURIComponent(file.split("?")[0].split("/").at(-1)!));
   const [chosen, choose] = useParameter("file");
-  const file = chosen || CONSOLE;
-  const source = api(file === CONSOLE ? urls.logs(url).console : urls.logs(url).one(file));
+  const options = onInstance("can_access_console", instance.name) ? [CONSOLE, ...files] : files;
+  const file = chosen || options[0];
+  const source = file && api(file === CONSOLE ? urls.logs(url).console : urls.logs(url).one(file));
   const [follows, setFollows] = useState(false);
   // Output causes no events. A waiting request would occupy one of the browser's six connections.
   const log = useQuery({
     queryKey: [source, "text"],
+    enabled: !!file,
     queryFn: async () => (await send("GET", source)).text(),
     refetchInterval: follows && 1000 * SAMPLE_SECONDS,
   });
+  if (!file) return <Empty title="No logs" />;
   return (
     <div className="stack">
       <div className="key narrow">
-        <Select
-          label="Log"
-          options={[CONSOLE, ...files]}
-          value={file}
-          onChange={(event) => choose(event.target.value)}
-        />
+        <Select label="Log" options={options} value={file} onChange={(event) => choose(event.target.value)} />
         <button onClick={() => void log.refetch()}>Reload</button>
         <button onClick={() => setFollows(!follows)}>{follows ? "Stop following" : "Follow"}</button>
       </div>
@@ -260,11 +263,11 @@ function Logs({ url }: { url: string }) {
 }
 
 function Devices({ instance, url }: Props) {
-  const { api } = useScope();
+  const { api, onInstance } = useScope();
   const inherited = Object.entries(instance.expanded_devices).filter(([name]) => !(name in instance.devices));
   return (
     <>
-      <Editor url={api(url)} fields={FIELDS} only={["devices"]} />
+      <Editor url={api(url)} fields={FIELDS} only={["devices"]} readOnly={!onInstance("can_edit", instance.name)} />
       <Section title="From profiles">
         <Table
           label="inherited devices"
@@ -288,9 +291,16 @@ function Devices({ instance, url }: Props) {
   );
 }
 
-function Configuration({ url }: { url: string }) {
+function Configuration({ instance, url }: Props) {
+  const { api, onInstance } = useScope();
   return (
-    <Editor url={useScope().api(url)} fields={FIELDS} entity="instance" only={["description", "config"]}>
+    <Editor
+      url={api(url)}
+      readOnly={!onInstance("can_edit", instance.name)}
+      fields={FIELDS}
+      entity="instance"
+      only={["description", "config"]}
+    >
       {(value, change) => (
         <ListInput
           label="Profiles"

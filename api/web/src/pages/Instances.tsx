@@ -38,9 +38,13 @@ async function forEach(instances: Instance[], work: (instance: Instance) => Prom
 
 /** The buttons that start, stop and delete one or more instances. Each skips those to which it does not apply. */
 export function PowerActions({ instances, onDeleted }: { instances: Instance[]; onDeleted?: () => void }) {
-  const { api } = useScope();
-  const active = instances.filter(isActive);
-  const startable = instances.filter((one) => ["Stopped", "Frozen"].includes(one.status));
+  const { api, onInstance } = useScope();
+  const operable = instances.filter((one) => onInstance("can_update_state", one.name));
+  const deletable = instances.filter(
+    (one) => onInstance("can_delete", one.name) && (!isActive(one) || operable.includes(one)),
+  );
+  const active = operable.filter(isActive);
+  const startable = operable.filter((one) => ["Stopped", "Frozen"].includes(one.status));
   const subject = (some: Instance[]) =>
     some.length === 1 ? `instance ${some[0].name}` : format.count(some.length, "instance");
   const names = (some: Instance[]) =>
@@ -53,43 +57,49 @@ export function PowerActions({ instances, onDeleted }: { instances: Instance[]; 
   };
   return (
     <>
-      <Action
-        label="Start"
-        disabled={!startable.length}
-        run={() => forEach(startable, (one) => change(one, one.status === "Frozen" ? "unfreeze" : "start"))}
-      />
-      {["Restart", "Stop"].map((label) => (
+      {operable.length > 0 && (
+        <Action
+          label="Start"
+          disabled={!startable.length}
+          run={() => forEach(startable, (one) => change(one, one.status === "Frozen" ? "unfreeze" : "start"))}
+        />
+      )}
+      {operable.length > 0 &&
+        ["Restart", "Stop"].map((label) => (
+          <DialogAction
+            key={label}
+            label={label}
+            title={`${label} ${subject(active)}?`}
+            disabled={!active.length}
+            run={({ flag }) => forEach(active, (one) => change(one, label.toLowerCase(), flag("force")))}
+          >
+            {names(active)}
+            <Check name="force" label="Kill the processes instead of shutting down cleanly" />
+          </DialogAction>
+        ))}
+      {deletable.length > 0 && (
         <DialogAction
-          key={label}
-          label={label}
-          title={`${label} ${subject(active)}?`}
-          disabled={!active.length}
-          run={({ flag }) => forEach(active, (one) => change(one, label.toLowerCase(), flag("force")))}
+          label="Delete"
+          kind="danger"
+          title={`Delete ${subject(deletable)}?`}
+          done={`Deleted ${subject(deletable)}`}
+          run={() => forEach(deletable, remove).then(onDeleted)}
         >
-          {names(active)}
-          <Check name="force" label="Kill the processes instead of shutting down cleanly" />
+          {names(deletable)}
+          <p>
+            {deletable.some(isActive) && "Running processes are killed. "}All files and snapshots are deleted.{" "}
+            {deletable.some((one) => one.ephemeral) ? "An ephemeral instance cannot be restored." : <TrashHint />}
+          </p>
         </DialogAction>
-      ))}
-      <DialogAction
-        label="Delete"
-        kind="danger"
-        title={`Delete ${subject(instances)}?`}
-        done={`Deleted ${subject(instances)}`}
-        run={() => forEach(instances, remove).then(onDeleted)}
-      >
-        {names(instances)}
-        <p>
-          {active.length > 0 && "Running processes are killed. "}All files and snapshots are deleted.{" "}
-          {instances.some((one) => one.ephemeral) ? "An ephemeral instance cannot be restored." : <TrashHint />}
-        </p>
-      </DialogAction>
+      )}
     </>
   );
 }
 
 export function Instances() {
-  const { api, link, isClustered } = useScope();
-  const launch = (
+  const { api, link, isClustered, may, onInstance } = useScope();
+  const hasActions = ({ name }: Instance) => onInstance("can_update_state", name) || onInstance("can_delete", name);
+  const launch = may("create", "instances") && (
     <Link className="button primary" to={link("/launch")}>
       Launch instance
     </Link>
@@ -103,8 +113,8 @@ export function Instances() {
             rows={instances}
             id={(row) => row.name}
             searchable
-            bulk={(rows) => <PowerActions instances={rows} />}
-            empty={<Empty title="No instances yet">Launch the first one from an image.</Empty>}
+            bulk={instances.some(hasActions) ? (rows) => <PowerActions instances={rows} /> : undefined}
+            empty={<Empty title="No instances yet">{launch && "Launch the first one from an image."}</Empty>}
             columns={[
               {
                 title: "Name",
@@ -127,6 +137,10 @@ export function Instances() {
 
 const REGISTRY = "registry";
 const REMOTE = "remote";
+const DOWNLOADS: [string, string][] = [
+  [REMOTE, "From an image server…"],
+  [REGISTRY, "From an OCI registry…"],
+];
 
 /** Return the configuration keys and values for lines of the form NAME=VALUE. */
 function environmentKeys(text: string): string[][] {
@@ -141,7 +155,8 @@ function environmentKeys(text: string): string[][] {
 }
 
 export function Launch() {
-  const { api, link } = useScope();
+  const { api, link, inherits, may, onInstance } = useScope();
+  const mayDownload = !inherits("images") || may("create", "images");
   const navigate = useNavigate();
   const request = useRequest();
   const keys = useKeys("instance");
@@ -151,7 +166,7 @@ export function Launch() {
   const [chosenImage, setImage] = useState("");
   // In the order in which they were chosen, which is the order in which they apply.
   const [chosenProfiles, setProfiles] = useState(["default"]);
-  const image = chosenImage || images.data?.[0]?.fingerprint || REMOTE;
+  const image = chosenImage || images.data?.[0]?.fingerprint || (mayDownload ? REMOTE : "");
   const [isRemoteVm, setRemoteVm] = useState(false);
   const makesVm = image === REMOTE ? isRemoteVm : images.data?.some((one) => one.fingerprint === image && isVm(one));
 
@@ -191,6 +206,7 @@ export function Launch() {
             <Input label="Name" name="name" required autoFocus help="Letters, digits and hyphens" />
             <Select
               label="Image"
+              required
               value={image}
               onChange={(event) => setImage(event.target.value)}
               options={[
@@ -198,8 +214,7 @@ export function Launch() {
                   one.fingerprint,
                   imageLabel(one) + (isVm(one) ? " (virtual machine)" : ""),
                 ]),
-                [REMOTE, "From an image server…"],
-                [REGISTRY, "From an OCI registry…"],
+                ...(mayDownload ? DOWNLOADS : []),
               ]}
             />
             {image === REGISTRY && <ReferenceField />}
@@ -259,7 +274,7 @@ export function Launch() {
                 help={helpText(keys["cloud-init.user-data"])}
               />
             )}
-            <Check label="Start it" name="start" defaultChecked />
+            {onInstance("can_update_state", "*") && <Check label="Start it" name="start" defaultChecked />}
             {request.error && <Notice kind="bad">{request.error}</Notice>}
             <div className="row">
               <button className="primary" aria-busy={request.isBusy} disabled={request.isBusy}>

@@ -19,7 +19,8 @@ export function registrySource(text: (name: string) => string) {
 }
 
 export function Registries() {
-  const { api } = useScope();
+  const { api, onProject } = useScope();
+  const mayEdit = onProject("can_edit_images");
   const add = (
     <DialogAction
       label="Add login"
@@ -45,7 +46,7 @@ export function Registries() {
     </DialogAction>
   );
   return (
-    <Section title="Registry logins" actions={add}>
+    <Section title="Registry logins" actions={mayEdit && add}>
       <Load from={useApi<Registry[]>(api(urls.registries.all, { recursion: 1 }))}>
         {(rows) => (
           <Table
@@ -58,9 +59,11 @@ export function Registries() {
               { title: "User", text: (row) => row.username },
               { title: "Authority", text: (row) => (row.certificate ? "Private" : "System"), minor: true },
             ]}
-            actions={({ name }) => (
-              <Delete noun="login" name={name} run={async () => call("DELETE", api(urls.registries.one(name)))} />
-            )}
+            actions={({ name }) =>
+              mayEdit && (
+                <Delete noun="login" name={name} run={async () => call("DELETE", api(urls.registries.one(name)))} />
+              )
+            }
           />
         )}
       </Load>

@@ -10,7 +10,9 @@ import * as format from "../format";
 
 /** The snapshots of the instance or custom volume at `url`. `target` is a volume's member. */
 export function Snapshots({ url, noun, name, target }: { url: string; noun: string; name: string; target?: string }) {
-  const { api } = useScope();
+  const { api, may, onInstance } = useScope();
+  const mayManage = noun === "instance" ? onInstance("can_manage_snapshots", name) : may("edit", "storage_volumes");
+  const mayRestore = noun === "instance" ? onInstance("can_edit", name) : mayManage;
   const short = (snapshot: Snapshot) => snapshot.name.split("/").at(-1)!;
   const create = (
     <DialogAction
@@ -25,7 +27,7 @@ export function Snapshots({ url, noun, name, target }: { url: string; noun: stri
     </DialogAction>
   );
   return (
-    <Section title="Snapshots" actions={create}>
+    <Section title="Snapshots" actions={mayManage && create}>
       <Load from={useApi<Snapshot[]>(api(urls.snapshots(url).all, { recursion: 1, target }))}>
         {(snapshots) => (
           <Table
@@ -40,24 +42,28 @@ export function Snapshots({ url, noun, name, target }: { url: string; noun: stri
             ]}
             actions={(row) => (
               <>
-                <DialogAction
-                  label="Restore"
-                  name={`Restore snapshot ${short(row)}`}
-                  kind="danger"
-                  title={`Restore ${noun} ${name} to snapshot ${short(row)}?`}
-                  done={`Restored ${name} to ${short(row)}`}
-                  run={() => call("PUT", api(url, { target }), { restore: short(row) })}
-                >
-                  <p>
-                    Everything that has changed since then is lost.
-                    {noun === "instance" && " If it is running, it is restarted."}
-                  </p>
-                </DialogAction>
-                <Delete
-                  noun="snapshot"
-                  name={short(row)}
-                  run={() => call("DELETE", api(urls.snapshots(url).one(short(row)), { target }))}
-                />
+                {mayRestore && (
+                  <DialogAction
+                    label="Restore"
+                    name={`Restore snapshot ${short(row)}`}
+                    kind="danger"
+                    title={`Restore ${noun} ${name} to snapshot ${short(row)}?`}
+                    done={`Restored ${name} to ${short(row)}`}
+                    run={() => call("PUT", api(url, { target }), { restore: short(row) })}
+                  >
+                    <p>
+                      Everything that has changed since then is lost.
+                      {noun === "instance" && " If it is running, it is restarted."}
+                    </p>
+                  </DialogAction>
+                )}
+                {mayManage && (
+                  <Delete
+                    noun="snapshot"
+                    name={short(row)}
+                    run={() => call("DELETE", api(urls.snapshots(url).one(short(row)), { target }))}
+                  />
+                )}
               </>
             )}
           />

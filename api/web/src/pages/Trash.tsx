@@ -8,8 +8,10 @@ import { Empty, Input, Load, Page } from "../components/basics";
 import { useRetention, useScope } from "../context";
 import * as format from "../format";
 
+const kindOf = (entry: TrashEntry) => (entry.type === "instance" ? "instances" : "storage_volumes");
+
 export function Trash() {
-  const { api, isClustered } = useScope();
+  const { api, isClustered, may } = useScope();
   const retention = useRetention();
   const entries = useApi<TrashEntry[]>(api(urls.trash.expanded));
   const restore = async ({ id }: TrashEntry, { text }: Values) => {
@@ -41,7 +43,7 @@ export function Trash() {
     </DialogAction>
   );
   return (
-    <Page title="Trash" actions={empty}>
+    <Page title="Trash" actions={may("delete", "instances") && empty}>
       <Load from={entries}>
         {(rows) => (
           <Table
@@ -72,27 +74,31 @@ export function Trash() {
             ]}
             actions={(row) => (
               <>
-                <DialogAction
-                  label="Restore"
-                  name={`Restore ${row.type} ${row.name}`}
-                  title={`Restore ${row.type} ${row.name}`}
-                  run={(values) => restore(row, values)}
-                >
-                  <Input label="Name" name="name" required defaultValue={row.name} />
-                  {row.type === "instance" && (
-                    <details>
-                      <summary>Leave out what is gone or no longer allowed</summary>
-                      <div className="stack">
-                        <Input label="Without keys" name="config" help="Separate several with commas" />
-                        <Input label="Without devices" name="devices" />
-                        <Input label="Without profiles" name="profiles" />
-                      </div>
-                    </details>
-                  )}
-                </DialogAction>
-                <Delete noun={row.type} name={row.name} run={() => call("DELETE", api(urls.trash.one(row.id)))}>
-                  All its files and snapshots are deleted.
-                </Delete>
+                {may("create", kindOf(row)) && (
+                  <DialogAction
+                    label="Restore"
+                    name={`Restore ${row.type} ${row.name}`}
+                    title={`Restore ${row.type} ${row.name}`}
+                    run={(values) => restore(row, values)}
+                  >
+                    <Input label="Name" name="name" required defaultValue={row.name} />
+                    {row.type === "instance" && (
+                      <details>
+                        <summary>Leave out what is gone or no longer allowed</summary>
+                        <div className="stack">
+                          <Input label="Without keys" name="config" help="Separate several with commas" />
+                          <Input label="Without devices" name="devices" />
+                          <Input label="Without profiles" name="profiles" />
+                        </div>
+                      </details>
+                    )}
+                  </DialogAction>
+                )}
+                {may("delete", kindOf(row)) && (
+                  <Delete noun={row.type} name={row.name} run={() => call("DELETE", api(urls.trash.one(row.id)))}>
+                    All its files and snapshots are deleted.
+                  </Delete>
+                )}
               </>
             )}
           />

@@ -29,7 +29,20 @@ function nameOf({ kind, name, pool }: Subject): string {
 
 /** The configuration belongs to no project, and is listed in the default one. */
 const projectOf = (row: Subject) => row.project || "default";
+const kindOf = ({ kind }: Subject) =>
+  kind === "instance" ? "instances" : kind === "image" ? "images" : "storage_volumes";
 const PROJECT: Column<Subject> = { title: "Project", text: (row) => row.project };
+
+/** Return functions that tell whether the user may back up an object, and restore it. */
+function useBackupRights() {
+  const { isAdmin, may, onInstance } = useScope();
+  const mayBackUp = (row: Subject) => {
+    if (row.kind === "configuration") return isAdmin;
+    if (row.kind === "instance") return onInstance("can_manage_backups", "*", row.project);
+    return may("edit", kindOf(row), row.project);
+  };
+  return { mayBackUp, mayRestore: (row: Subject) => mayBackUp(row) && may("create", kindOf(row), row.project) };
+}
 
 /** Return a function that limits a list's URL to the selected project, unless all are chosen. */
 function useListUrl(isAll: boolean) {
@@ -147,6 +160,7 @@ async function backUp(subjects: BackupSubject[]): Promise<void> {
 
 function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject) => boolean }) {
   const { isAdmin, link } = useScope();
+  const { mayBackUp } = useBackupRights();
   return (
     <Load from={useApi<BackupStatus>(useListUrl(isAll)(urls.offsiteBackups.status), SAMPLE)}>
       {({ paused, subjects }) => {
@@ -154,7 +168,7 @@ function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject
           .filter(only ?? (() => true))
           .sort((a, b) => URGENCY.indexOf(a.status) - URGENCY.indexOf(b.status));
         const canRun = (row: BackupSubject) => !paused && row.target !== "" && !row.operation;
-        const runnable = rows.filter((row) => canRun(row) && row.status !== "Excluded");
+        const runnable = rows.filter((row) => mayBackUp(row) && canRun(row) && row.status !== "Excluded");
         const lacking = new Set(
           rows
             .filter((row) => NEEDS_ATTENTION.includes(row.status))
@@ -171,13 +185,15 @@ function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject
             )}
             {!only && rows.length > 0 && (
               <div className="row">
-                <Action
-                  label="Back up all now"
-                  kind="primary"
-                  disabled={!runnable.length}
-                  done={`Started ${format.count(runnable.length, "backup")}`}
-                  run={() => backUp(runnable)}
-                />
+                {rows.some(mayBackUp) && (
+                  <Action
+                    label="Back up all now"
+                    kind="primary"
+                    disabled={!runnable.length}
+                    done={`Started ${format.count(runnable.length, "backup")}`}
+                    run={() => backUp(runnable)}
+                  />
+                )}
                 {lacking.size > 0 && (
                   <span>Failed, overdue or unscheduled: {format.count(lacking.size, "object")}</span>
                 )}
@@ -208,15 +224,17 @@ function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject
                 { title: "Next", text: (row) => format.time(row.next_backup_at), minor: true },
                 { title: "Tested", text: (row) => format.time(row.tested_at), minor: true },
               ]}
-              actions={(row) => (
-                <Action
-                  label="Back up"
-                  name={`Back up ${nameOf(row)} to ${row.target || "a target"}`}
-                  disabled={!canRun(row)}
-                  done="Started the backup"
-                  run={() => backUp([row])}
-                />
-              )}
+              actions={(row) =>
+                mayBackUp(row) && (
+                  <Action
+                    label="Back up"
+                    name={`Back up ${nameOf(row)} to ${row.target || "a target"}`}
+                    disabled={!canRun(row)}
+                    done="Started the backup"
+                    run={() => backUp([row])}
+                  />
+                )
+              }
             />
           </div>
         );
@@ -239,6 +257,7 @@ function Stored({
   only?: (row: OffsiteBackup) => boolean;
 }) {
   const { isAdmin } = useScope();
+  const { mayRestore } = useBackupRights();
   const url = useListUrl(isAll)(query(urls.offsiteBackups.expanded, { name }));
   return (
     <Load from={useApi<OffsiteBackup[]>(url)}>
@@ -260,8 +279,8 @@ function Stored({
           ]}
           actions={(row) => (
             <>
-              {row.kind !== "configuration" && row.status !== "Missing" && <Restore backup={row} />}
-              {row.kind === "instance" && row.status !== "Missing" && <Test backup={row} />}
+              {row.kind !== "configuration" && row.status !== "Missing" && mayRestore(row) && <Restore backup={row} />}
+              {row.kind === "instance" && row.status !== "Missing" && mayRestore(row) && <Test backup={row} />}
               {isAdmin && (
                 <Delete
                   noun="backup"
@@ -306,7 +325,10 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
   const [mode, setMode] = useState("new");
   const [volume, setVolume] = useState("");
   const members = useTargets();
-  const projects = useApi<Named[]>(urls.projects.expanded).data?.map((one) => one.name) ?? [];
+  const { may } = useScope();
+  const projects = (useApi<Named[]>(urls.projects.expanded).data ?? [])
+    .map((one) => one.name)
+    .filter((name) => may("create", kindOf(backup), name));
   const pools = useApi<Named[]>(useScope().api(urls.pools.expanded)).data?.map((one) => one.name) ?? [];
   const volumes = backup.kind === "instance" ? backup.volumes.map((one) => `${one.pool}/${one.name}`) : [];
   const noun = volume ? "volume" : backup.kind;

@@ -11,7 +11,7 @@ import * as format from "../format";
 import { Create, DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
 
 export function Profiles() {
-  const { api } = useScope();
+  const { api, may } = useScope();
   return (
     <ListPage<Named>
       title="Profiles"
@@ -20,7 +20,11 @@ export function Profiles() {
       to={(row) => path`/profiles/${row.name}`}
       columns={[DESCRIPTION, USED_BY]}
       purpose="A profile holds configuration and devices that several instances share."
-      actions={<Create noun="profile" entity="instance" run={(body) => call("POST", api(urls.profiles.all), body)} />}
+      actions={
+        may("create", "profiles") && (
+          <Create noun="profile" entity="instance" run={(body) => call("POST", api(urls.profiles.all), body)} />
+        )
+      }
     />
   );
 }
@@ -30,6 +34,7 @@ export function ProfileDetail() {
   return (
     <DetailPage
       noun="profile"
+      kind="profiles"
       name={name}
       parent={["Profiles", "/profiles"]}
       base={path`/profiles/${name}`}
@@ -41,7 +46,7 @@ export function ProfileDetail() {
 }
 
 export function PlacementGroups() {
-  const { api } = useScope();
+  const { api, may } = useScope();
   return (
     <ListPage<Named>
       title="Placement groups"
@@ -56,32 +61,34 @@ export function PlacementGroups() {
       ]}
       purpose="A placement group keeps the instances that name it in placement.group apart or together."
       actions={
-        <Create
-          noun="placement group"
-          run={(body, { text }) =>
-            call("POST", api(urls.placementGroups.all), {
-              ...body,
-              config: { policy: text("policy"), rigor: text("rigor") },
-            })
-          }
-        >
-          <Select
-            label="Policy"
-            name="policy"
-            options={[
-              ["spread", "spread: on different members"],
-              ["compact", "compact: on the same member"],
-            ]}
-          />
-          <Select
-            label="Rigor"
-            name="rigor"
-            options={[
-              ["strict", "strict: refuse a launch that would break the policy"],
-              ["permissive", "permissive: follow the policy where possible"],
-            ]}
-          />
-        </Create>
+        may("create", "placement_groups") && (
+          <Create
+            noun="placement group"
+            run={(body, { text }) =>
+              call("POST", api(urls.placementGroups.all), {
+                ...body,
+                config: { policy: text("policy"), rigor: text("rigor") },
+              })
+            }
+          >
+            <Select
+              label="Policy"
+              name="policy"
+              options={[
+                ["spread", "spread: on different members"],
+                ["compact", "compact: on the same member"],
+              ]}
+            />
+            <Select
+              label="Rigor"
+              name="rigor"
+              options={[
+                ["strict", "strict: refuse a launch that would break the policy"],
+                ["permissive", "permissive: follow the policy where possible"],
+              ]}
+            />
+          </Create>
+        )
       }
     />
   );
@@ -92,6 +99,7 @@ export function PlacementGroupDetail() {
   return (
     <DetailPage
       noun="placement group"
+      kind="placement_groups"
       name={name}
       parent={["Placement groups", "/placement-groups"]}
       base={path`/placement-groups/${name}`}
@@ -134,7 +142,7 @@ export function Projects() {
       ]}
       purpose="A project separates instances, and can limit them."
       actions={
-        useScope().isAdmin && (
+        useScope().onServer("can_create_projects") && (
           <Create noun="project" entity="project" run={(body) => call("POST", urls.projects.all, body)} />
         )
       }
@@ -143,11 +151,13 @@ export function Projects() {
 }
 
 export function ProjectDetail() {
+  const { onProject } = useScope();
   const [name] = useNames();
   return (
     <DetailPage
       noun="project"
-      readOnly={!useScope().isAdmin}
+      readOnly={!onProject("can_edit", name)}
+      mayDelete={onProject("can_delete", name)}
       name={name}
       parent={["Projects", "/projects"]}
       base={path`/projects/${name}`}

@@ -104,13 +104,13 @@ function describeTargets({ ports, config }: Listener): string {
 
 export function ListenerList(props: ListProps) {
   const { kind, network, isPerMember } = props;
-  const { api, link, isClustered } = useScope();
+  const { api, link, isClustered, may } = useScope();
   const to = (row: Listener) =>
     query(path`/networks/${network}/${kind.path}/${row.listen_address}`, {
       member: isPerMember && isClustered ? row.location : "",
     });
   return (
-    <Section title={kind.title} actions={<CreateListener {...props} />}>
+    <Section title={kind.title} actions={may("edit", "networks") && <CreateListener {...props} />}>
       <Load from={useApi<Listener[]>(api(urls.listeners(network, kind.path).expanded), STATE_SECONDS)}>
         {(rows) => (
           <Table
@@ -167,7 +167,7 @@ function CreateListener({ kind, network, isPerMember }: ListProps) {
 export function ListenerDetail({ kind }: { kind: Kind }) {
   const [network, , address] = useNames();
   const [target] = useParameter("member");
-  const { api, link, isClustered } = useScope();
+  const { api, link, isClustered, may } = useScope();
   const navigate = useNavigate();
   const collection = urls.listeners(network, kind.path);
   const url = api(collection.one(address), { target });
@@ -182,7 +182,8 @@ export function ListenerDetail({ kind }: { kind: Kind }) {
       title={address}
       parent={[`${kind.title} of ${network}`, list]}
       actions={
-        loaded.data && (
+        loaded.data &&
+        may("edit", "networks") && (
           <Delete noun={kind.noun} name={address} run={remove}>
             Its connections are closed.
           </Delete>
@@ -194,7 +195,7 @@ export function ListenerDetail({ kind }: { kind: Kind }) {
           <div className="stack">
             {isClustered && <Facts items={[["Held by", location || "No member"]]} />}
             {kind === LOAD_BALANCER && <BackendHealth url={api(collection.state(address))} />}
-            <Editor url={url} entity={kind.entity} fields={kind.fields}>
+            <Editor url={url} entity={kind.entity} fields={kind.fields} readOnly={!may("edit", "networks")}>
               {kind.form}
             </Editor>
           </div>
@@ -233,8 +234,9 @@ function BackendHealth({ url }: { url: string }) {
   );
 }
 
-/** The listen addresses on the overlays of all projects, if there are any. For administrators. */
+/** The listen addresses on the overlays of all projects, if there are any. */
 export function ExternalAddresses() {
+  const { isAdmin } = useScope();
   const rows = useApi<ExternalAddress[]>(urls.externalAddresses.all, STATE_SECONDS).data ?? [];
   const members = useTargets();
   const to = ({ network, type, address, project }: ExternalAddress) =>
@@ -260,21 +262,23 @@ export function ExternalAddresses() {
           { title: "Held by", text: (row) => row.location },
           { title: "Project", text: (row) => row.project, minor: true },
         ]}
-        actions={({ address, location }) => (
-          <DialogAction
-            label="Move"
-            name={`Move ${address}`}
-            title={`Move address ${address}?`}
-            done={`Moved ${address}`}
-            run={({ text }) => call("POST", urls.externalAddresses.one(address), { target: text("member") })}
-          >
-            <Select
-              label="Member"
-              name="member"
-              options={[["", "Any other"], ...members.filter((one) => one !== location)]}
-            />
-          </DialogAction>
-        )}
+        actions={({ address, location }) =>
+          isAdmin && (
+            <DialogAction
+              label="Move"
+              name={`Move ${address}`}
+              title={`Move address ${address}?`}
+              done={`Moved ${address}`}
+              run={({ text }) => call("POST", urls.externalAddresses.one(address), { target: text("member") })}
+            >
+              <Select
+                label="Member"
+                name="member"
+                options={[["", "Any other"], ...members.filter((one) => one !== location)]}
+              />
+            </DialogAction>
+          )
+        }
       />
     </Section>
   );

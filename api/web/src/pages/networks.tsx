@@ -8,7 +8,7 @@ import * as urls from "../api/urls";
 import { type RowField, Rows } from "../components/Rows";
 import { Table } from "../components/Table";
 import { Badge, Empty, Load, Page, Select } from "../components/basics";
-import { useNames, useNetworkAccess, useScope } from "../context";
+import { useNames, useScope } from "../context";
 import { useMemberChoice } from "./configuration";
 import { FORWARD, ListenerList, LOAD_BALANCER } from "./listeners";
 import { Create, DESCRIPTION, DetailPage, ListPage, ObjectLink, USED_BY } from "./resource";
@@ -33,14 +33,13 @@ export function Networks() {
         USED_BY,
       ]}
       purpose="A managed network gives instances addresses and names."
-      actions={useNetworkAccess().mayManage && <CreateNetwork />}
+      actions={useScope().may("create", "networks") && <CreateNetwork />}
     />
   );
 }
 
 function CreateNetwork() {
-  const { api, isClustered } = useScope();
-  const { hasOwn } = useNetworkAccess();
+  const { api, isClustered, hasOwnNetworks: hasOwn } = useScope();
   const [type, setType] = useState(hasOwn || isClustered ? "overlay" : "bridge");
   return (
     <Create
@@ -62,14 +61,16 @@ function CreateNetwork() {
 export function NetworkDetail() {
   const [name] = useNames();
   const url = useScope().api(urls.networks.one(name));
-  const { mayManage } = useNetworkAccess();
+  const { isAdmin, hasOwnNetworks } = useScope();
   const [target, control] = useMemberChoice();
   const type = useApi<Network>(url).data?.type ?? "";
-  const kinds = [FORWARD, LOAD_BALANCER].filter((kind) => mayManage && kind.networkTypes.includes(type));
+  const kinds = [FORWARD, LOAD_BALANCER].filter(
+    (kind) => (isAdmin || hasOwnNetworks) && kind.networkTypes.includes(type),
+  );
   return (
     <DetailPage
       noun="network"
-      readOnly={!mayManage}
+      kind="networks"
       name={name}
       parent={["Networks", "/networks"]}
       base={path`/networks/${name}`}
@@ -88,14 +89,7 @@ export function NetworkDetail() {
 }
 
 export function Acls() {
-  const { api } = useScope();
-  if (!useNetworkAccess().mayManage) {
-    return (
-      <Page title="ACLs">
-        <Empty title="This project uses the shared networks">Only administrators can see their ACLs.</Empty>
-      </Page>
-    );
-  }
+  const { api, may } = useScope();
   return (
     <ListPage<Acl>
       title="ACLs"
@@ -110,7 +104,11 @@ export function Acls() {
         USED_BY,
       ]}
       purpose="An ACL filters the traffic of the networks and NICs that name it in security.acls."
-      actions={<Create noun="network ACL" run={(body) => call("POST", api(urls.acls.all), body)} />}
+      actions={
+        may("create", "network_acls") && (
+          <Create noun="network ACL" run={(body) => call("POST", api(urls.acls.all), body)} />
+        )
+      }
     />
   );
 }
@@ -135,6 +133,7 @@ export function AclDetail() {
   return (
     <DetailPage
       noun="network ACL"
+      kind="network_acls"
       name={name}
       parent={["ACLs", "/acls"]}
       base={path`/acls/${name}`}

@@ -11,6 +11,7 @@ import { Delete, DialogAction, type Values } from "../components/actions";
 import { Empty, Input, Load, Page, Tabs } from "../components/basics";
 import { KeysForm } from "../components/keys";
 import { useScope } from "../context";
+import type { Kind } from "../rights";
 import { HistoryList } from "./History";
 
 interface ListProps<T> {
@@ -112,6 +113,9 @@ interface DetailProps extends Omit<ComponentProps<typeof Editor>, "url"> {
   url: string;
   /** The URL that the editor uses, if it is another one. */
   editUrl?: string;
+  /** The kind of a project's object, which decides who may change and delete it. Without one, administrators may. */
+  kind?: Kind;
+  mayDelete?: boolean;
   /** What a deletion destroys. */
   consequence?: string;
   actions?: ReactNode;
@@ -128,6 +132,8 @@ export function DetailPage({
   base,
   url,
   editUrl = url,
+  kind,
+  mayDelete,
   consequence,
   actions,
   above,
@@ -135,7 +141,8 @@ export function DetailPage({
   sections = [],
   ...editor
 }: DetailProps) {
-  const { link, isAdmin } = useScope();
+  const { link, isAdmin, may } = useScope();
+  const allows = (verb: "edit" | "delete") => (kind ? may(verb, kind) : isAdmin);
   const navigate = useNavigate();
   const remove = async () => {
     await call("DELETE", url);
@@ -157,7 +164,7 @@ export function DetailPage({
       actions={
         <>
           {actions}
-          {loaded.data && !editor.readOnly && (
+          {loaded.data && (mayDelete ?? allows("delete")) && (
             <Delete noun={noun} name={name} run={remove} usesTrash={noun === "volume"}>
               {consequence}
             </Delete>
@@ -175,7 +182,7 @@ export function DetailPage({
                 element={
                   <div className="stack">
                     {above}
-                    <Editor url={editUrl} {...editor} />
+                    <Editor url={editUrl} readOnly={!allows("edit")} {...editor} />
                     {below}
                   </div>
                 }

@@ -51,7 +51,6 @@ export function PoolDetail() {
   return (
     <DetailPage
       noun="pool"
-      readOnly={!useScope().isAdmin}
       name={name}
       parent={["Pools", "/pools"]}
       base={path`/pools/${name}`}
@@ -79,7 +78,7 @@ export function PoolDetail() {
 const NO_MEMBER = "none";
 
 export function Volumes() {
-  const { api, isClustered } = useScope();
+  const { api, isClustered, may } = useScope();
   const pools = useApi<Pool[]>(api(urls.pools.all, { recursion: 1 })).data ?? [];
   const targets = useTargets();
   return (
@@ -98,16 +97,18 @@ export function Volumes() {
       ]}
       purpose="A custom volume holds data independently of the instances to which it is attached."
       actions={
-        <Create
-          noun="volume"
-          entity="storage-volume"
-          run={(body, { text }) =>
-            call("POST", api(urls.volumes.inPool(text("pool")), { target: text("target") }), body)
-          }
-        >
-          <Select label="Pool" name="pool" required options={pools.map((pool) => pool.name)} />
-          {targets.length > 0 && <Select label="Member" name="target" options={[["", "This member"], ...targets]} />}
-        </Create>
+        may("create", "storage_volumes") && (
+          <Create
+            noun="volume"
+            entity="storage-volume"
+            run={(body, { text }) =>
+              call("POST", api(urls.volumes.inPool(text("pool")), { target: text("target") }), body)
+            }
+          >
+            <Select label="Pool" name="pool" required options={pools.map((pool) => pool.name)} />
+            {targets.length > 0 && <Select label="Member" name="target" options={[["", "This member"], ...targets]} />}
+          </Create>
+        )
       }
     />
   );
@@ -120,6 +121,7 @@ export function VolumeDetail() {
   return (
     <DetailPage
       noun="volume"
+      kind="storage_volumes"
       name={name}
       parent={["Volumes", "/volumes"]}
       base={path`/volumes/${pool}/${member}/${name}`}

@@ -1,0 +1,180 @@
+"""The `lxd-node auth` commands, which grant roles, explain access and manage identities."""
+
+import base64
+import json
+from typing import Any, TextIO
+from urllib.parse import urlencode
+
+import click
+
+from lxdnode.node.cli import auth_arguments as arguments
+from lxdnode.node.cli.auth_arguments import IDENTITIES, find_identity, identity_url, on_instance, on_project
+from lxdnode.node.cli.auth_groups import group
+from lxdnode.node.cli.client import Client, state_directory
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import escape_unprintable, format_option, show
+
+_GRANTS = "/1.0/auth/grants"
+_EXIT_DENIED = 3
+
+
+@click.group(commands=[group])
+def auth() -> None:
+    """Decide who may do what.
+
+    IDENTITY is the email address, name or ID of a person or certificate. WHO is an IDENTITY, or provider-group/NAME for
+    everyone in a group of the identity provider.
+    """
+
+
+@auth.command()
+@directory_option
+@format_option
+def roles(directory: str | None, style: str) -> None:
+    """List the common roles."""
+    rows = Client(state_directory(directory)).request("GET", "/1.0/auth/roles")
+    show([row | {"on": row["entity_type"]} for row in rows], ("name", "on", "description"), style)
+
+
+@auth.command()
+@directory_option
+@format_option
+def entitlements(directory: str | None, style: str) -> None:
+    """List the entitlements, which `auth explain` and `auth group allow` take."""
+    entities = Client(state_directory(directory)).request("GET", "/1.0/metadata/configuration")["entities"]
+    rows = [one | {"on": kind} for kind, entity in entities.items() for one in entity["entitlements"]]
+    show(rows, ("name", "on", "description"), style)
+
+
+@auth.command()
+@directory_option
+@on_project
+@on_instance
+@click.argument("who")
+@click.argument("role")
+def grant(directory: str | None, project: str | None, instance: str | None, who: str, role: str) -> None:
+    """Grant one of `auth roles` to a person, a certificate or provider-group/NAME.
+
+    \b
+    lxd-node auth grant alice@example.com admin
+    lxd-node auth grant provider-group/staff viewer
+    lxd-node auth grant ci operator --project web
+    lxd-node auth grant bob@example.com user --project web --instance db
+    """
+    role = _change_role(directory, _GRANTS, who, {"role": role} | arguments.scope(project, instance))
+    click.echo(escape_unprintable(f"Granted {role} to {who}"))
+
+
+@auth.command()
+@directory_option
+@on_project
+@on_instance
+@click.argument("who")
+@click.argument("role")
+def revoke(directory: str | None, project: str | None, instance: str | None, who: str, role: str) -> None:
+    """Undo `auth grant` with the same arguments. Open terminals and event streams are closed."""
+    role = _change_role(directory, f"{_GRANTS}/revoke", who, {"role": role} | arguments.scope(project, instance))
+    click.echo(escape_unprintable(f"Revoked {role} from {who}"))
+
+
+def _change_role(directory: str | None, url: str, who: str, role: dict[str, str]) -> str:
+    """Grant or revoke a role, print the warnings, and return the role's description."""
+    client = Client(state_directory(directory))
+    name = arguments.provider_group(who)
+    holder = {"identity": find_identity(client, who)} if name is None else {"provider_group": name}
+    result = client.request("POST", url, role | holder)
+    for warning in result["warnings"]:
+        click.echo(f"Warning: {escape_unprintable(warning)}", err=True)
+    return str(result["description"])
+
+
+@auth.command("list")
+@directory_option
+@format_option
+def list_grants(directory: str | None, style: str) -> None:
+    """List who has which common role. For certificates with access of their own, see `lxc config trust list`."""
+    rows = Client(state_directory(directory)).request("GET", _GRANTS)
+    for row in rows:
+        row["who"] = arguments.shorten(row["identity"]) if row["identity"] else f"provider-group/{row['name']}"
+    show(rows, ("name", "who", "role", "project", "instance", "group"), style)
+
+
+@auth.command()
+@directory_option
+@on_project
+@on_instance
+@click.argument("who", metavar="IDENTITY")
+@click.argument("entitlement")
+def explain(directory: str | None, project: str | None, instance: str | None, who: str, entitlement: str) -> int:
+    """Say why an identity has or lacks one of `auth entitlements`, such as can_exec.
+
+    The exit code is 0 if it is allowed, and 3 if it is denied.
+    """
+    client = Client(state_directory(directory))
+    url = arguments.permission(entitlement, project, instance)["url"]
+    query = urlencode({"identity": find_identity(client, who), "url": url, "entitlement": entitlement})
+    explanation = client.request("GET", f"/1.0/auth/explain?{query}")
+    click.echo("Allowed" if explanation["allowed"] else "Denied")
+    for reason in explanation["reasons"]:
+        click.echo(f"  {escape_unprintable(reason)}")
+    return 0 if explanation["allowed"] else _EXIT_DENIED
+
+
+@auth.command()
+@directory_option
+@click.argument("who", metavar="IDENTITY")
+def block(directory: str | None, who: str) -> None:
+    """Lock an identity out, whatever its groups are, and close its terminals and event streams."""
+    client = Client(state_directory(directory))
+    client.request("PATCH", identity_url(client, who), {"blocked": True})
+
+
+@auth.command()
+@directory_option
+@click.argument("who", metavar="IDENTITY")
+def unblock(directory: str | None, who: str) -> None:
+    """Give a blocked identity its access back."""
+    client = Client(state_directory(directory))
+    client.request("PATCH", identity_url(client, who), {"blocked": False})
+
+
+@auth.group()
+def identity() -> None:
+    """Manage the people who have logged in, and the client certificates."""
+
+
+@identity.command("list")
+@directory_option
+@format_option
+def list_identities(directory: str | None, style: str) -> None:
+    """List the identities."""
+    rows = Client(state_directory(directory)).request("GET", f"{IDENTITIES}?recursion=1")
+    for row in rows:
+        row["who"] = arguments.shorten(arguments.reference(row))
+    show(rows, ("who", "name", "email", "type", "groups", "identity_provider_groups", "blocked"), style)
+
+
+@identity.command()
+@directory_option
+@click.option("--group", "groups", multiple=True, help="Put it in this group. Can be repeated.")
+@click.argument("name")
+@click.argument("certificate", type=click.File(errors="replace"), required=False)
+def create(directory: str | None, groups: tuple[str, ...], name: str, certificate: TextIO | None) -> None:
+    """Create a TLS identity, which has no access until it gets a role or a group.
+
+    Without a CERTIFICATE file in PEM format, print a token for `lxc remote add REMOTE TOKEN`.
+    """
+    body: dict[str, Any] = {"name": name.removeprefix("tls/"), "groups": groups}
+    body |= {"certificate": certificate.read()} if certificate else {"token": True}
+    token = Client(state_directory(directory)).request("POST", f"{IDENTITIES}/tls", body)
+    if not certificate:
+        click.echo(base64.b64encode(json.dumps(token).encode()))
+
+
+@identity.command()
+@directory_option
+@click.argument("who", metavar="IDENTITY")
+def delete(directory: str | None, who: str) -> None:
+    """Delete an identity. A person can log in again: to prevent that, use `auth block`."""
+    client = Client(state_directory(directory))
+    client.request("DELETE", identity_url(client, who))

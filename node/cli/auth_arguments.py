@@ -1,0 +1,83 @@
+"""How the `lxd-node auth` commands name identities and permissions."""
+
+from typing import Any
+from urllib.parse import quote
+
+import click
+
+from lxdnode.node.cli.client import ApiError, Client
+
+IDENTITIES = "/1.0/auth/identities"
+_PROVIDER_GROUP = "provider-group/"
+_SHORT_ID = 12
+
+on_project = click.option("--project", help="On this project, instead of the whole server.")
+on_instance = click.option("--instance", help="On this instance of the project, which is then by default `default`.")
+
+
+def object_url(collection: str, name: str) -> str:
+    """Return the URL of a named object of a collection."""
+    return f"{collection}/{quote(name, safe='')}"
+
+
+def scope(project: str | None, instance: str | None) -> dict[str, str]:
+    """Return the `project` and `instance` that the options of those names select, each "" if there is none."""
+    if "" in (project, instance):  # An unset shell variable must not widen a grant.
+        raise click.UsageError("--project and --instance cannot be empty: give a name, or leave the option out")
+    return {"project": project or ("default" if instance else ""), "instance": instance or ""}
+
+
+def permission(entitlement: str, project: str | None, instance: str | None) -> dict[str, str]:
+    """Return the API's permission for an entitlement on an instance, else on a project, else on the server."""
+    project = scope(project, instance)["project"]
+    if instance:
+        url = f"{object_url('/1.0/instances', instance)}?project={quote(project, safe='')}"
+        return {"entity_type": "instance", "url": url, "entitlement": entitlement}
+    if project:
+        return {"entity_type": "project", "url": object_url("/1.0/projects", project), "entitlement": entitlement}
+    return {"entity_type": "server", "url": "/1.0", "entitlement": entitlement}
+
+
+def provider_group(who: str) -> str | None:
+    """Return NAME if the argument has the form provider-group/NAME."""
+    return who.removeprefix(_PROVIDER_GROUP) if who.startswith(_PROVIDER_GROUP) else None
+
+
+def reference(identity: dict[str, Any]) -> str:
+    """Return METHOD/ID for an identity of the API."""
+    return f"{identity['authentication_method']}/{identity['id']}"
+
+
+def shorten(full: str) -> str:
+    """Return the shortest form of METHOD/ID that `find_identity` accepts."""
+    return full[: full.index("/") + 1 + _SHORT_ID]
+
+
+def find_identity(client: Client, who: str) -> str:
+    """Return METHOD/ID for an email address, a name or the start of an ID, each with or without METHOD/.
+
+    Raises:
+        ApiError: No identity matches, or several do.
+    """
+    by_id = []
+    by_name = []
+    for one in client.request("GET", f"{IDENTITIES}?recursion=1"):
+        name = who.removeprefix(f"{one['authentication_method']}/")
+        if len(name) >= _SHORT_ID and one["id"].startswith(name):
+            by_id.append(reference(one))
+        elif name and name in (one["name"], one["email"], one["subject"]):
+            by_name.append(reference(one))
+    # Users choose their names, so a name must not shadow an ID.
+    found = by_id or by_name
+    if not found:
+        raise ApiError(
+            f'Identity "{who}" not found. A person must log in once first. See: lxd-node auth identity list', 404
+        )
+    if len(found) > 1:
+        raise ApiError(f'Several identities are named "{who}". Use one of: {", ".join(map(shorten, found))}')
+    return found[0]
+
+
+def identity_url(client: Client, who: str) -> str:
+    """Return the URL of the identity that `find_identity` finds."""
+    return f"{IDENTITIES}/{find_identity(client, who)}"

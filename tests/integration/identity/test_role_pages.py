@@ -1,0 +1,185 @@
+"""Roles in the web UI: the pages that manage them, and what each role is shown. The browser always talks to m1."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, expect
+
+from tests.harness.browser import Ui, chromium, page_paths
+from tests.harness.daemons import Cluster, Daemon
+from tests.harness.projects import create, delete_containers
+from tests.harness.restricted import Client
+
+pytestmark = pytest.mark.slow
+
+SEEMS_OFFLINE = r"status of 503.*/state"
+"""On an overloaded host, a member may seem offline."""
+OF_PROJECT = [
+    "Instances",
+    "Images",
+    "Profiles",
+    "Volumes",
+    "Networks",
+    "Addresses",
+    "Placement groups",
+    "Trash",
+    "Backups",
+    "Operations",
+]
+OF_INSTANCE = ["Instances", "Operations", "Projects"]
+READING = {"Reload", "Follow", "Reconnect"}
+
+
+@pytest.fixture(scope="module")
+def member(cluster: Cluster, cluster_fingerprint: str) -> Iterator[Daemon]:
+    member = cluster[1]
+    member.patch("/1.0", {"config": {"trash.retention": "1d"}})
+    create(member, "default", "web", cluster_fingerprint, "m2", start=True)
+    create(member, "default", "other")
+    create(member, "default", "deleted")
+    member.delete("/1.0/instances/deleted")
+    member.post("/1.0/instances/web/snapshots", {"name": "first"})
+    member.post("/1.0/storage-pools/default/volumes/custom", {"name": "data"})
+    yield member
+    delete_containers(member, "default")
+
+
+@pytest.fixture(scope="module")
+def browser(cluster: Cluster) -> Iterator[Browser]:
+    with chromium(cluster) as started:
+        yield started
+
+
+@pytest.fixture
+def alice(member: Daemon, cluster: Cluster, tmp_path: Path) -> Iterator[Client]:
+    client = Client.generate(tmp_path / "alice").trust(cluster.members, [])
+    yield client
+    member.delete(client.url)
+
+
+@pytest.fixture
+def admin(browser: Browser, member: Daemon) -> Iterator[Ui]:
+    ui = Ui(browser, member)
+    with ui.page:
+        ui.log_in(member.post("/1.0/logins", {})["path"])
+        yield ui
+        assert ui.take_errors(SEEMS_OFFLINE, "status of 404") == []  # A page may read what it has just deleted.
+
+
+@pytest.fixture
+def ui(browser: Browser, member: Daemon) -> Iterator[Ui]:
+    tab = Ui(browser, member)
+    with tab.page:
+        yield tab
+
+
+def expect_menu(ui: Ui, titles: list[str]) -> None:
+    links = ui.page.locator("aside nav a")
+    expect(links).to_have_count(len(titles))
+    for link, title in zip(links.all(), titles, strict=True):
+        expect(link).to_contain_text(title)
+
+
+def test_one_form_grants_a_terminal_until_it_is_revoked(member: Daemon, alice: Client, admin: Ui, ui: Ui) -> None:
+    ui.log_in(alice.call(member, "POST", "/1.0/logins", {})["path"])
+    ui.see("You are logged in as alice, but have no role")
+    expect_menu(ui, [])
+
+    admin.go("/access")
+    admin.confirm("Grant a role", {"To": f"tls/{alice.fingerprint}", "Role": "instance/user", "Instance": "web"})
+    ui.load("/instances")
+    expect(ui.page.get_by_role("table").get_by_role("link")).to_have_text(["web"])
+    expect_menu(ui, OF_INSTANCE)
+    ui.follow("web")
+    ui.follow("Terminal")
+    ui.see("~ #")
+    expect(ui.page.locator(".page-header button")).to_have_count(0)
+    assert ui.take_errors(SEEMS_OFFLINE) == []
+
+    admin.confirm('Revoke user of instance "web" in project "default" from alice')
+    ui.see("but have no role")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("role", "menu", "buttons"),
+    [
+        pytest.param({}, [], {"Check again"}, id="nobody"),
+        pytest.param({"role": "viewer"}, [*OF_PROJECT, "Cluster", "Pools", "Projects", "Access"], set(), id="viewer"),
+        pytest.param(
+            {"role": "viewer", "project": "default"}, [*OF_PROJECT, "Pools", "Projects"], set(), id="project-viewer"
+        ),
+        pytest.param({"role": "user", "instance": "web"}, OF_INSTANCE, READING | {"Cancel"}, id="user"),
+        pytest.param(
+            {"role": "operator", "instance": "web"},
+            OF_INSTANCE,
+            READING | {"Cancel", "Start", "Restart", "Stop", "Export", "Create snapshot", "Delete snapshot first"},
+            id="instance-operator",
+        ),
+    ],
+)
+def test_no_page_offers_or_requests_what_is_forbidden(
+    member: Daemon, alice: Client, ui: Ui, role: dict[str, str], menu: list[str], buttons: set[str]
+) -> None:
+    if role:
+        member.post("/1.0/auth/grants", role | {"identity": "tls/alice"})
+    ui.log_in(alice.call(member, "POST", "/1.0/logins", {})["path"])
+    expect_menu(ui, menu)
+    controls = ui.page.locator("main :is(button, a.button):not(th *)")
+    for path in page_paths(member, "web", "data"):
+        ui.go(path)
+        offered = set(controls.evaluate_all("(all) => all.map((one) => one.ariaLabel ?? one.innerText)"))
+        assert offered - {"Explain access"} <= buttons, path
+    assert [error for error in ui.take_errors() if "status of 403" in error or "uncaught" in error] == []
+
+
+@pytest.mark.release
+def test_groups_mappings_and_identities(member: Daemon, alice: Client, admin: Ui) -> None:
+    def status() -> int:
+        return alice.request(member, "GET", "/1.0/instances/other")[0]
+
+    permission = {"On": "instance", "Instance": "other", "Entitlement": "can_view"}
+    admin.go("/access/groups")
+    admin.confirm("Create group", {"Name": "team"})
+    admin.follow("team")
+    admin.confirm("Add permission", permission)
+    assert admin.accessibility_violations() == []
+
+    admin.go("/access/mappings")
+    admin.confirm("Map a group", {"Provider's group": "/org/staff"})
+    admin.button("Edit mapping /org/staff").click()
+    admin.field("team").check()
+    admin.button("Save").click()
+    expect(admin.page.get_by_role("dialog")).to_have_count(0)
+    assert member.get("/1.0/auth/groups/team")["identity_provider_groups"] == ["/org/staff"]
+    admin.confirm("Delete mapping /org/staff")
+
+    admin.follow("Identities")
+    admin.button("Create TLS identity").click()
+    admin.fill({"Name": "ci"})
+    admin.button("Create").click()
+    admin.see("lxc remote add")
+    admin.button("Close").click()
+    admin.follow("ci")
+    admin.confirm("Delete identity ci")
+
+    admin.follow("alice")
+    admin.field("team").check()
+    admin.save()
+    assert status() == 200
+    admin.button("Explain access").click()
+    admin.fill(permission)
+    admin.button("Explain").click()
+    admin.see('is in group "team"')
+    admin.button("Close").click()
+    admin.confirm("Block")
+    assert status() == 403
+    admin.button("Unblock").click()
+    expect(admin.button("Block")).to_be_visible()
+    assert status() == 200
+
+    admin.go("/groups/team")
+    admin.confirm("Remove can_view on instance other in project default")
+    assert status() == 403
+    admin.confirm("Delete group team")
