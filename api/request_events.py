@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote
 
-from lxdnode.api import backup_stream
+from lxdnode.api import audit, backup_stream
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.types.instances import ExecPost
 from lxdnode.node.images import db as image_db
@@ -99,7 +99,7 @@ async def publish(declared: RequestEvent, request: ApiRequest) -> None:
         source = with_project(source, request.project_for(IMAGES_FEATURE))
     elif not source.startswith("/1.0/warnings/"):
         source = with_project(source, request.project)
-    events.request_served(Event(declared.action, source, context, requestor=request.caller.requestor))
+    events.request_served(Event(declared.action, source, context, requestor=audit.requestor(request)))
 
 
 def _expand(request: ApiRequest, variable: str, value: str) -> str:

@@ -52,6 +52,7 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         Task("lease-expiry", partial(failover_monitor.run, node, raft)),
         Task("member-key", parts.endpoints.separate_keys),
         Task("certificate-expiry", parts.endpoints.warn_about_expiry, interval=_DAY),
+        *parts.acme.tasks(raft),
         Task("health-checks", parts.warnings.poll, delay=5 * _MINUTE, interval=5 * _MINUTE),
         when_ready("requested-checks", parts.warnings.check_on_request),
         *parts.notifier.tasks(raft, FAILOVERS.name),

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from lxdnode.node.acme.renewal import Acme
 from lxdnode.node.cluster.leave import ClusterLeave
 from lxdnode.node.cluster.membership import Membership
 from lxdnode.node.cluster.orphans import Orphans
@@ -39,6 +40,7 @@ class Services:
     metrics: Metrics
     configuration: Configuration
     endpoints: Endpoints
+    acme: Acme
     images: Images
     downloads: Downloads
     updates: ImageUpdater

@@ -20,7 +20,8 @@ async def list_history(request: ApiRequest) -> Response:
     """List the changes to the cluster database, oldest first, and the ranges of log indexes that this member lacks.
 
     `since` and `until` are log indexes or times. `object` is the URL of an object, with its `project` and `target`.
-    `author` is a requestor such as `unix:0`. With `since`, the first `limit` entries are returned, otherwise the last.
+    `author` is a requestor such as `unix:0`, or an `author_name`. With `since`, the first `limit` entries are returned,
+    otherwise the last.
     """
     await request.view()
     return sync(await request.services.history.find(request.query, is_readable=True))

@@ -8,6 +8,7 @@ from urllib.parse import quote
 import trio
 from quart.wrappers import Response
 
+from lxdnode.api import audit
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import FileBody, empty, operation, raw, sync
@@ -56,7 +57,7 @@ async def execute(request: ApiRequest) -> Response:
             resources={"containers": [instance_db.url(container.project, container.name)]},
             metadata={"fds": sockets.secrets, "command": body.command, "interactive": interactive} if sockets else None,
             sockets=sockets,
-            run=execution.run,
+            run=audit.logged_session(request, "exec", execution.run, body.command),
             delays_shutdown=False,
             requestor=request.caller.author,
             caller=request.caller,

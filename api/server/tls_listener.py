@@ -9,7 +9,7 @@ authenticated later by fingerprint. That requires pyOpenSSL, because Python's `s
 import errno
 import ipaddress
 import socket
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import count
 from typing import cast
@@ -31,9 +31,9 @@ from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.keepalive import enable_tcp_keepalive
 from lxdnode.node.members.peers import MEMBER_SNI
 from lxdnode.node.settings.keys import METRICS_SCHEME
-from lxdnode.node.tls.chain_limits import reject_expensive_chains
+from lxdnode.node.tls.chain_limits import ScreenedConnection, reject_expensive_chains
 from lxdnode.node.tls.fingerprint import fingerprint_of
-from lxdnode.node.tls.keypair import KeyPair
+from lxdnode.node.tls.keypair import KeyPair, dns_names
 from lxdnode.node.tls.stream import TLSStream
 
 logger = structlog.get_logger(__name__)
@@ -109,6 +109,7 @@ class TlsListener:
         self._nursery: trio.Nursery | None = None
         self._authority = authority
         self._revoked_serials = revoked_serials
+        self._domains: dict[bytes, SSL.Context] = {}
         self.set_certificates(pair, own)
 
     def set_certificates(self, pair: KeyPair, own: KeyPair) -> None:
@@ -117,10 +118,28 @@ class TlsListener:
         `own` is presented to members that request this member's own certificate by SNI, and `pair` to everyone else.
         """
         item = make_context(own, self._authority)
+        pinned_names = {name.encode() for name in dns_names(pair.certificate)}
         self._context = make_context(pair, self._authority)
-        self._context.set_tlsext_servername_callback(
-            lambda connection: connection.set_context(item) if connection.get_servername() == _OWN_NAME else None
-        )
+        self._context.set_tlsext_servername_callback(partial(self._select_certificate, item, pinned_names))
+
+    def set_domain_certificates(self, pairs: Mapping[str, KeyPair]) -> None:
+        """Set the certificates for the clients that request certain lowercase DNS names by SNI."""
+        self._domains = {name.encode(): make_context(pair, self._authority) for name, pair in pairs.items()}
+
+    def _select_certificate(
+        self, own: SSL.Context, pinned_names: Collection[bytes], connection: SSL.Connection
+    ) -> None:
+        """SNI callback that switches from the server's certificate to this member's or to that of a domain.
+
+        `lxc` and `incus` request a name from the certificate that they have pinned, whichever address they connect to.
+        If the domain is one of these `pinned_names`, they differ from browsers by not offering HTTP/2.
+        """
+        name = (connection.get_servername() or b"").lower()
+        is_browser = isinstance(connection, ScreenedConnection) and connection.offers_http2
+        if name == _OWN_NAME:
+            connection.set_context(own)
+        elif (context := self._domains.get(name)) and (is_browser or name not in pinned_names):
+            connection.set_context(context)
 
     async def run(
         self, server: Server, on_raft: OnRaft, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED

@@ -12,7 +12,7 @@ from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import escape_unprintable, format_option, show
 
-_COLUMNS = ("index", "time", "author", "member", "request")
+_COLUMNS = ("index", "time", "author", "name", "member", "request")
 _PAGE = 1000
 _LAST = 20
 F = TypeVar("F", bound=Callable[..., Any])
@@ -30,7 +30,7 @@ def history_options(command: F) -> F:
         ),
         click.option(
             "--author",
-            help="Filter by requestor: unix:UID, certificate:FINGERPRINT, ca:FINGERPRINT, login:USER or member:NUMBER.",
+            help="Filter by name, email address or requestor, such as unix:UID, certificate:FINGERPRINT or oidc:ID.",
         ),
         click.option(
             "--limit",
@@ -129,6 +129,7 @@ def _table_row(row: dict[str, Any]) -> dict[str, Any]:
         "index": row.get("id", row["index"]),
         "time": row["at"][:19],
         "author": f"{kind}:{name[:12]}" if name else kind,
+        "name": row.get("author_name", ""),
     }
 
 
@@ -140,7 +141,8 @@ def _gap_message(row: dict[str, Any]) -> str:
 def _format_diff(row: dict[str, Any]) -> str:
     if "gap" in row:
         return f"{_gap_message(row)}\n"
-    lines = [f"{row.get('id', row['index'])}  {row['at']}  {row['author']}  member {row['member']}", row["request"]]
+    author = f"{row['author']} ({row['author_name']})" if row.get("author_name") else row["author"]
+    lines = [f"{row.get('id', row['index'])}  {row['at']}  {author}  member {row['member']}", row["request"]]
     for change in row["changes"]:
         lines += [f"  {change['key']}", *(f"    {line}" for line in _difference(change["before"], change["after"]))]
     lines += [f"  {event['action']} {event['source']}" for event in row["events"]]

@@ -38,6 +38,9 @@ def ui(context: click.Context, /, directory: str | None, address: str | None) ->
 
 def _own_address(server: dict[str, Any]) -> str:
     """Return the host:port of the API that the user's browser most likely reaches."""
+    config = server["config"]
+    if config.get("acme.domain") and config.get("core.https_address"):
+        return f"{config['acme.domain']}:{with_port(config['core.https_address']).rpartition(':')[2]}"
     addresses: list[str] = server["environment"]["addresses"]
     if not addresses:
         if wildcard := server["config"].get("core.https_address"):

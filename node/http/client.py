@@ -3,9 +3,10 @@
 import re
 import ssl
 from base64 import b64encode
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from importlib import import_module
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
@@ -76,7 +77,7 @@ async def connect_tls(host: str, port: int, pin: str, destinations: DestinationF
         OSError: The server is unreachable.
         trio.BrokenResourceError: The handshake or certificate verification failed.
     """
-    return _BulkReader(await _start_tls(await _connect_tcp(host, port, destinations), host, pin))
+    return _BulkReader(await _open_tls(partial(_connect_tcp, host, port, destinations), host, pin))
 
 
 class _BulkReader(StreamWrapper):
@@ -115,7 +116,24 @@ async def _connect_first(hosts: list[str], port: int) -> trio.SocketStream:
     return await trio.open_tcp_stream(hosts[-1], port)
 
 
-async def _start_tls(raw: trio.abc.Stream, host: str, pin: str) -> trio.SSLStream[RecordLimitedStream]:
+class _PinMismatch(trio.BrokenResourceError):
+    """The server has presented another certificate than the pinned one."""
+
+
+async def _open_tls(
+    connect: Callable[[], Awaitable[trio.abc.Stream]], host: str, pin: str
+) -> trio.SSLStream[RecordLimitedStream]:
+    """Connect and start TLS. A server that has an ACME certificate for `host` presents its own only without SNI."""
+    try:
+        return await _start_tls(await connect(), host, pin)
+    except _PinMismatch:
+        if host[-1].isalpha() and ":" not in host:  # No SNI was sent for an IP address.
+            with suppress(OSError, trio.BrokenResourceError):
+                return await _start_tls(await connect(), None, pin)
+        raise
+
+
+async def _start_tls(raw: trio.abc.Stream, host: str | None, pin: str) -> trio.SSLStream[RecordLimitedStream]:
     """Start TLS on a connection, and close the connection if that fails."""
     try:
         context = await tls_context(pin)
@@ -124,7 +142,7 @@ async def _start_tls(raw: trio.abc.Stream, host: str, pin: str) -> trio.SSLStrea
         await _handshake(stream)
         presented = fingerprint_of(stream.getpeercert(binary_form=True) or b"")
         if pin and presented != pin:
-            raise trio.BrokenResourceError(f"the server presented certificate {presented}, expected {pin}")
+            raise _PinMismatch(f"the server presented certificate {presented}, expected {pin}")
     except BaseException:
         await trio.aclose_forcefully(raw)
         raise
@@ -322,7 +340,7 @@ async def _connect(
                 return await _connect_proxy(proxy)
             port = parts.port or {"http": 80, "https": 443}[parts.scheme]
             if proxy:
-                return await _start_tls(await _tunnel(proxy, parts.hostname, port), parts.hostname, pin)
+                return await _open_tls(partial(_tunnel, proxy, parts.hostname, port), parts.hostname, pin)
             if parts.scheme == "https":
                 return await connect_tls(parts.hostname, port, pin, destinations)
             return await _connect_tcp(parts.hostname, port, destinations)

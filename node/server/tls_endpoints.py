@@ -1,11 +1,12 @@
 """Keep the TLS listener's addresses and certificates in sync with the database, and rotate certificates."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Protocol
 
 import structlog
 import trio
 
+from lxdnode.node.acme.records import ACME_CERTIFICATES, CURRENT
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import CLUSTERS, Member
@@ -45,6 +46,9 @@ class Listener(Protocol):
         `own` is presented to members that request this member's individual certificate, and `pair` to everyone else.
         """
 
+    def set_domain_certificates(self, pairs: Mapping[str, KeyPair]) -> None:
+        """Set the certificates for the clients that request certain DNS names."""
+
 
 class Endpoints:
     """Manages this member's listen addresses and TLS certificates."""
@@ -59,10 +63,11 @@ class Endpoints:
         self._listener.set_certificates(pair, self._node.client_keypair)
 
     def reconcilers(self) -> list[Reconciler]:
-        """Return the reconcilers for the listen addresses and the cluster certificate."""
+        """Return the reconcilers for the listen addresses and the certificates."""
         return [
             Reconciler(SETTINGS.name, lambda: ADDRESS_KEYS, self.reconcile_address),
             Reconciler(CLUSTERS.name, lambda: [CLUSTERS.name], self.reconcile_certificate),
+            Reconciler(ACME_CERTIFICATES.name, lambda: [CURRENT], self._present_acme_certificate),
         ]
 
     # Addresses
@@ -71,6 +76,7 @@ class Endpoints:
         """Start the TLS listener. Addresses that cannot be bound yet are retried by the reconciler."""
         try:
             await self._listen()
+            await self._present_acme_certificate(CURRENT)
         except NodeError as error:
             logger.error("failed to start the HTTPS listener", error=str(error))
 
@@ -115,6 +121,11 @@ class Endpoints:
             keypair.save(node.directory, "cluster", pair)
         if node.server_keypair != pair:
             self.set_certificate(pair)
+
+    async def _present_acme_certificate(self, id: str) -> None:
+        record = self._node.store.view().get(ACME_CERTIFICATES, id)
+        pairs = {record.domain: KeyPair(record.certificate, record.private_key)} if record else {}
+        self._listener.set_domain_certificates(pairs)
 
     async def replace_cluster_keypair(self, pair: KeyPair, requestor: str, request: str) -> None:
         """Replace the cluster certificate. This member switches at once, and the others when they apply the change."""

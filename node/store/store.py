@@ -274,9 +274,7 @@ class Store:
             request = f"{request} (revert of {reverted})"
         change = tx.transaction(requestor, request, self.member, id)
         events = (*lifecycle_events.derive(tx), *change.events)
-        if not events:
-            return change
-        location = lifecycle_events.location_of(tx.preview(), self.member)
+        location = lifecycle_events.location_of(tx.preview(), self.member) if events else ""
         client = lifecycle_events.requestor_of(requestor)
         return msgspec.structs.replace(change, events=events, location=location, requestor=client)
 

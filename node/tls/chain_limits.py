@@ -23,6 +23,7 @@ Even one issuer can cost two seconds, because every name is compared with every 
 """
 _CHANGE_CIPHER_SPEC, _ALERT, _HANDSHAKE, _APPLICATION_DATA = 20, 21, 22, 23
 _CLIENT_HELLO, _CERTIFICATE, _COMPRESSED_CERTIFICATE = 1, 11, 25
+_ALPN = 16
 _EARLY_DATA = 42
 _RECORD_HEADER, _MESSAGE_HEADER, _NONCE_SIZE = 5, 4, 12
 _TLS13_SUITES: dict[str, tuple[type[AESGCM | ChaCha20Poly1305], int, hashes.HashAlgorithm]] = {
@@ -66,6 +67,8 @@ class ScreenedConnection(SSL.Connection):
         (self.set_connect_state if is_client else self.set_accept_state)()
         self.peer_secret_label = (b"SERVER" if is_client else b"CLIENT") + b"_HANDSHAKE_TRAFFIC_SECRET"
         self.peer_secret = b""
+        self.offers_http2 = False
+        """Whether the client offers HTTP/2. OpenSSL tells that too late for choosing a certificate."""
         self._is_screening = context.get_app_data() is _SCREENED
         self._unchecked = bytearray()  # Records that OpenSSL has not received yet.
         self._messages = bytearray()  # Plaintext of the incomplete handshake message.
@@ -136,8 +139,10 @@ class ScreenedConnection(SSL.Connection):
         while len(self._messages) >= (size := _MESSAGE_HEADER + int.from_bytes(self._messages[1:_MESSAGE_HEADER])):
             kind, body = self._messages[0], bytes(self._messages[_MESSAGE_HEADER:size])
             del self._messages[:size]
+            extensions = _extensions(body) if kind == _CLIENT_HELLO else {}
+            self.offers_http2 |= b"\x02h2" in extensions.get(_ALPN, b"")
             # With early data, OpenSSL skips records that it cannot read, and so could act on other records than we saw.
-            if kind == _CLIENT_HELLO and _offers_early_data(body):
+            if _EARLY_DATA in extensions:
                 raise SSL.Error("TLS 1.3 early data is not accepted")
             if kind == _COMPRESSED_CERTIFICATE:
                 raise SSL.Error("compressed TLS certificates are not accepted")
@@ -155,17 +160,18 @@ def _expand_label(secret: bytes, digest: hashes.HashAlgorithm, label: bytes, siz
     return HKDFExpand(digest, size, size.to_bytes(2) + bytes([len(label)]) + label + b"\0").derive(secret)
 
 
-def _offers_early_data(hello: bytes) -> bool:
-    """Return whether a ClientHello has the `early_data` extension (RFC 8446, 4.1.2)."""
+def _extensions(hello: bytes) -> dict[int, bytes]:
+    """Return the extensions of a ClientHello by type (RFC 8446, 4.1.2)."""
     at = 2 + 32  # Version and random.
     for width in (1, 2, 1):  # Session ID, cipher suites and compression methods.
         at += width + int.from_bytes(hello[at : at + width])
     at += 2
+    extensions = {}
     while at < len(hello):
-        if int.from_bytes(hello[at : at + 2]) == _EARLY_DATA:
-            return True
-        at += 4 + int.from_bytes(hello[at + 2 : at + 4])
-    return False
+        end = at + 4 + int.from_bytes(hello[at + 2 : at + 4])
+        extensions[int.from_bytes(hello[at : at + 2])] = hello[at + 4 : end]
+        at = end
+    return extensions
 
 
 def _is_expensive(body: bytes, *, is_tls13: bool) -> bool:

@@ -70,7 +70,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
         born: The applied log index when the transaction was created.
         level: Schema version required to apply it. A value above the cluster's version raises that version.
         location: Name of the member that caused the events.
-        requestor: The client that caused the events, or {} if there is none.
+        requestor: The client that caused the change, or {} if there is none.
     """
 
     id: str

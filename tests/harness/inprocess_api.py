@@ -25,6 +25,7 @@ from lxdnode.api.routes import certificates, events, operations, profiles, serve
 from lxdnode.api.server import http11
 from lxdnode.api.server.listener import Server, bind_unix, serve_unix
 from lxdnode.api.server.tls_listener import TlsListener
+from lxdnode.node.acme.renewal import Acme
 from lxdnode.node.auth.identity import Peer
 from lxdnode.node.history.history import History
 from lxdnode.node.members.records import CLUSTER, CLUSTERS, KIND, MEMBERS, Cluster, Member
@@ -249,6 +250,7 @@ async def _start(
         metrics=Metrics(node, cast(Any, None), cast(Any, None), cast(Any, None), cast(Any, None)),
         configuration=Configuration(node, network),
         endpoints=Endpoints(node, network),
+        acme=Acme(node),
         storage=cast(Any, SimpleNamespace(driver_versions=list)),
         containers=cast(
             Any,

@@ -19,6 +19,13 @@ from lxdnode.node.tls.keypair import generate, save
 from tests.harness.daemons import ApiError, Daemon, error_text, scaled_timeout, within
 from tests.harness.servers import host_of
 
+WEBSOCKET = {
+    "Upgrade": "websocket",
+    "Connection": "Upgrade",
+    "Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ==",
+    "Sec-WebSocket-Version": "13",
+}
+
 
 class Client:
     """A TLS client with the key pair at `pair`.crt and `pair`.key, which sends `headers` with every request.

@@ -24,18 +24,12 @@ from scripts.lib import busybox
 from tests.harness.daemons import ApiError, Cluster, Daemon
 from tests.harness.namespaces import run
 from tests.harness.projects import INHERITS_ALL, create, temporary_project
-from tests.harness.restricted import Client
+from tests.harness.restricted import WEBSOCKET, Client
 from tests.harness.servers import PROFILE, host_of
 
 MARK = "classified"
 FOREIGN = f"{MARK}-project"
 VOLUMES = "/1.0/storage-pools/default/volumes/custom"
-WEBSOCKET = {
-    "Upgrade": "websocket",
-    "Connection": "Upgrade",
-    "Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ==",
-    "Sec-WebSocket-Version": "13",
-}
 EXEC = {"command": ["true"], "wait-for-websocket": True}
 _used_clients: set[Client] = set()
 ROUTES = [route for route in routes.declarations() if route.method != ANY and "/1.0/containers" not in route.path]
@@ -44,13 +38,17 @@ ROUTES = [route for route in routes.declarations() if route.method != ANY and "/
 UNTRUSTED = re.compile(
     r"GET /(1\.0|healthz|readyz|1\.0/images(/<fingerprint>(/export)?|/aliases/.*)?|1\.0/operations/<id>/websocket)"
     r"|GET /internal/cluster/standing|POST /1\.0/certificates|POST /internal/cluster/(accept|refetch)"
-    r"|GET /ui.*|POST /1\.0/logins/redeem"
+    r"|GET /ui.*|POST /1\.0/logins/redeem|(GET|POST) /oidc/.*"
+    r"|GET /\.well-known/acme-challenge/<token>"
+    r"|POST /1\.0/auth/identities/tls"
 )
 WITHOUT_PROJECT = re.compile(
+    r"GET /\.well-known/.*|"
     r"GET /(1\.0|healthz|readyz|internal/transaction|1\.0/(metadata|cluster|certificates).*(?<!/state)(?<!/failover)"
     r"(?<!/addresses)(?<!/evacuation))"
     r"|(PUT|PATCH) /1\.0/certificates/.*|\w+ /1\.0/operations/.*"
     r"|GET /(ui.*|1\.0/(identity|logins|projects))|POST /1\.0/logins|DELETE /1\.0/logins/.*"
+    r"|GET /1\.0/auth/(explain|roles|identities(/<method>|/current)?)"
 )
 IN_PROJECT = re.compile(
     r"(GET|POST) /1\.0/(backup-status|offsite-backups.*)"
