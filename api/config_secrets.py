@@ -1,6 +1,6 @@
-"""Hide the configuration values that commonly hold passwords from clients that may only view an object."""
+"""Hide the values that commonly hold passwords from clients that may only view an object."""
 
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -9,6 +9,7 @@ from lxdnode.node.auth.grants import Entitlement, Grants
 
 _PREFIXES = ("environment.", "cloud-init.", "user.user-data", "user.vendor-data", "user.network-config")
 _HIDDEN = "(hidden)"
+_State = dict[str, Any] | msgspec.Raw | None
 T = TypeVar("T", Instance, Snapshot)
 
 
@@ -27,3 +28,14 @@ def hide_in(rendered: T) -> T:
     return msgspec.structs.replace(
         rendered, config=hide(rendered.config), expanded_config=hide(rendered.expanded_config)
     )
+
+
+def visible_state(state: _State, grants: Grants, project: str, id: str) -> _State:
+    """Return an instance's state, without the output of its health check unless `grants` allow reading its logs."""
+    if grants.allows(Entitlement.EXEC, project, id):
+        return state
+    if isinstance(state, msgspec.Raw) and b'"health"' in bytes(state):  # Decoding all would slow down long lists.
+        state = msgspec.json.decode(state)
+    if isinstance(state, dict) and state.get("health"):
+        return state | {"health": msgspec.to_builtins(state["health"]) | {"output": ""}}
+    return state

@@ -23,7 +23,7 @@ _SCOPES: dict[Scope, str] = {
     "server": "",
     "path": ", for the project in the path",
     "project": " in the project",
-    "list": " in the project. For its other clients, the list is empty",
+    "list": " in the project",
     "instance": ", for the project or this instance",
 }
 
@@ -51,6 +51,8 @@ def _needs(*entitlements: Entitlement, scope: Scope = "project", feature: str = 
         text += f", if it has `{feature}` and is not `default`"
     elif feature:
         text += f", and in `default` if the project lacks `{feature}`"
+    if scope == "list":
+        text += ". For the project's other clients, the list is empty"
     return Rule(text, entitlements, scope, feature)
 
 
@@ -99,6 +101,8 @@ class Permission(Enum):
     CREATE_NETWORKS = _needs(Entitlement.CREATE_NETWORKS, feature=NETWORKS_FEATURE)
     EDIT_NETWORKS = _needs(Entitlement.EDIT_NETWORKS, feature=NETWORKS_FEATURE)
     DELETE_NETWORKS = _needs(Entitlement.DELETE_NETWORKS, feature=NETWORKS_FEATURE)
+    # The rules of the default project's ACLs reveal the addresses and services of other projects.
+    LIST_ACLS = _needs(Entitlement.VIEW_ACLS, scope="list", feature=NETWORKS_FEATURE)
     VIEW_ACLS = _needs(Entitlement.VIEW_ACLS, feature=NETWORKS_FEATURE)
     CREATE_ACLS = _needs(Entitlement.CREATE_ACLS, feature=NETWORKS_FEATURE)
     EDIT_ACLS = _needs(Entitlement.EDIT_ACLS, feature=NETWORKS_FEATURE)

@@ -8,6 +8,7 @@ import msgspec
 import trio
 from quart.wrappers import Response
 
+from lxdnode.api import config_secrets
 from lxdnode.api.auth import identity_headers
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import INSTANCES, ApiRequest
@@ -72,7 +73,7 @@ async def show_state(request: ApiRequest) -> Response:
         state["failover"] = failover_status.status_of(view, container, request.node.members)
     if error := update_error(view, container.id, container.container):
         state["update_error"] = error
-    return sync(state)
+    return sync(config_secrets.visible_state(state, request.caller.grants, container.project, container.id))
 
 
 @blueprint.api_route("PUT", "/1.0/instances/<name>/state", permission=Permission.CHANGE_STATE, body=StatePut)

@@ -116,6 +116,7 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> Itera
 
     def more(id: str) -> dict[str, Any]:
         state = member_states.get(containers[id].member, {}).get(id)
+        state = config_secrets.visible_state(state, request.caller.grants, containers[id].project, id)
         return {"state": state, "backups": _backups(request, view, id, containers[id].name)}
 
     texts = _rendered.render_all(view, ids, _live_state(request, member_states), request.caller.grants, more)
@@ -315,7 +316,8 @@ async def show_container(request: ApiRequest) -> Response:
     state = None
     if instance.container.member in live_state.members:
         state = await states.read(request.services.containers.runner, await find_local_container(request))
-    full = msgspec.structs.asdict(rendered) | {"state": state}
+    full = msgspec.structs.asdict(rendered)
+    full["state"] = config_secrets.visible_state(state, request.caller.grants, instance.project, instance.id)
     full["backups"] = _backups(request, view, instance.id, instance.name)
     return sync_with_list(_with_snapshots(request, view, instance.id, encoder.encode(full)), etag)
 

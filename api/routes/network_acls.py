@@ -22,7 +22,7 @@ _ALL, _ONE = "/1.0/network-acls", "/1.0/network-acls/<name>"
 _EXTENSION = "network_acl"
 
 
-@blueprint.api_route("GET", _ALL, response=list[NetworkAcl], permission=Permission.VIEW_ACLS, extension=_EXTENSION)
+@blueprint.api_route("GET", _ALL, response=list[NetworkAcl], permission=Permission.LIST_ACLS, extension=_EXTENSION)
 async def list_acls(request: ApiRequest) -> Response:
     """List the network ACLs sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()

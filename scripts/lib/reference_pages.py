@@ -16,6 +16,7 @@ from lxdnode.api.request import CONTAINERS, VIRTUAL_MACHINES
 from lxdnode.api.request_events import REQUEST_EVENTS
 from lxdnode.api.route import Route
 from lxdnode.api.routes.warnings import STATUS_ACTIONS
+from lxdnode.node.auth.entitlements import ENTITLEMENTS
 from lxdnode.node.cli import lxd_node
 from lxdnode.node.metrics.definitions import INSTANCE_METRICS, MEMBER_METRICS
 from lxdnode.node.store.lifecycle_events import EXPLICIT_ACTIONS, OBJECT_TYPES
@@ -178,6 +179,14 @@ def extensions() -> Iterator[str]:
     yield _table(("Extension", "Routes and keys"), rows)
 
 
+def entitlements() -> Iterator[str]:
+    yield "# Entitlements"
+    yield "A [group](../access.md#groups) can have these. Any access to a project or its instances includes viewing it."
+    for entity_type, definitions in ENTITLEMENTS.items():
+        yield f"## {entity_type.capitalize()}"
+        yield _table(("Entitlement", "Meaning"), ((f"`{name}`", one.description) for name, one in definitions.items()))
+
+
 def metrics() -> Iterator[str]:
     yield "# Metrics"
     yield "`GET /1.0/metrics` returns the metrics of one member and of the containers that run on it."
@@ -219,6 +228,7 @@ _PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "commands.md": commands,
     "rest-api.md": rest_api,
     "extensions.md": extensions,
+    "entitlements.md": entitlements,
     "metrics.md": metrics,
     "events.md": events,
 }

@@ -51,11 +51,17 @@ def _order(route: Route) -> tuple[int, int]:
     return stage, -route.path.count("/") if route.method == "DELETE" else 0
 
 
+def _admits_tenant(route: Route) -> bool:
+    beyond_project = (Permission.ADMIN, Permission.EDIT_PROJECT, Permission.DELETE_PROJECT)
+    permission = route.permission or Permission.ADMIN
+    return permission not in beyond_project and permission.value.scope != "server"
+
+
 ROUTES = sorted(
     (
         route
         for route in routes.declarations()
-        if (route.permission not in (Permission.ADMIN, None) or route.allow_untrusted)
+        if (_admits_tenant(route) or route.allow_untrusted)
         and not route.path.startswith(CONTAINERS)  # Aliases with the same handlers.
     ),
     key=_order,
@@ -211,7 +217,7 @@ class Tenant:
         clauses = [f'config.{"a." * (filtering.MAX_DOTS - 1)}b ne "(a|b)*c"'] * filtering.MAX_CLAUSES
         query = _keys(MAX_FIELDS - 5, "q") | {"recursion": "2", "filter": " and ".join(clauses), "path": NAME}
         query["long"] = "a" * MAX_VALUE_LENGTH
-        if route.body is None or route.permission is Permission.ADMIN:
+        if route.body is None or not _admits_tenant(route):
             is_file = route.path.endswith(("/files", "/templates"))
             body = b"a" * metadata.MAX_FILE_SIZE if route.method in ("POST", "PUT") and is_file else None
             yield Input("query", body, query, copies=4 if route.method == "GET" and not route.websocket else 1)

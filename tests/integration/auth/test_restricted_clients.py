@@ -48,7 +48,7 @@ WITHOUT_PROJECT = re.compile(
     r"(?<!/addresses)(?<!/evacuation))"
     r"|(PUT|PATCH) /1\.0/certificates/.*|\w+ /1\.0/operations/.*"
     r"|GET /(ui.*|1\.0/(identity|logins|projects))|POST /1\.0/logins|DELETE /1\.0/logins/.*"
-    r"|GET /1\.0/auth/(explain|roles|identities(/<method>|/current)?)"
+    r"|GET /1\.0/auth/(explain|roles|identities(/<method>|/current)?)|\w+ /oidc/.*"
 )
 IN_PROJECT = re.compile(
     r"(GET|POST) /1\.0/(backup-status|offsite-backups.*)"

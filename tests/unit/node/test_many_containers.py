@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from lxdnode.api.instance_json import InstanceJsonCache, LiveState, render_container
 from lxdnode.api.responses import sync_list
 from lxdnode.node import trio_util
+from lxdnode.node.auth.grants import ADMIN
 from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.instances import cloud_init, placement
 from lxdnode.node.instances.backups.recovery_writer import RecoveryWriter
@@ -93,7 +94,7 @@ async def test_simultaneous_lists_render_one_slice_per_pass_of_event_loop(node: 
         return {"id": id}
 
     async def send() -> None:
-        await sync_list(cache.render_all(node.store.view(), IDS, LiveState({1}, {}, {}), more)).get_data()
+        await sync_list(cache.render_all(node.store.view(), IDS, LiveState({1}, {}, {}), ADMIN, more)).get_data()
 
     async with trio.open_nursery() as nursery:
         for _ in range(8):
@@ -271,8 +272,8 @@ async def test_cached_json_follows_everything_that_it_is_rendered_from(node: Any
 
     def check(live: LiveState) -> None:
         view = node.store.view()
-        fresh = msgspec.json.encode(render_container(view, expand(view, "c0"), live))
-        assert cache.render(view, "c0", live) == fresh and fresh not in seen
+        fresh = msgspec.json.encode(render_container(view, expand(view, "c0"), live, ADMIN))
+        assert cache.render(view, "c0", live, ADMIN) == fresh and fresh not in seen
         seen.add(fresh)
 
     online = LiveState({1}, {}, {})

@@ -7,6 +7,7 @@ import trio
 import trio.testing
 
 from lxdnode.api.instance_json import render_snapshot
+from lxdnode.node.auth.grants import ADMIN
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.migration_sink import _snapshot_record
 from lxdnode.node.instances.records import CONTAINERS, Instance
@@ -44,7 +45,7 @@ def test_snapshot_with_any_timestamp_can_be_rendered(sent: int) -> None:
     tx = Tx(State())
     tx.put(CONTAINERS, "id", Instance(name="c", member=1))
     record = _snapshot_record(tx, "default", Snapshot("s", created_at=sent, last_used_at=sent), with_checkpoints=False)
-    assert 1970 <= render_snapshot(tx, "id", record).created_at.year <= 9999
+    assert 1970 <= render_snapshot(tx, "id", record, ADMIN).created_at.year <= 9999
 
 
 def test_subvolume_path_with_invalid_utf8_is_rejected() -> None:
