@@ -1,7 +1,7 @@
 """The common roles, which one request grants or revokes.
 
 Only groups hold permissions, so each granted role is an ordinary group with that one permission. It is known by its
-description, and exists for as long as it has members. Once someone edits such a group, it is left alone.
+description, and an unused one is deleted with the next change. Once someone edits such a group, it is left alone.
 """
 
 import itertools

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Daemon
+from tests.harness.oidc import bearer, catch_up, sso_cluster
 from tests.harness.projects import create, temporary_project
 from tests.harness.restricted import Client
 
@@ -114,6 +115,8 @@ def test_groups(server: Daemon, alice: Client) -> None:
 def test_mistakes_grant_nothing(server: Daemon, alice: Client, tmp_path: Path) -> None:
     assert "cannot be empty" in auth(server, "grant alice viewer --project=", 2)
     assert "must log in once" in auth(server, "grant bob viewer", 1)
+    assert "operator,project," in auth(server, "roles --format csv")
+    assert "can_exec,instance," in auth(server, "entitlements --format csv")
     for mistake, status in (
         ({"role": "operator"}, 400),
         ({"role": "admin", "project": "web"}, 400),
@@ -141,3 +144,22 @@ def test_grant_and_doctor_warn_of_unintended_effects(server: Daemon, alice: Clie
     assert findings(server) == []
     assert server.get(MAPPINGS) == []
     assert alice.request(server, "GET", DB)[0] == 200
+
+
+@pytest.mark.release
+def test_person_gets_roles_by_email_and_from_the_provider(directory: Path) -> None:
+    with sso_cluster(directory) as (cluster, provider):
+        bob = bearer(provider.token("bob", groups=["/org/developers"]))
+
+        def status_after(command: str) -> int:
+            auth(cluster[2], command)
+            catch_up(cluster)
+            return bob.request(cluster[1], "GET", "/1.0/profiles/default")[0]
+
+        assert status_after("list") == 403
+        assert status_after("grant bob@example.org admin") == 200
+        assert status_after("revoke bob@example.org admin") == 403
+        assert status_after("grant provider-group//org/developers viewer") == 200
+        assert "/org/developers" in auth(cluster[2], "explain bob@example.org can_view_profiles --project default")
+        assert status_after("block bob@example.org") == 403
+        assert "blocked" in auth(cluster[2], "explain bob@example.org viewer", 3)

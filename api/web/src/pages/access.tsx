@@ -15,7 +15,12 @@ const TABS = [
     needs: ["can_view_identities", "can_view_groups"],
     element: (
       <Section title="Roles" actions={<GrantRole />}>
-        <Grants />
+        <div className="stack">
+          <div>
+            <Grants />
+          </div>
+          <p className="muted">Groups can hold further permissions, and certificates can have access of their own.</p>
+        </div>
       </Section>
     ),
   },

@@ -143,7 +143,7 @@ export function Grants({ identity }: { identity?: AuthIdentity }) {
           rows={rows.filter(isShown)}
           id={(row) => JSON.stringify(row)}
           searchable={!identity}
-          empty={<Empty title="No role has been granted">A new user has no access until then.</Empty>}
+          empty={<Empty title="No role has been granted">{!identity && "A new user has no access until then."}</Empty>}
           columns={[
             {
               title: "Who",
