@@ -8,6 +8,7 @@ from lxdnode.api.types.instances import Instance, Snapshot
 from lxdnode.node.auth.grants import Entitlement, Grants
 
 _PREFIXES = ("environment.", "cloud-init.", "user.user-data", "user.vendor-data", "user.network-config")
+_REVEALING = (Entitlement.EDIT, Entitlement.FILES)
 _HIDDEN = "(hidden)"
 _State = dict[str, Any] | msgspec.Raw | None
 T = TypeVar("T", Instance, Snapshot)
@@ -15,7 +16,7 @@ T = TypeVar("T", Instance, Snapshot)
 
 def may_read(grants: Grants, project: str, id: str = "") -> bool:
     """Return whether grants reveal an instance's secrets. Clients that edit or copy it send its configuration back."""
-    return grants.allows(Entitlement.EDIT, project, id) or grants.allows(Entitlement.FILES, project, id)
+    return grants.instance_filter(*_REVEALING)(project, id)
 
 
 def hide(config: dict[str, str]) -> dict[str, str]:

@@ -74,10 +74,11 @@ async def list_containers(request: ApiRequest) -> Response:
     containers = view.all(CONTAINERS) if request.all_projects else view.in_project(CONTAINERS, request.project)
     kind = _listed_type(request)
     grants = request.caller.grants
+    is_visible = grants.instance_filter(Entitlement.VIEW)
     entries = [
         (container.name, container.project, id)
         async for id, container in Sliced(containers)
-        if kind in ("", container.type) and grants.allows(Entitlement.VIEW, container.project, id)
+        if kind in ("", container.type) and is_visible(container.project, id)
     ]
     entries.sort()
     live_state = _live_state(request, request.node.members.reachable())

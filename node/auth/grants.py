@@ -1,7 +1,7 @@
 """What an identity may do. Everything that is not granted is denied."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property
@@ -148,6 +148,10 @@ class Grants:
     def _ids(self) -> dict[tuple[str, str], str]:
         return {(one.project, one.name): id for id, one in self.on_instances.items()}
 
+    @cached_property
+    def _filters(self) -> dict[tuple[Entitlement, ...], Callable[[str, str], bool]]:
+        return {}
+
     def allows(self, entitlement: Entitlement, project: str = "", instance: str = "") -> bool:
         """Return whether a kind of action is allowed on the server, in a project, or on its instance with this ID."""
         if self.is_admin or entitlement in self.on_server or entitlement in self.in_projects.get(project, NOTHING):
@@ -155,6 +159,15 @@ class Grants:
         if (own := self.on_instances.get(instance)) and own.project == project and entitlement in own.entitlements:
             return True
         return entitlement is Entitlement.VIEW_PROJECT and project in self.projects
+
+    def instance_filter(self, *entitlements: Entitlement) -> Callable[[str, str], bool]:
+        """Return a fast test, given a project and an instance's ID, of whether any of `entitlements` is allowed."""
+        if entitlements not in self._filters:
+            everywhere = any(map(self.allows, entitlements))
+            projects = {name for name, held in self.in_projects.items() if not held.isdisjoint(entitlements)}
+            ids = {id for id, held in self.on_instances.items() if not held.entitlements.isdisjoint(entitlements)}
+            self._filters[entitlements] = lambda project, id: everywhere or project in projects or id in ids
+        return self._filters[entitlements]
 
     def shows(self, url: str, view: View | None = None) -> bool:
         """Return whether the object at an API URL is visible.

@@ -5,7 +5,7 @@ Members refer to a group by its random ID. They are not rewritten when it is del
 
 import re
 import uuid
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from dataclasses import replace
 
 import msgspec
@@ -155,21 +155,23 @@ def permission_grants(view: View, permissions: Iterable[GroupPermission]) -> Gra
 
 
 class _GrantsCache:
-    """The grants of sets of groups in the database snapshot last asked for. A request needs them several times."""
+    """The grants of memberships in the database snapshot last asked for. A request needs them several times."""
 
     def __init__(self) -> None:
-        self._latest: tuple[State | None, dict[frozenset[str], Grants]] = (None, {})
+        self._latest: tuple[State | None, dict[Hashable, Grants]] = (None, {})
 
-    def get(self, state: State, ids: frozenset[str]) -> Grants:
+    def get(self, state: State, identity: IdentityRecord) -> Grants:
         cached_state, known = self._latest  # One attribute, because transactions call this in worker threads.
         if cached_state is not state:
             known = {}
             self._latest = (state, known)
-        if ids not in known:
+        key = (tuple(identity.groups), tuple(identity.provider_groups))
+        if key not in known:
             view = View(state)
-            permissions = (one for id in ids if (group := view.get(GROUPS, id)) for one in group.permissions)
-            known[ids] = replace(permission_grants(view, permissions), groups=ids)
-        return known[ids]
+            groups = effective_groups(view, identity)
+            permissions = (permission for group in groups.values() for permission in group.permissions)
+            known[key] = replace(permission_grants(view, permissions), groups=frozenset(groups))
+        return known[key]
 
 
 _cache = _GrantsCache()
@@ -180,4 +182,6 @@ def grants_of(view: View, identity: IdentityRecord) -> Grants:
 
     A transaction that calls this conflicts with changes of the groups, but not with those of the instances they name.
     """
-    return _cache.get(view.state, frozenset(effective_groups(view, identity)))
+    if isinstance(view, Tx):
+        effective_groups(view, identity)  # Only to record the reads.
+    return _cache.get(view.state, identity)

@@ -17,7 +17,7 @@ from lxdnode.node.auth.grants import ADMIN, NO_ACCESS, Entitlement, Grants
 from lxdnode.node.auth.identities import User, record_login
 from lxdnode.node.auth.identity import Caller, Identity, Peer
 from lxdnode.node.settings.oidc import ISSUER
-from lxdnode.node.settings.records import SETTINGS, Setting
+from lxdnode.node.settings.records import CLUSTER, SETTINGS, Setting
 from lxdnode.node.store.schema_version import Feature
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.keypair import KeyPair, generate
@@ -67,7 +67,7 @@ async def log_in(site: ApiMember, subject: str, *groups: str) -> str:
     user = User(issuer="https://sso.test", subject=subject, email="alice@sso.test", provider_groups=list(groups))
 
     def record(tx: Tx) -> str:
-        tx.put(SETTINGS, ISSUER, Setting(value=user.issuer))
+        tx.put(SETTINGS, ISSUER, Setting(value=user.issuer), CLUSTER)
         return record_login(tx, user)
 
     return await site.node.store.transact(record, requestor="test", request="TEST")
