@@ -45,6 +45,7 @@ _ON_PROJECT = {
     **{f"can_{verb}": _can(verb, "project") for verb in ("view", "edit", "delete")},
     **{f"can_view_{kind}": _can("view", kind) for kind in ("operations", "events", "metrics")},
     **{f"can_{verb}_{kind}": _can(verb, kind) for verb in _CRUD for kind in _PROJECT_KINDS.values()},
+    **{f"can_{verb}_instances": _can(("view", verb), "instances") for verb in ("edit", "delete")},
 }
 _ON_SERVER = {
     "admin": {ADMIN},
@@ -116,7 +117,7 @@ _RULES = [
     *_collection("profiles", "profiles"),
     *_collection("placement-groups", "placement_groups"),
     *_collection("networks", "networks"),
-    *_collection("network-acls", "network_acls", "view network_acls"),
+    *_collection("network-acls", "network_acls"),
     (f"POST {_VOLUMES}", "create storage_volumes"),
     (f"GET {_VOLUMES}/.*/export", "edit storage_volumes"),
     *_collection(f"{_VOLUMES}/x", "storage_volumes"),

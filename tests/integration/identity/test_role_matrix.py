@@ -40,6 +40,13 @@ OBJECTS = {
 """By kind, the name of an object after `PROJECT-`, and its collection."""
 ALWAYS_SUCCEED = {"PUT /internal/shutdown", "DELETE /1.0/trash"}
 """The changes that cannot be made to fail. They are sent only where they must be refused."""
+ALSO_NAMES = {
+    "view images": {"view image_aliases"},
+    "view storage_volumes": {"view instances"},  # Their root volumes.
+    "view permissions": {"view instances"},
+    "delete project": {f"view {kind}" for kind in OBJECTS},  # The error says what is left in it.
+}
+"""The abilities that show the names of other kinds of object."""
 
 
 @dataclass(frozen=True)
@@ -143,6 +150,7 @@ def hidden_from(role: str, targets: list[Target]) -> Iterator[str]:
     for target in targets[1:]:
         yield target.names["secret"]
         abilities = abilities_of(role, in_its_project=target.project == "ours", on_its_instance=False)
+        abilities = abilities.union(*(ALSO_NAMES.get(ability, ()) for ability in abilities))
         yield from (
             f"{target.project}-{name}" for kind, (name, _) in OBJECTS.items() if f"view {kind}" not in abilities
         )
@@ -189,7 +197,7 @@ def mismatches(role: str, client: Client, member: Daemon, targets: list[Target])
                     yield f"{request} omits {object}"
 
 
-@pytest.mark.ci_cases("none", "server-admin", "server-viewer", "project-operator", "project-viewer", "instance-user")
+@pytest.mark.ci_cases("server-viewer", "project-operator", "project-viewer", "instance-user")
 @pytest.mark.parametrize("role", ROLES)
 def test_role_reaches_exactly_its_routes(cluster: Cluster, targets: list[Target], tmp_path: Path, role: str) -> None:
     with closing(client_with(role, cluster, tmp_path / "client")) as client:
