@@ -45,7 +45,7 @@ async def show_server(request: ApiRequest) -> Response:
     shared, etag = _info_cache.render(request)
     client = request.caller.requestor
     own = {"auth_user_name": client.get("username", ""), "auth_user_method": client.get("protocol", "cluster")}
-    return sync(msgspec.Raw(b"%b,%b" % (memoryview(shared)[:-1], msgspec.json.encode(own)[1:])), etag)
+    return sync(msgspec.Raw(b"%b,%b" % (bytes(shared)[:-1], msgspec.json.encode(own)[1:])), etag)
 
 
 def _public_info(request: ApiRequest) -> dict[str, Any]:

@@ -5,7 +5,6 @@ import { useState } from "react";
 import { createRoot } from "react-dom/client";
 import { RouterProvider, createBrowserRouter } from "react-router-dom";
 import { Layout, applyTheme } from "./Layout";
-import type { Fetched } from "./api/client";
 import { cache, messageOf, refresh, useApi } from "./api/live";
 import { beginSingleSignOn, continueLogin } from "./api/login";
 import { keepRenewed, session } from "./api/session";
@@ -50,10 +49,7 @@ applyTheme();
 addEventListener("hashchange", () => location.hash.startsWith("#login=") && location.reload());
 const loginError = continueLogin().then(() => "", messageOf);
 void loginError.then((error) => {
-  keepRenewed(() => {
-    // The session may have lapsed while the provider was down.
-    if (cache.getQueryData<Fetched<Server>>([urls.server.root])?.data.auth === "untrusted") refresh("/1.0?");
-  });
+  keepRenewed(() => refresh("/")); // The user's groups may have changed, or the session may have lapsed for a while.
   // Only this kind of router lets a page block navigation.
   const router = createBrowserRouter([{ path: "*", element: <App error={error} /> }], {
     basename: "/ui",

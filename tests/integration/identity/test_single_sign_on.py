@@ -93,6 +93,17 @@ def wait_until_closed(messages: Iterator[Any]) -> None:
         list(messages)
 
 
+def test_history_and_log_name_the_user(cluster: Cluster, provider: Provider) -> None:
+    client = bearer(provider.token("zoe", groups=STAFF, email="zoe@example.org", email_verified=True))
+    client.call(cluster[2], "PATCH", "/1.0/profiles/default", {"description": "Zoe's"})
+    within(60, "the history", lambda: "Zoe's" in str(cluster[1].get("/1.0/history?author=zoe@example.org")))
+    outsider = bearer(provider.token("yan", groups=[], email="yan@example.org", email_verified=True))
+    assert outsider.request(cluster[2], "GET", "/1.0/history")[0] == 403
+    assert status(cluster[2], provider.token("zoe", aud="other")) == 401
+    denials = [line for line in cluster[2].output().splitlines() if "request denied" in line]
+    assert any("name=yan@example.org" in line for line in denials) and "status=401" in denials[-1]
+
+
 @pytest.mark.extension("oidc_device_client_id")
 def test_clients_are_told_where_to_log_in(cluster: Cluster, provider: Provider) -> None:
     assert ANONYMOUS.call(cluster[2], "GET", "/1.0")["auth_methods"] == ["tls", "oidc"]
@@ -153,7 +164,7 @@ def test_bad_tokens_are_refused(cluster: Cluster, provider: Provider) -> None:
     changes: list[dict[str, Any]] = [
         *({"exp": time.time() - age} for age in (1, 3600)),
         *({name: time.time() + 3000} for name in ("nbf", "iat")),
-        *({name: value} for name in ("iss", "aud", "sub", "exp", "iat") for value in (None, "", [])),
+        *({name: value} for name in ("iss", "aud", "sub", "exp", "iat") for value in (None, "", ["x"])),
         {"iss": OTHER_SITE},
         {"aud": "web"},
         {"aud": ["another-application", "lxd"]},
@@ -259,7 +270,7 @@ def test_confidential_client_needs_its_secret(cluster: Cluster, provider: Provid
     configure(cluster, {"oidc.client.secret": ""})
     with pytest.raises(ApiError, match=r"check oidc\.client\.id and oidc\.client\.secret"):
         log_in(cluster[2], provider, "jack")
-    history = json.dumps(cluster[1].get("/1.0/history?recursion=1"))
+    history = json.dumps(cluster[1].get("/1.0/history"))
     assert "oidc.client.secret" in history and CLIENT_SECRET not in history
     configure(cluster, {"oidc.client.id": "cli"})
     assert status(cluster[2], log_in(cluster[2], provider, "jack")) == 200
@@ -302,7 +313,7 @@ def test_unsetting_the_issuer_ends_all_access(cluster: Cluster, provider: Provid
 
 def test_chromium_logs_in_renews_and_is_locked_out(cluster: Cluster, provider: Provider) -> None:
     provider.set_user("mia", STAFF)
-    with chromium(cluster) as browser, provider.changed(lifetime=3):
+    with chromium(cluster) as browser:
         ui = Ui(browser, cluster[2])
         ui.page.goto(f"{ui.origin}/oidc/callback?state=forced&code=of-an-attacker")
         ui.see("not started in this tab")
@@ -312,16 +323,16 @@ def test_chromium_logs_in_renews_and_is_locked_out(cluster: Cluster, provider: P
         ui.page.locator("[name=password]").fill("any")
         ui.button("Sign-in").click()
         ui.button("Continue").click()
-        within(60, "the first token is over", lambda: provider.refreshes("mia") >= 2)
         ui.see("Log out")
         assert ui.page.url.startswith(f"{ui.origin}/ui/profiles")
         assert ui.page.context.cookies(ui.origin) == []
-        provider.set_user("mia", None)
-        within(
-            60,
-            "the session is deleted",
-            lambda: "end refused login" in str(cluster[2].get("/1.0/history?recursion=1&limit=1")),
-        )
+
+        with provider.changed(lifetime=2):
+            ui.page.goto(f"{ui.origin}/oidc/login", wait_until="commit")  # The provider remembers the user.
+            within(60, "the first token is over", lambda: provider.refreshes("mia") >= 2)
+            provider.set_user("mia", None)
+        id = ui.page.evaluate("localStorage['lxd-node.session']").partition(".")[0]
+        within(60, "the session is deleted", lambda: f"/1.0/logins/{id}" not in cluster[2].get("/1.0/logins"))
         ui.see("Your login has expired or was revoked")
 
 

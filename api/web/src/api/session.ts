@@ -44,6 +44,8 @@ function schedule(renewal: Renewal): void {
   localStorage.setItem(RENEWAL, JSON.stringify(renewal));
 }
 
+let onRenewal = () => {};
+
 async function renewIfDue(): Promise<void> {
   // All tabs share the session, and the provider may accept each refresh token only once.
   await navigator.locks.request(RENEWAL, async () => {
@@ -57,6 +59,7 @@ async function renewIfDue(): Promise<void> {
     if (envelope?.metadata) session.set(envelope.metadata);
     else if (response?.status === 400 || response?.status === 403) localStorage.removeItem(RENEWAL);
     else schedule({ ...scheduled(), due: Date.now() + RETRY_MS });
+    onRenewal();
   });
 }
 
@@ -66,13 +69,13 @@ export async function currentSecret(): Promise<string | null> {
   return session.get();
 }
 
-/** Renew the session whenever that is due. `whileValid` is called from time to time while it is a renewed one. */
-export function keepRenewed(whileValid: () => void): void {
-  const delay = Math.min(Math.max(scheduled().due - Date.now(), MIN_DELAY_MS), MAX_DELAY_MS);
-  setTimeout(async () => {
-    await renewIfDue();
-    const { expiry } = scheduled();
-    if (Date.now() < expiry && expiry < Infinity) whileValid();
-    keepRenewed(whileValid);
-  }, delay);
+/** Renew the session whenever that is due. `listener` is called after each attempt, in all tabs. */
+export function keepRenewed(listener: () => void): void {
+  onRenewal = listener;
+  addEventListener("storage", (event) => event.key === RENEWAL && listener());
+  const wait = () => {
+    const delay = Math.min(Math.max(scheduled().due - Date.now(), MIN_DELAY_MS), MAX_DELAY_MS);
+    setTimeout(() => renewIfDue().finally(wait), delay);
+  };
+  wait();
 }
