@@ -21,7 +21,7 @@ from lxdnode.node.timeutil import to_datetime
 blueprint = ApiBlueprint("logins", __name__, needs_project=False)
 
 
-class Identity(msgspec.Struct):
+class CallerInfo(msgspec.Struct):
     """The caller: its name in the history, and whether it has full access."""
 
     author: str
@@ -67,10 +67,10 @@ class Session(msgspec.Struct):
     expires_at: datetime
 
 
-@blueprint.api_route("GET", "/1.0/identity", permission=Permission.CLIENT, response=Identity)
+@blueprint.api_route("GET", "/1.0/identity", permission=Permission.CLIENT, response=CallerInfo)
 async def show_identity(request: ApiRequest) -> Response:
     """Get the caller's identity."""
-    return sync(Identity(request.caller.author, request.caller.is_admin))
+    return sync(CallerInfo(request.caller.author, request.caller.is_admin))
 
 
 @blueprint.api_route("GET", "/1.0/logins", permission=Permission.CLIENT, response=list[LoginInfo])
