@@ -9,14 +9,14 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from lxdnode.drivers.config import is_true
 from lxdnode.node.auth import directory, entities, entitlements, groups, trust
 from lxdnode.node.auth.entities import Entity
 from lxdnode.node.auth.entitlements import ADMIN_ROLE, INSTANCE, PROJECT, SERVER
 from lxdnode.node.auth.grants import Entitlement, Grants
 from lxdnode.node.auth.records import GROUPS, PROVIDER_GROUPS, Group, GroupPermission, IdentityRecord, ProviderGroup
 from lxdnode.node.errors import Invalid, NotFound
-from lxdnode.node.projects.records import get_project
-from lxdnode.node.projects.restrictions import is_restricted
+from lxdnode.node.projects.records import project_setting
 from lxdnode.node.settings.oidc import GROUPS_CLAIM
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Tx, View
@@ -145,7 +145,7 @@ def unconfined_projects(view: View, grants: Grants) -> list[str]:
     """Return the projects named by `grants` in which those allow creating a privileged container."""
     configured = {name for name, actions in grants.in_projects.items() if actions.intersection(_CONFIGURING)}
     configured |= {one.project for one in grants.on_instances.values() if Entitlement.EDIT in one.entitlements}
-    return sorted(name for name in configured if not is_restricted(get_project(view, name)))
+    return sorted(name for name in configured if not is_true(project_setting(view, name, "restricted")))
 
 
 def _resolve(view: View, role: str, entity: Entity) -> GroupPermission:

@@ -94,7 +94,7 @@ class Client:
                 response = pool.request(
                     method,
                     httpcore.URL(scheme="http", host="lxd-node", target=path),
-                    headers={"Content-Type": kind} | ({"If-Match": if_match} if if_match else {}),
+                    headers=[("Content-Type", kind), *([("If-Match", if_match)] if if_match else [])],
                     content=body,
                     extensions={"timeout": dict.fromkeys(("connect", "read", "write"), self._timeout)},
                 )
