@@ -326,6 +326,8 @@ class ApiRequest:
         self._update_client: Callable[[Caller], None] = scope.get("lxdnode.update_client", lambda caller: None)
         self._granted_instances: dict[tuple[str, str], str] = {}
         """By project and name, the IDs of the instances whose own permissions have admitted this request."""
+        self._has_spare_barrier = False
+        """Whether the read barrier that authorized a GET can serve its handler too."""
         self._limiter = limiter
         self._shutting_down = shutting_down
 
@@ -512,6 +514,7 @@ class ApiRequest:
             self.node.trust.oidc.check(self.headers)
             raise Forbidden
         self._update_client(self.caller)
+        self._has_spare_barrier = self.method == "GET" and self.stale is None
         return view
 
     def require_admin(self, action: str) -> None:
@@ -630,7 +633,9 @@ class ApiRequest:
 
         If the leader does not confirm that in time, the local snapshot is returned and the response is marked as stale.
         """
-        self.stale = await self.node.store.barrier()
+        if not self._has_spare_barrier:
+            self.stale = await self.node.store.barrier()
+        self._has_spare_barrier = False
         if not self.caller.is_admin:
             await take_turn()  # A barrier releases all its requests in one pass of the event loop.
             self._check_same_instances(self.node.store.view())

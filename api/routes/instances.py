@@ -116,8 +116,8 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> Itera
     )
 
     def more(id: str) -> dict[str, Any]:
-        state = member_states.get(containers[id].member, {}).get(id)
-        state = config_secrets.visible_state(state, request.caller.grants, containers[id].project, id)
+        reported = member_states.get(containers[id].member, {}).get(id)
+        state = config_secrets.visible_state(reported, request.caller.grants, containers[id].project, id)
         return {"state": state, "backups": _backups(request, view, id, containers[id].name)}
 
     texts = _rendered.render_all(view, ids, _live_state(request, member_states), request.caller.grants, more)

@@ -233,6 +233,17 @@ def test_creator_cannot_copy_or_overwrite_what_it_may_only_view(cluster: Cluster
     assert user.is_refused("POST", INSTANCES, {"name": "copy", "source": source | {"refresh": True}})
 
 
+def test_volume_manager_cannot_touch_instances_in_the_trash(cluster: Cluster, user: User) -> None:
+    trash = "/1.0/trash?project=shop"
+    create(cluster[1], "shop", "gone", target="m1")
+    cluster[1].delete(url("gone"))
+    entry = cluster[1].get(trash)[0]
+    user.allow("storage_volume_manager")
+    assert user.call("GET", trash) == []
+    assert user.is_refused("GET", entry) and user.is_refused("POST", entry, {})
+    assert user.is_refused("DELETE", entry) and user.is_refused("DELETE", trash)
+
+
 def test_permissions_survive_a_killed_daemon(cluster: Cluster, user: User) -> None:
     user.allow("can_view db")
     cluster[2].kill()
