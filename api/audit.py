@@ -45,7 +45,7 @@ def client_fields(request: ApiRequest) -> dict[str, str]:
 
 
 def logged_session(
-    request: ApiRequest, type: str, run: Callable[[T], Awaitable[None]], command: Sequence[str] = ()
+    request: ApiRequest, type: str, serve: Callable[[T], Awaitable[None]], command: Sequence[str] = ()
 ) -> Callable[[T], Awaitable[None]]:
     """Wrap the function that runs a session in the request's instance, to log its start and its end."""
     fields = client_fields(request)
@@ -58,7 +58,7 @@ def logged_session(
         started_at = trio.current_time()
         logger.info("session started", **fields, **details)
         try:
-            await run(argument)
+            await serve(argument)
         finally:
             logger.info("session ended", **fields, seconds=round(trio.current_time() - started_at, 3))
 

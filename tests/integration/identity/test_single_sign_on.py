@@ -97,8 +97,11 @@ def test_history_and_log_name_the_user(cluster: Cluster, provider: Provider) -> 
     client = bearer(provider.token("zoe", groups=STAFF, email="zoe@example.org", email_verified=True))
     client.call(cluster[2], "PATCH", "/1.0/profiles/default", {"description": "Zoe's"})
     within(60, "the history", lambda: "Zoe's" in str(cluster[1].get("/1.0/history?author=zoe@example.org")))
+    first = cluster[1].get("/1.0/history?author=zoe@example.org")["entries"][0]
+    assert first["request"] == "login"
     outsider = bearer(provider.token("yan", groups=[], email="yan@example.org", email_verified=True))
     assert outsider.request(cluster[2], "GET", "/1.0/history")[0] == 403
+    assert "ask an administrator for a role" in outsider.request(cluster[2], "GET", "/1.0/instances")[1]
     assert status(cluster[2], provider.token("zoe", aud="other")) == 401
     denials = [line for line in cluster[2].output().splitlines() if "request denied" in line]
     assert any("name=yan@example.org" in line for line in denials) and "status=401" in denials[-1]
@@ -297,6 +300,15 @@ def test_session_lasts_while_the_provider_confirms_it(cluster: Cluster, provider
     assert [renew(cluster[2], secret) for secret in (kept, demoted, removed)] == [200, 200, 403]
     assert [status(cluster[2], secret) for secret in (kept, demoted, removed)] == [200, 403, 403]
     assert provider.refreshes("kept") == 1
+
+    def history(author: str) -> list[str]:
+        return [entry["request"] for entry in cluster[2].get(f"/1.0/history?author={author}")["entries"]]
+
+    within(60, "the history", lambda: history("removed@example.org") == ["login", "end refused login"])
+    assert history("demoted@example.org") == ["login", "renew login"]
+    assert history("kept@example.org") == ["login"]
+    assert "renew login" in history("login-renewal")
+    assert "login-renewal" not in str(cluster[2].get("/1.0/history"))
 
 
 def test_unsetting_the_issuer_ends_all_access(cluster: Cluster, provider: Provider) -> None:

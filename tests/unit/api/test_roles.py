@@ -1,4 +1,4 @@
-"""Identities, groups and their grants. `integration/auth/test_role_matrix.py` tries each role on every route."""
+"""Identities, groups and their grants. `integration/identity/test_role_matrix.py` tries each role on every route."""
 
 import base64
 import json
