@@ -19,7 +19,7 @@ from lxdnode.api.types.offsite import (
     OffsiteRestorePost,
     OffsiteTestPost,
 )
-from lxdnode.node.auth.grants import Entitlement
+from lxdnode.node.auth.grants import Entitlement, Grants
 from lxdnode.node.errors import Invalid, NotFound, not_found
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import db as instance_db
@@ -34,6 +34,7 @@ from lxdnode.node.offsite.records import TARGETS, VolumeRef, is_paused
 from lxdnode.node.offsite.restore import RestoreOptions
 from lxdnode.node.offsite.restore_files import normalized
 from lxdnode.node.operations.operations import Operation, Run
+from lxdnode.node.operations.visibility import visible_error
 from lxdnode.node.profiles.instance_keys import PLACEMENT_GROUP
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, project_names
@@ -58,7 +59,9 @@ async def show_status(request: ApiRequest) -> Response:
     view = await request.view()
     scan = request.services.offsite.coverages.scan(view, _own_projects(request))
     subjects = [
-        _render_coverage(view, one) async for one in scan if _includes(request, one.subject.project, one.subject.kind)
+        _render_coverage(view, one, request.caller.grants)
+        async for one in scan
+        if _includes(request, one.subject.project, one.subject.kind)
     ]
     subjects.sort(key=lambda one: (one.project, one.kind, one.name, one.target))
     return sync(BackupStatus(is_paused(view), subjects))
@@ -347,7 +350,7 @@ def _render_volume(view: View, volume: VolumeRef, location: str) -> BackupVolume
     return BackupVolume(volume.id, volume.pool, volume.name, location)
 
 
-def _render_coverage(view: View, state: Coverage) -> BackupSubject:
+def _render_coverage(view: View, state: Coverage, grants: Grants) -> BackupSubject:
     subject = state.subject
     return BackupSubject(
         kind=subject.kind,
@@ -358,7 +361,7 @@ def _render_coverage(view: View, state: Coverage) -> BackupSubject:
         target=state.target.name if state.target else "",
         schedule=subject.schedule,
         status=state.state,
-        message=state.message,
+        message=visible_error(state.message, grants, subject.project),
         last_backup_at=optional_datetime(state.last.created_at if state.last else 0),
         next_backup_at=optional_datetime(state.due),
         tested_at=optional_datetime(state.series.test.succeeded_at),

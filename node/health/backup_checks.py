@@ -9,6 +9,7 @@ from lxdnode.node.health.findings import Context, Finding
 from lxdnode.node.offsite import targets
 from lxdnode.node.offsite.coverage import Coverage
 from lxdnode.node.offsite.records import SCHEDULE, TARGETS, is_paused
+from lxdnode.node.operations.visibility import without_output
 from lxdnode.node.store.tables import View
 
 _STATUS = '"lxd-node backup status" shows the state of all objects'
@@ -41,7 +42,7 @@ def _finding(target: str, state: str, group: list[Coverage], subject: str) -> Fi
     if not target:
         message = f"{SCHEDULE} is set for {names}, but there is no backup target"
         return Finding("No backup target", "moderate", message, "Run: lxd-node backup target add", cluster_wide=True)
-    message = f'The backups of {names} on target "{target}" are not up to date. {group[0].message}'
+    message = f'The backups of {names} on target "{target}" are not up to date. {without_output(group[0].message)}'
     remedy = f'Fix that cause, and run "lxd-node backup run". {_STATUS}'
     return Finding(_PROBLEMS[state], "high", message, remedy, subject, targets.target_url(target), cluster_wide=True)
 
