@@ -218,6 +218,8 @@ async def rebuild_container(request: ApiRequest) -> Response:
     """Replace the root file system of a stopped container with an image. Its configuration and snapshots are kept."""
     container, body = await find_local_container(request), await request.json(RebuildPost)
     _authorize_source(request, body.source)
+    if body.source.type == "image" and not request.may(Entitlement.EDIT):  # It may be another instance, published.
+        request.require(Entitlement.VIEW_IMAGES)
     parts, requestor = request.services, request.caller.author
     parts.containers.refreshes.check_stopped(container.id, "rebuild")
     requested = creation.rebuild_source(request.node.store.view(), request.project, body.source, container.type)

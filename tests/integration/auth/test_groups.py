@@ -214,6 +214,17 @@ def test_editor_of_one_instance_cannot_reach_other_data(cluster: Cluster, user: 
     user.call("PATCH", url("own"), {"devices": DISK})
 
 
+def test_editor_of_one_instance_cannot_unpack_hidden_images(
+    cluster: Cluster, user: User, cluster_fingerprint: str
+) -> None:
+    create(cluster[1], "shop", "blank", target="m1")
+    user.allow("can_edit blank")
+    body = {"source": {"type": "image", "fingerprint": cluster_fingerprint[:2]}}
+    assert user.is_refused("POST", url("blank", "/rebuild"), body)
+    user.allow("can_view_images")
+    user.call("POST", url("blank", "/rebuild"), {"source": {"type": "image", "fingerprint": cluster_fingerprint}})
+
+
 def test_creator_cannot_copy_or_overwrite_what_it_may_only_view(cluster: Cluster, user: User) -> None:
     user.allow("viewer", "can_create_instances", "can_create_storage_volumes", "can_create_profiles")
     source = {"type": "copy", "source": "db"}
