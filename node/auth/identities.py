@@ -68,4 +68,6 @@ def check_not_blocked(view: View, id: str) -> None:
 
 def display_name(record: IdentityRecord) -> str:
     """Return the name of an OIDC user for events, logs and the history."""
-    return record.email or record.name or record.subject
+    # Some providers use a login name or an unverified address as the subject.
+    is_plain = "@" not in record.subject and record.subject.isprintable()
+    return record.email or record.name or (record.subject if is_plain else oidc_id(record.issuer, record.subject))

@@ -128,12 +128,16 @@ class Provider:
         )
 
     async def user(self, claims: Mapping[str, Any], access_token: str) -> User:
-        """Return the user of verified claims. The userinfo endpoint is asked for a missing email address or groups."""
+        """Return the user of verified claims. The userinfo endpoint is asked for missing email claims or groups."""
         groups_claim = self.settings.groups_claim
         lacks_groups = bool(groups_claim) and groups_claim not in claims
-        if lacks_groups or "email" not in claims:
+        lacks_email = "email" not in claims or "email_verified" not in claims
+        if lacks_groups or lacks_email:
             try:
-                claims = {**await self._userinfo(access_token, claims["sub"]), **claims}
+                userinfo = await self._userinfo(access_token, claims["sub"])
+                claims = {**userinfo, **claims}
+                if lacks_email and "email" in userinfo:  # Its `email_verified` is about its own address.
+                    claims["email"] = userinfo["email"]
             except Unavailable:
                 if lacks_groups:  # An outage must not be recorded as the loss of all groups.
                     raise

@@ -65,7 +65,7 @@ def find_identity(client: Client, who: str) -> str:
         name = who.removeprefix(f"{one['authentication_method']}/")
         if len(name) >= _SHORT_ID and one["id"].startswith(name):
             by_id.append(reference(one))
-        elif name and name in (one["name"], one["email"], one["subject"]):
+        elif name and name in (one["name"], one["email"]):
             by_name.append(reference(one))
     # Users choose their names, so a name must not shadow an ID.
     found = by_id or by_name

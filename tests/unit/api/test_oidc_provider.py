@@ -3,13 +3,17 @@
 import json
 import time
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio.testing
 from joserfc import jwt
 from joserfc.jwk import ECKey
 
+from lxdnode.node.auth.identities import display_name
 from lxdnode.node.auth.oidc_provider import KEYS_MAX_AGE, Provider
+from lxdnode.node.cli.auth_arguments import find_identity
+from lxdnode.node.cli.client import ApiError
 from lxdnode.node.errors import Invalid, NodeError, Unauthorized, Unavailable
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.connection import HttpResponse
@@ -104,3 +108,26 @@ async def test_secret_is_posted_if_the_provider_takes_it_only_so(site: Site) -> 
 def test_bad_setting_is_refused(key: str, value: str) -> None:
     with pytest.raises(Invalid, match="value must"):
         settings_db.check({key: value}, "")
+
+
+@pytest.mark.parametrize(
+    ("userinfo", "expected"),
+    [
+        ({"email": "boss@example.org", "email_verified": True}, "boss@example.org"),
+        ({"email": "boss@example.org", "email_verified": False}, ""),
+        ({"email": "eve@example.org", "email_verified": True}, "eve@example.org"),
+        ({}, "boss@example.org"),
+    ],
+)
+async def test_userinfo_decides_on_an_unconfirmed_address(site: Site, userinfo: dict[str, Any], expected: str) -> None:
+    site.document |= {"userinfo_endpoint": ISSUER, "sub": "eve", **userinfo}
+    assert (await site.client.user({"sub": "eve", "iat": 0, "email": "boss@example.org"}, "token")).email == expected
+
+
+@pytest.mark.parametrize("subject", ["boss@example.org", "eve\rboss"])
+async def test_chosen_subject_does_not_name_another_person(site: Site, subject: str) -> None:
+    user = await site.client.user({"sub": subject, "iat": 0, "email": subject, "email_verified": False}, "token")
+    assert display_name(user) == user.id
+    listed = {"authentication_method": "oidc", "id": user.id, "name": user.id, "email": "", "subject": subject}
+    with pytest.raises(ApiError, match="not found"):
+        find_identity(Mock(request=Mock(return_value=[listed])), subject)
