@@ -548,7 +548,8 @@ class ApiRequest:
         if self.may(entitlement, project, instance):
             return
         if not self.caller.may_view(project):
-            raise Forbidden(f'not authorized: you have no access to project "{project}": see "lxc project list"')
+            advice = 'see "lxc project list"' if self.caller.grants.projects else "ask an administrator for a role"
+            raise Forbidden(f'not authorized: you have no access to project "{project}": {advice}')
         which = f' (instance "{instance}")' if instance else ""
         raise Forbidden(
             f'not authorized: you may not {entitlement} in project "{project}"{which}: ask an administrator'

@@ -79,7 +79,10 @@ async def finish_login(request: ApiRequest) -> Response:
     provider = _provider(request)
     if not (0 < len(body.code) <= MAX_VALUE_LENGTH and 0 < len(body.verifier) <= MAX_VALUE_LENGTH):
         raise Invalid("Cannot finish the login: give the provider's code, and the verifier from POST /oidc/login")
-    return _render(*await oidc_sessions.finish(request.node.store, provider, body.code, body.verifier, _redirect_uri()))
+    secret, login = await oidc_sessions.finish(
+        request.node.store, provider, body.code, body.verifier, _redirect_uri(), request.caller.peer.address
+    )
+    return _render(secret, login)
 
 
 @blueprint.api_route(
@@ -97,7 +100,8 @@ async def renew_session(request: ApiRequest) -> Response:
     provider = _provider(request)
     logins.renewable(await request.view(), secret)  # Only its owner may wait without a concurrency slot.
     async with request.slot_released(), request.node.locks.hold_briefly(f"login {logins.id_of(secret)}"):
-        return _render(secret, await oidc_sessions.renew(request.node.store, provider, secret))
+        login = await oidc_sessions.renew(request.node.store, provider, secret, request.caller.peer.address)
+    return _render(secret, login)
 
 
 def _provider(request: ApiRequest) -> Provider:

@@ -135,7 +135,7 @@ class Protocol:
             await self._app.node.logins.prepare()
         is_remote = self._client.peer.kind == "tls" and not self._client.peer.metrics_only
         if is_remote and (token := self._app.node.trust.oidc.token_of(headers)):
-            await self._app.node.trust.oidc.prepare(token)
+            await self._app.node.trust.oidc.prepare(token, self._client.peer.address)
         known = self._client.client
         # A restricted client may have gained projects since its last request, and could lose them during this one.
         account = None

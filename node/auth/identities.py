@@ -1,12 +1,14 @@
 """Database queries and transactions for the records of OIDC users."""
 
 import hashlib
+from contextlib import AbstractContextManager
 
 import msgspec
 
 from lxdnode.node.auth.identity import IdentityKind
 from lxdnode.node.auth.records import IDENTITIES, OIDC, IdentityRecord
 from lxdnode.node.errors import Forbidden
+from lxdnode.node.store.lifecycle_events import attributed_to
 from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
@@ -66,7 +68,13 @@ def check_not_blocked(view: View, id: str) -> None:
         raise Forbidden(f'not authorized: user "{display_name(record)}" is blocked: ask an administrator')
 
 
-def display_name(record: IdentityRecord) -> str:
+def acting_as(user: IdentityRecord | User, address: str) -> AbstractContextManager[None]:
+    """Name a user in the history and events of a block. A request that logs in has no trusted caller yet."""
+    author = f"{IdentityKind.OIDC}:{oidc_id(user.issuer, user.subject)}"
+    return attributed_to(author, {"username": display_name(user), "protocol": OIDC, "address": address})
+
+
+def display_name(record: IdentityRecord | User) -> str:
     """Return the name of an OIDC user for events, logs and the history."""
     # Some providers use a login name or an unverified address as the subject.
     is_plain = "@" not in record.subject and record.subject.isprintable()

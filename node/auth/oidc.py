@@ -58,12 +58,12 @@ class OidcLogins:
         scheme, _, token = headers.get("authorization", "").partition(" ")
         return token if scheme.lower() == "bearer" and not logins.is_secret(token) and self.provider else None
 
-    async def prepare(self, token: str) -> None:
-        """Verify an access token, and bring the record of its user up to date."""
+    async def prepare(self, token: str, address: str) -> None:
+        """Verify the access token of the client at an address, and bring the record of its user up to date."""
         key = _key(token)
         try:
             verified = await self._verify(token)
-            await self._record(verified.user)
+            await self._record(verified.user, address)
         except NodeError as error:
             self._verified.pop(key, None)
             _remember(self._refused, key, (type(error), str(error)))
@@ -84,11 +84,12 @@ class OidcLogins:
             raise Unauthorized
         return VerifiedToken(await provider.user(claims, token), claims["exp"], discovered)
 
-    async def _record(self, user: identities.User) -> None:
+    async def _record(self, user: identities.User, address: str) -> None:
         if identities.login_change(self._store.view(), user):
-            await self._store.transact(
-                lambda tx: identities.record_login(tx, user), requestor=user.author, request="login"
-            )
+            with identities.acting_as(user, address):
+                await self._store.transact(
+                    lambda tx: identities.record_login(tx, user), requestor=user.author, request="login"
+                )
 
     def verified(self, token: str) -> VerifiedToken | None:
         """Return what `prepare` has found for a token, or None if that was refused or has expired since."""

@@ -19,7 +19,7 @@ from cryptography.fernet import Fernet
 
 from lxdnode.node.auth import identities, logins
 from lxdnode.node.auth.oidc_provider import Provider, Tokens
-from lxdnode.node.auth.records import IDENTITIES, LOGINS, OIDC, Login
+from lxdnode.node.auth.records import IDENTITIES, LOGINS, OIDC, RENEWAL, IdentityRecord, Login
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.settings import oidc as oidc_settings
 from lxdnode.node.settings.keys import LOGIN_EXPIRY
@@ -68,8 +68,10 @@ def _nonce(verifier: str) -> str:
     return _digest(f"nonce {verifier}")
 
 
-async def finish(store: Store, provider: Provider, code: str, verifier: str, redirect_uri: str) -> tuple[str, Login]:
-    """Exchange an authorization code for a session, and return its secret and its record.
+async def finish(
+    store: Store, provider: Provider, code: str, verifier: str, redirect_uri: str, address: str
+) -> tuple[str, Login]:
+    """Exchange the authorization code of the browser at `address` for a session, and return its secret and its record.
 
     Raises:
         Forbidden: The code is used or belongs to another page or site, or the user is blocked.
@@ -95,10 +97,11 @@ async def finish(store: Store, provider: Provider, code: str, verifier: str, red
         logins.add_session(tx, logins.id_of(secret), login)
         return login
 
-    return secret, await store.transact(create, requestor=user.author, request="login")
+    with identities.acting_as(user, address):
+        return secret, await store.transact(create, requestor=user.author, request="login")
 
 
-async def renew(store: Store, provider: Provider, secret: str) -> Login:
+async def renew(store: Store, provider: Provider, secret: str, address: str) -> Login:
     """Have the provider confirm a session's user and groups if that is due, and return the session's record.
 
     Calls for one session must not overlap, because a provider may accept each refresh token only once.
@@ -113,10 +116,14 @@ async def renew(store: Store, provider: Provider, secret: str) -> Login:
         return login
     store.check_quorum()  # The next refresh token would be lost.
     id = logins.id_of(secret)
+    record = store.view().get(IDENTITIES, login.author.partition(":")[2], OIDC)
+    if record is None:
+        raise Forbidden(logins.ENDED)
     try:
-        tokens, claims = await _refresh(store, provider, login, secret)
+        tokens, claims = await _refresh(record, provider, login, secret)
     except Forbidden:
-        await store.transact(lambda tx: logins.delete(tx, id), requestor=login.author, request="end refused login")
+        with identities.acting_as(record, address):
+            await store.transact(lambda tx: logins.delete(tx, id), requestor=login.author, request="end refused login")
         raise
     user = await provider.user(claims, tokens.access_token)
 
@@ -126,12 +133,16 @@ async def renew(store: Store, provider: Provider, secret: str) -> Login:
         tx.put(LOGINS, id, renewed)
         return renewed
 
-    return await store.transact(extend, requestor=login.author, request="renew login")
+    if not identities.login_change(store.view(), user):
+        return await store.transact(extend, requestor=RENEWAL, request="renew login")
+    with identities.acting_as(user, address):
+        return await store.transact(extend, requestor=login.author, request="renew login")
 
 
-async def _refresh(store: Store, provider: Provider, login: Login, secret: str) -> tuple[Tokens, dict[str, Any]]:
-    record = store.view().get(IDENTITIES, login.author.partition(":")[2], OIDC)
-    if record is None or record.issuer != provider.settings.issuer:
+async def _refresh(
+    record: IdentityRecord, provider: Provider, login: Login, secret: str
+) -> tuple[Tokens, dict[str, Any]]:
+    if record.issuer != provider.settings.issuer:
         raise Forbidden(logins.ENDED)
     refresh_token = _cipher(secret).decrypt(login.refresh_token).decode()
     tokens = await provider.request_tokens(grant_type="refresh_token", refresh_token=refresh_token)

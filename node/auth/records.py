@@ -31,6 +31,8 @@ class Login(Record, frozen=True):
 
 
 LOGINS = Table("logins", Login)
+RENEWAL = "login-renewal"
+"""The author of a transaction that only extends a session. The history shows those only if that author is asked for."""
 
 
 class IdentityRecord(Record, frozen=True):

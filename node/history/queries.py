@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
-from lxdnode.node.auth.records import LOGINS
+from lxdnode.node.auth.records import LOGINS, RENEWAL
 from lxdnode.node.certificates.records import TOKEN_TABLES
 from lxdnode.node.errors import Invalid
 from lxdnode.node.history.edits import edits_of
@@ -278,7 +278,7 @@ def _rows(entry: HistoryEntry, query: HistoryQuery) -> list[Entry]:
 
 def _is_by(transaction: Transaction, author: str) -> bool:
     if not author:
-        return transaction.author != REPLICATION
+        return transaction.author not in (REPLICATION, RENEWAL)
     # A client that names itself `unix:0` must not appear among the changes of root.
     return author == transaction.author or (":" not in author and author == person_of(transaction.requestor))
 

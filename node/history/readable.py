@@ -6,6 +6,8 @@ from urllib.parse import unquote
 
 import msgspec
 
+from lxdnode.node.auth.records import GROUPS, IDENTITIES, OIDC
+from lxdnode.node.certificates.records import CERTIFICATES
 from lxdnode.node.history.edits import describe, name_of
 from lxdnode.node.history.queries import Entry, RecordChange
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS
@@ -19,7 +21,7 @@ from lxdnode.node.store.tables import CLAIMS, DEFAULT_PROJECT, NAMES, REFS, View
 _INDEXES = tuple(f"{table.name}/" for table in (NAMES, REFS, CLAIMS, PORT_BACKLOG, PORT_CURSORS, PORT_INDEX))
 _REVERT = re.compile(r" \(revert of [0-9.]+\)$")
 _COLLECTIONS = re.compile(
-    r"^/1\.0(/cluster/\w+|/images/aliases|/[\w-]+)?/?|(?<=/)(snapshots|backups|volumes/custom|forwards)/"
+    r"^/1\.0(/cluster/\w+|/auth/[\w-]+|/images/aliases|/[\w-]+)?/?|(?<=/)(snapshots|backups|volumes/custom|forwards)/"
 )
 """Matches the parts of an object's URL that are not names."""
 
@@ -46,16 +48,19 @@ def _summary(view: View, entry: Entry, changes: list[RecordChange]) -> str:
     if actions in (["network-updated"], ["storage-pool-updated"]):  # The change itself is an earlier entry.
         return f"Finished updating {subject}"
     if actions:
-        return _event(entry.events[0]) + (f", and {len(actions) - 1} more" if actions[1:] else "")
+        return _event(view, entry.events[0], changes) + (f", and {len(actions) - 1} more" if actions[1:] else "")
     request = _REVERT.sub("", entry.request)
     is_named = not subject or subject.split()[-1] in request.split()
     return request[:1].upper() + request[1:] + ("" if is_named else f" ({subject})")
 
 
-def _event(event: dict[str, Any]) -> str:
+def _event(view: View, event: dict[str, Any], changes: list[RecordChange]) -> str:
     """Describe a lifecycle event, for example as `Created instance snapshot web/monday`."""
     noun, _, verb = event["action"].rpartition("-")
     path, project = event["source"].partition("?")[0], project_of_url(event["source"])
+    key = path.removeprefix("/1.0/auth/")
+    if noun == "identity" and (change := next((one for one in changes if one.key == key), None)):
+        return f"{verb.capitalize()} {_subject(view, change)}"
     name = re.sub(r"\b([0-9a-f]{12})[0-9a-f]{52}\b", r"\1", unquote(_COLLECTIONS.sub("", path)))
     place = "" if project == DEFAULT_PROJECT or noun == "project" else f" in project {project}"
     return f"{verb.capitalize()} {noun.replace('-', ' ')} {name}".rstrip() + place
@@ -69,6 +74,10 @@ def _subject(view: View, change: RecordChange) -> str | None:
         return f"instance {name_of(view, CONTAINERS.name, id) or id}"
     if table in (SNAPSHOTS.name, BACKUPS.name):
         return f"{table.removesuffix('s')} {name_of(view, CONTAINERS.name, group) or group}/{record.get('name', id)}"
+    if table == IDENTITIES.name and group == OIDC:
+        return f"identity {record.get('email') or record.get('name') or record.get('subject', id)}"
+    if table == IDENTITIES.name:
+        return f"identity {record.get('name') or name_of(view, CERTIFICATES.name, id) or id[:12]}"
     if table == MEMBERS.name:
         return f"cluster member {record.get('name', id)}"
     return describe(view, (table, group, id), record or {"name": name_of(view, table, id)})
@@ -89,6 +98,8 @@ def _with_names(view: View, record: Any) -> Any:
     for table in (PROFILES.name, PROJECTS.name):  # Lists of IDs are named after their table.
         if isinstance(record.get(table), list):
             named[table] = [name_of(view, table, id) or id for id in record[table]]
+    if isinstance(record.get("groups"), list):
+        named["groups"] = [name_of(view, GROUPS.name, id) or id for id in record["groups"]]
     if isinstance(record.get("member"), int):
         named["member"] = name_of(view, MEMBERS.name, str(record["member"])) or record["member"]
     if isinstance(record.get("parts"), dict):

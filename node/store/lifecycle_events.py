@@ -7,6 +7,7 @@ with `Tx.event`. Requests that write no record are in `api/request_events.py`.
 
 import weakref
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -59,6 +60,16 @@ def url(*parts: str, project: str = DEFAULT_PROJECT) -> str:
 def attribute_to(author: str, client: dict[str, str]) -> None:
     """Make `client` the requestor of the events that the current task commits, and that its children do as `author`."""
     _attribution.set((author, client, weakref.ref(trio.lowlevel.current_task())))
+
+
+@contextmanager
+def attributed_to(author: str, client: dict[str, str]) -> Iterator[None]:
+    """Do as `attribute_to` during a block."""
+    before = _attribution.set((author, client, weakref.ref(trio.lowlevel.current_task())))
+    try:
+        yield
+    finally:
+        _attribution.reset(before)
 
 
 def continue_request() -> None:

@@ -98,7 +98,9 @@ def test_history_and_log_name_the_user(cluster: Cluster, provider: Provider) -> 
     client.call(cluster[2], "PATCH", "/1.0/profiles/default", {"description": "Zoe's"})
     within(60, "the history", lambda: "Zoe's" in str(cluster[1].get("/1.0/history?author=zoe@example.org")))
     first = cluster[1].get("/1.0/history?author=zoe@example.org")["entries"][0]
-    assert first["request"] == "login"
+    assert first["request"] == "Created identity zoe@example.org"
+    history = str(cluster[1].get("/1.0/history"))
+    assert "Created auth group admins" in history and "'groups': ['admins']" in history
     outsider = bearer(provider.token("yan", groups=[], email="yan@example.org", email_verified=True))
     assert outsider.request(cluster[2], "GET", "/1.0/history")[0] == 403
     assert "ask an administrator for a role" in outsider.request(cluster[2], "GET", "/1.0/instances")[1]
@@ -302,12 +304,13 @@ def test_session_lasts_while_the_provider_confirms_it(cluster: Cluster, provider
     assert provider.refreshes("kept") == 1
 
     def history(author: str) -> list[str]:
-        return [entry["request"] for entry in cluster[2].get(f"/1.0/history?author={author}")["entries"]]
+        entries = cluster[2].get(f"/1.0/history?author={author}")["entries"]
+        return [event["action"] for entry in entries for event in entry["events"]]
 
-    within(60, "the history", lambda: history("removed@example.org") == ["login", "end refused login"])
-    assert history("demoted@example.org") == ["login", "renew login"]
-    assert history("kept@example.org") == ["login"]
-    assert "renew login" in history("login-renewal")
+    within(60, "the history", lambda: "login-deleted" in history("removed@example.org"))
+    assert "identity-updated" in history("demoted@example.org")
+    assert history("kept@example.org") == ["identity-created", "login-created"]
+    assert "Renew login" in str(cluster[2].get("/1.0/history?author=login-renewal"))
     assert "login-renewal" not in str(cluster[2].get("/1.0/history"))
 
 
