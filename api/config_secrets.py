@@ -7,7 +7,15 @@ import msgspec
 from lxdnode.api.types.instances import Instance, Snapshot
 from lxdnode.node.auth.grants import Entitlement, Grants
 
-_PREFIXES = ("environment.", "cloud-init.", "user.user-data", "user.vendor-data", "user.network-config")
+_PREFIXES = (
+    "environment.",
+    "cloud-init.",
+    "user.user-data",
+    "user.vendor-data",
+    "user.network-config",
+    "oci.entrypoint",
+    "healthcheck.command",
+)
 _REVEALING = (Entitlement.EDIT, Entitlement.FILES)
 _HIDDEN = "(hidden)"
 _State = dict[str, Any] | msgspec.Raw | None

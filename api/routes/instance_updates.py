@@ -26,6 +26,8 @@ async def update_image(request: ApiRequest) -> Response:
     """
     container = await find_local_container(request)
     body = await request.json(UpdatePost)
+    if body.reference and not request.may(Entitlement.EDIT):  # It is pulled with the project's credentials.
+        request.require(Entitlement.VIEW_IMAGES)
     request.require_if_inherited(IMAGES_FEATURE, Entitlement.CREATE_IMAGES)
     if body.rollback_volumes:
         request.require_feature(VOLUMES_FEATURE, Entitlement.EDIT_VOLUMES)

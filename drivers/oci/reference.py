@@ -7,6 +7,8 @@ from typing import Self
 from lxdnode.drivers.errors import InvalidSetting
 
 DOCKER_HUB = "docker.io"
+REFERENCE_KEY = "image.oci.reference"
+"""The instance key that names the image which updates follow."""
 DIGEST = r"sha256:[0-9a-f]{64}"
 _HUB_ALIASES = ("index.docker.io", "registry-1.docker.io")
 _REGISTRY = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?(:(?P<port>[1-9][0-9]{0,4}))?")

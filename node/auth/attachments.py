@@ -1,14 +1,15 @@
-"""Keep a client from reaching volumes and profiles by attaching them to an instance that it controls.
+"""Keep a client from reaching volumes, profiles and images by attaching them to an instance that it controls.
 
 This compares records instead of requests, so it covers copies, imports and restores too.
 """
 
 from lxdnode.drivers.cpu_work import origin
+from lxdnode.drivers.oci.reference import REFERENCE_KEY
 from lxdnode.node.auth import trust
 from lxdnode.node.auth.grants import NO_ACCESS, Entitlement
 from lxdnode.node.auth.identity import Identity
 from lxdnode.node.errors import Forbidden
-from lxdnode.node.instances.records import CONTAINERS, Instance
+from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Instance
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import VOLUMES_FEATURE, effective_project
 from lxdnode.node.store.tables import Tx
@@ -26,6 +27,8 @@ def check_transaction(tx: Tx) -> None:
             _check_volumes(tx, old, instance)
             if old and set(instance.profiles) - set(old.profiles):
                 _check_profiles(tx, instance.project)
+            if old and instance.config.get(REFERENCE_KEY) not in (None, old.config.get(REFERENCE_KEY)):
+                _check_reference(tx, id, instance)
 
 
 def _check_volumes(tx: Tx, old: Instance | Profile | None, new: Instance | Profile) -> None:
@@ -43,6 +46,18 @@ def _check_profiles(tx: Tx, project: str) -> None:
     if not any(_allows(tx, one, project) for one in (Entitlement.CREATE, Entitlement.EDIT, Entitlement.EDIT_PROFILES)):
         raise Forbidden(
             f'not authorized: adding a profile needs can_edit_instances on project "{project}": ask an administrator'
+        )
+
+
+def _check_reference(tx: Tx, id: str, instance: Instance) -> None:
+    """Refuse another image to the editor of a single instance. An update pulls it with the project's credentials."""
+    restorable = {snapshot.config.get(REFERENCE_KEY) for _id, snapshot in tx.peek.all(SNAPSHOTS, id)}
+    sufficient = (Entitlement.CREATE, Entitlement.EDIT, Entitlement.VIEW_IMAGES)
+    is_allowed = any(_allows(tx, one, instance.project) for one in sufficient)
+    if not is_allowed and instance.config[REFERENCE_KEY] not in restorable:
+        raise Forbidden(
+            f'not authorized: choosing an image needs can_view_images on project "{instance.project}": '
+            "ask an administrator"
         )
 
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.oci.config import is_application
+from lxdnode.drivers.oci.reference import REFERENCE_KEY
 from lxdnode.drivers.oci.runtime_files import find_busybox
 from lxdnode.drivers.oci.skopeo import missing_programs
 from lxdnode.node.health.findings import Context, Finding
@@ -28,6 +29,6 @@ def check_oci_images(context: Context) -> Iterator[Finding]:
         return
     view = context.view
     has_images = any(image.pulled for project in project_names(view) for _id, image in all_images(view, project))
-    if has_images or any("image.oci.reference" in instance.config for _id, instance in view.all(CONTAINERS)):
+    if has_images or any(REFERENCE_KEY in instance.config for _id, instance in view.all(CONTAINERS)):
         message = f"This member lacks {' and '.join(missing)}, so it cannot pull or update OCI images"
         yield Finding("Cannot pull OCI images", "moderate", message, f"Run: apt install {' '.join(missing)}")

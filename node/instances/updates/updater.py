@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.oci.config import application_of, is_application
+from lxdnode.drivers.oci.reference import REFERENCE_KEY
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_message, first_exception
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.instances import creation, intents
@@ -43,7 +44,6 @@ from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import Tx, View
 
 DIGEST = "image.oci.digest"
-_REFERENCE = "image.oci.reference"
 _SURVIVAL_TIME = 10.0
 """Seconds for which a new version without a health check must keep running."""
 _SNAPSHOT_LIFETIME = 7 * 86400
@@ -93,7 +93,7 @@ class Updater:
         """Raise Invalid or Forbidden if a container cannot be updated, whatever the registry has."""
         instance = self._get(id)
         live = self.lifecycle.runner.live(id)
-        has_reference = request.reference or instance.config.get(_REFERENCE)
+        has_reference = request.reference or instance.config.get(REFERENCE_KEY)
         is_protected = is_true(instance.config.get("security.protection.delete"))
         for applies, reason in (
             (not is_application(instance.config), "it is not an application container"),
@@ -148,7 +148,7 @@ class Updater:
         return intent.snapshot
 
     async def _pull(self, instance: Expanded, request: UpdateRequest) -> ImageSource:
-        reference = request.reference or instance.config[_REFERENCE]
+        reference = request.reference or instance.config[REFERENCE_KEY]
         with cancellation.step(), cancellation.interruptible():
             fingerprint = await self.downloads.pull(
                 instance.project, reference, request.requestor, request.report, restricted=request.restricted
@@ -327,7 +327,7 @@ class Updater:
 
 
 def _version(config: dict[str, str]) -> tuple[str | None, str | None]:
-    return config.get(_REFERENCE), config.get(DIGEST)
+    return config.get(REFERENCE_KEY), config.get(DIGEST)
 
 
 def _describe(error: Exception) -> str:

@@ -198,7 +198,7 @@ def test_viewer_gets_no_output_of_health_checks(cluster: Cluster, user: User) ->
     user.allow("viewer")
     for path in (url("web", "/state"), f"{url('web')}&recursion=1", f"{INSTANCES}&recursion=2"):
         within(60, "the output", lambda path=path: "leak42" in str(cluster[2].get(path)))
-        assert "leak42" not in str(user.call("GET", path))
+        assert "leak" not in str(user.call("GET", path))
     cluster[1].patch(url("web"), {"config": dict.fromkeys(check, "")})
 
 
@@ -221,7 +221,10 @@ def test_editor_of_one_instance_cannot_unpack_hidden_images(
     user.allow("can_edit blank")
     body = {"source": {"type": "image", "fingerprint": cluster_fingerprint[:2]}}
     assert user.is_refused("POST", url("blank", "/rebuild"), body)
+    redirected = {"config": {"image.oci.reference": "registry.example/private:1"}}
+    assert user.is_refused("PATCH", url("blank"), redirected)
     user.allow("can_view_images")
+    user.call("PATCH", url("blank"), redirected)
     user.call("POST", url("blank", "/rebuild"), {"source": {"type": "image", "fingerprint": cluster_fingerprint}})
 
 
