@@ -1,6 +1,6 @@
 """The permissions that routes declare, and the step that enforces them on all clients but administrators."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Literal
 
@@ -13,10 +13,12 @@ from lxdnode.node.projects.records import (
     NETWORKS_FEATURE,
     PROFILES_FEATURE,
     VOLUMES_FEATURE,
+    effective_project,
     get_project,
+    project_names,
 )
 from lxdnode.node.projects.uploads import Decompression, Upload
-from lxdnode.node.store.tables import DEFAULT_PROJECT
+from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 Scope = Literal["server", "path", "project", "list", "instance"]
 _SCOPES: dict[Scope, str] = {
@@ -37,12 +39,14 @@ class Rule:
         entitlements: The client needs one of these. If there are several, the handler must check which.
         scope: Where the client needs it.
         feature: If the project lacks this feature, the client needs the entitlement in `default` too.
+        has_all_projects: With `all-projects`, any client is admitted, and the handler must check each project.
     """
 
     text: str
     entitlements: tuple[Entitlement, ...] = ()
     scope: Scope = "project"
     feature: str = ""
+    has_all_projects: bool = False
 
 
 def _needs(*entitlements: Entitlement, scope: Scope = "project", feature: str = "") -> Rule:
@@ -56,6 +60,10 @@ def _needs(*entitlements: Entitlement, scope: Scope = "project", feature: str = 
     return Rule(text, entitlements, scope, feature)
 
 
+def _lists_all(entitlement: Entitlement, feature: str = "") -> Rule:
+    return replace(_needs(entitlement, scope="list", feature=feature), has_all_projects=True)
+
+
 class Permission(Enum):
     """Which trusted clients may call a route. Administrators may call all."""
 
@@ -63,7 +71,9 @@ class Permission(Enum):
     CLIENT = Rule("Every trusted client. A restricted client sees and changes only what is its own")
     IN_PROJECT = Rule("Clients with any access to the project", (Entitlement.VIEW_PROJECT,))
     PROJECT_LIST = Rule(
-        f"{IN_PROJECT.text}, or all with `all-projects`. Each gets what it may view", IN_PROJECT.entitlements
+        f"{IN_PROJECT.text}, or all with `all-projects`. Each gets what it may view",
+        IN_PROJECT.entitlements,
+        has_all_projects=True,
     )
 
     VIEW = _needs(Entitlement.VIEW, scope="instance")
@@ -81,9 +91,12 @@ class Permission(Enum):
 
     CREATE = _needs(Entitlement.CREATE)
     CHANGE_ALL_STATES = _needs(Entitlement.CHANGE_STATE)
-    LIST_IMAGES = _needs(Entitlement.VIEW_IMAGES, scope="list")
+    LIST_IMAGES = _lists_all(Entitlement.VIEW_IMAGES)
+    LIST_REGISTRIES = _needs(Entitlement.VIEW_IMAGES, scope="list")
     VIEW_IMAGES = _needs(Entitlement.VIEW_IMAGES)
     CREATE_IMAGES = _needs(Entitlement.CREATE_IMAGES, feature=IMAGES_FEATURE)
+    # Whoever creates an instance may download its image.
+    DOWNLOAD_IMAGES = _needs(Entitlement.CREATE_IMAGES, Entitlement.CREATE, feature=IMAGES_FEATURE)
     EDIT_IMAGES = _needs(Entitlement.EDIT_IMAGES, feature=IMAGES_FEATURE)
     DELETE_IMAGES = _needs(Entitlement.DELETE_IMAGES, feature=IMAGES_FEATURE)
     LIST_ALIASES = _needs(Entitlement.VIEW_ALIASES, scope="list")
@@ -91,18 +104,18 @@ class Permission(Enum):
     CREATE_ALIASES = _needs(Entitlement.CREATE_ALIASES, feature=IMAGES_FEATURE)
     EDIT_ALIASES = _needs(Entitlement.EDIT_ALIASES, feature=IMAGES_FEATURE)
     DELETE_ALIASES = _needs(Entitlement.DELETE_ALIASES, feature=IMAGES_FEATURE)
-    LIST_PROFILES = _needs(Entitlement.VIEW_PROFILES, scope="list")
+    LIST_PROFILES = _lists_all(Entitlement.VIEW_PROFILES)
     VIEW_PROFILES = _needs(Entitlement.VIEW_PROFILES)
     CREATE_PROFILES = _needs(Entitlement.CREATE_PROFILES, feature=PROFILES_FEATURE)
     EDIT_PROFILES = _needs(Entitlement.EDIT_PROFILES, feature=PROFILES_FEATURE)
     DELETE_PROFILES = _needs(Entitlement.DELETE_PROFILES, feature=PROFILES_FEATURE)
-    LIST_NETWORKS = _needs(Entitlement.VIEW_NETWORKS, scope="list")
+    LIST_NETWORKS = _lists_all(Entitlement.VIEW_NETWORKS)
     VIEW_NETWORKS = _needs(Entitlement.VIEW_NETWORKS)
     CREATE_NETWORKS = _needs(Entitlement.CREATE_NETWORKS, feature=NETWORKS_FEATURE)
     EDIT_NETWORKS = _needs(Entitlement.EDIT_NETWORKS, feature=NETWORKS_FEATURE)
     DELETE_NETWORKS = _needs(Entitlement.DELETE_NETWORKS, feature=NETWORKS_FEATURE)
     # The rules of the default project's ACLs reveal the addresses and services of other projects.
-    LIST_ACLS = _needs(Entitlement.VIEW_ACLS, scope="list", feature=NETWORKS_FEATURE)
+    LIST_ACLS = _lists_all(Entitlement.VIEW_ACLS, feature=NETWORKS_FEATURE)
     VIEW_ACLS = _needs(Entitlement.VIEW_ACLS, feature=NETWORKS_FEATURE)
     CREATE_ACLS = _needs(Entitlement.CREATE_ACLS, feature=NETWORKS_FEATURE)
     EDIT_ACLS = _needs(Entitlement.EDIT_ACLS, feature=NETWORKS_FEATURE)
@@ -184,7 +197,7 @@ async def check_restricted(permission: Permission | None, request: ApiRequest) -
         request.require_on_server(rule.entitlements[0])
     elif rule.scope == "path":
         request.require(rule.entitlements[0], request.arguments["name"])
-    elif not (permission is Permission.PROJECT_LIST and request.all_projects):
+    elif not (rule.has_all_projects and request.all_projects):
         _check_in_project(rule, request)
 
 
@@ -207,7 +220,24 @@ def _check_in_project(rule: Rule, request: ApiRequest) -> None:
 def is_list_hidden(permission: Permission | None, request: ApiRequest) -> bool:
     """Return whether a route lists objects that the caller may not view. As in LXD, that is not an error."""
     rule: Rule = (permission or Permission.ADMIN).value
+    if rule.has_all_projects and request.all_projects:
+        return False
     return rule.scope == "list" and request.caller.trusted and not request.may(rule.entitlements[0])
+
+
+def listed_projects(request: ApiRequest, view: View, feature: str, entitlement: Entitlement) -> dict[str, list[str]]:
+    """Return the projects whose objects a list has, each with the caller's projects that use those objects.
+
+    A project without `feature` uses the objects of the default project, which are listed only once. If the caller may
+    view the owner itself, that is the first of its users. An untrusted client cannot list all projects.
+    """
+    names = [request.project]
+    if request.all_projects and request.caller.trusted:
+        names = [name for name in project_names(view) if request.includes(name, entitlement)]
+    owners: dict[str, list[str]] = {}
+    for name in sorted(names, key=lambda name: name != DEFAULT_PROJECT):
+        owners.setdefault(effective_project(view, name, feature), []).append(name)
+    return owners
 
 
 def networks_owner(request: ApiRequest) -> str:

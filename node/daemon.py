@@ -65,8 +65,10 @@ from lxdnode.node.notifications.notifier import Notifier
 from lxdnode.node.offsite.manager import Offsite
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
+from lxdnode.node.operations.journal import Journal
 from lxdnode.node.operations.operations import Operations
 from lxdnode.node.projects import admission
+from lxdnode.node.projects.records import project_id
 from lxdnode.node.server.configuration import Configuration
 from lxdnode.node.server.environment import HostInfo
 from lxdnode.node.server.tls_endpoints import Endpoints, Listener
@@ -138,6 +140,7 @@ class _Daemon:
         self._group = grp.getgrnam(group).gr_gid if group else None
         self._events = events
         self._peers: Peers | None = None
+        self._journal: Journal | None = None
         self._host_may_change = trio.Event()
         self._notifier = systemd.Notifier()
 
@@ -172,6 +175,8 @@ class _Daemon:
                 await self._shut_down(parts, server)
                 nursery.cancel_scope.cancel()
         finally:
+            if self._journal:  # The interrupted operations have ended only now.
+                self._journal.flush()
             if not activated:  # systemd keeps its socket open for the next daemon.
                 socket_path.unlink(missing_ok=True)
 
@@ -187,7 +192,9 @@ class _Daemon:
             keypair.remove(self._directory, "cluster")
         member = member_db.find_member(view, store.member)
         incarnation = member.incarnation if member else 0
-        operations = Operations(nursery, store.member, incarnation, self._events.operation)
+        self._journal = Journal(self._directory, lambda name: project_id(store.view(), name))
+        nursery.start_soon(self._journal.run)
+        operations = Operations(nursery, store.member, incarnation, self._events.operation, self._journal)
         self._events.location = operations.location = lambda: member_db.name_of(store.view(), store.member)
         return Node(self._directory, store, own, presented, operations)
 

@@ -67,7 +67,9 @@ async def add_certificate(request: ApiRequest) -> Response:
     def add(tx: Tx) -> str:
         check(tx)
         ids = certificate_db.project_ids(tx, body.projects)
-        return certificate_db.add(tx, der, name, body.type, restricted=body.restricted, projects=ids.values())
+        return certificate_db.add(
+            tx, der, name, body.type, restricted=body.restricted, projects=ids.values(), description=body.description
+        )
 
     return created(_url(await request.transact(add)))
 
@@ -115,7 +117,10 @@ async def _issue_token(request: ApiRequest, body: CertificatesPost) -> Response:
     id = ownerless_id()
 
     def issue(tx: Tx) -> Token:
-        issued = msgspec.structs.replace(token, projects=certificate_db.project_ids(tx, body.projects))
+        certificate_db.check_description(tx, body.description)
+        issued = msgspec.structs.replace(
+            token, description=body.description, projects=certificate_db.project_ids(tx, body.projects)
+        )
         tokens.issue(tx, id, issued)
         return issued
 
@@ -136,6 +141,7 @@ async def redeem_token(request: ApiRequest, body: CertificatesPost, secret: str)
             restricted=token.restricted,
             projects=token.projects.values(),
             groups=token.groups,
+            description=token.description,
         )
 
     return await request.transact(redeem)
@@ -176,11 +182,12 @@ async def show_certificate(request: ApiRequest) -> Response:
 async def replace_certificate(request: ApiRequest) -> Response:
     """Replace a trusted certificate's name and restriction, and with `certificate` the certificate itself.
 
+    Without `description`, which LXD's clients do not know, that is kept.
     The type cannot be changed. A restricted client can change nothing but its own `certificate`.
     """
     body = await request.json(CertificatePut)
     complete = CertificatePut(
-        body.name or "", body.type or "", bool(body.restricted), body.projects or [], body.certificate
+        body.name or "", body.type or "", bool(body.restricted), body.projects or [], body.certificate, body.description
     )
     return await _change(request, complete)
 
@@ -208,9 +215,11 @@ async def _change(request: ApiRequest, body: CertificatePut) -> Response:
         kind = old.type if body.type is None else body.type
         restricted = old.restricted if body.restricted is None else body.restricted
         projects = old.projects if body.projects is None else sorted(set(body.projects))
-        if (name, kind, restricted, projects) != (old.name, old.type, old.restricted, old.projects):
-            request.require_admin("changing a certificate's name, type or restriction")
-            certificate_db.change(tx, old.fingerprint, name, kind, restricted, projects)
+        description = old.description if body.description is None else body.description
+        wanted = (name, kind, restricted, projects, description)
+        if wanted != (old.name, old.type, old.restricted, old.projects, old.description):
+            request.require_admin("changing a certificate's name, description, type or restriction")
+            certificate_db.change(tx, old.fingerprint, *wanted)
         if der is not None and fingerprint_of(der) != old.fingerprint:
             renew(request, tx, old.fingerprint, der)
         if restricted and not old.restricted:
@@ -260,4 +269,6 @@ def _url(fingerprint: str) -> str:
 
 def _render(view: View, fingerprint: str, record: Record) -> Certificate:
     projects = names_of_ids(view, record.projects)
-    return Certificate(record.name, record.type, record.certificate, fingerprint, record.restricted, projects)
+    return Certificate(
+        record.name, record.type, record.certificate, fingerprint, record.restricted, projects, record.description
+    )

@@ -11,7 +11,7 @@ from quart.wrappers import Response
 from lxdnode.api import image_transfer
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import forward, leave_witness
-from lxdnode.api.permissions import Permission
+from lxdnode.api.permissions import Permission, listed_projects
 from lxdnode.api.request import JSON_LIMIT, ApiRequest
 from lxdnode.api.responses import empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
@@ -56,15 +56,19 @@ DOWNLOADING = "Downloading image"
 async def list_images(request: ApiRequest) -> Response:
     """List the images sorted by fingerprint, as URLs or, with `recursion`, as objects.
 
-    Untrusted clients see only public images.
+    `all-projects` extends the list to every project. Untrusted clients see only the public images of one project.
     """
     view = await request.view()
-    records = image_db.all_images(view, _project(request), public_only=not request.caller.trusted)
+    records = (
+        (owner, users[0], fingerprint, record)
+        for owner, users in listed_projects(request, view, IMAGES_FEATURE, Entitlement.VIEW_IMAGES).items()
+        for fingerprint, record in image_db.all_images(view, owner, public_only=not request.caller.trusted)
+    )
     if not request.recursion and not request.query.get("filter"):
-        return sync_list(_url(request, fingerprint) for fingerprint, _record in records)
-    images = (_render(request, view, fingerprint, record) for fingerprint, record in records)
+        return sync_list(_url_in(owner, fingerprint) for owner, _user, fingerprint, _record in records)
+    images = (_render(view, *item) for item in records)
     rendered = await apply_filter(request.query.get("filter", ""), ((image, image) for image in images))
-    return sync_list(rendered if request.recursion else [_url(request, image.fingerprint) for image in rendered])
+    return sync_list(rendered if request.recursion else [_url_in(one.project, one.fingerprint) for one in rendered])
 
 
 def _token(request: ApiRequest) -> Operation | None:
@@ -327,7 +331,7 @@ async def show_image(request: ApiRequest) -> Response:
     """Get an image and its ETag by fingerprint or fingerprint prefix."""
     view = await request.view()
     fingerprint, record = _find(request, view)
-    return sync(_render(request, view, fingerprint, record), etag=_etag(record))
+    return sync(_render(view, _project(request), request.project, fingerprint, record), etag=_etag(record))
 
 
 @blueprint.api_route(
@@ -524,7 +528,11 @@ def _project(request: ApiRequest) -> str:
 
 
 def _url(request: ApiRequest, fingerprint: str) -> str:
-    return with_project(f"/1.0/images/{fingerprint}", _project(request))
+    return _url_in(_project(request), fingerprint)
+
+
+def _url_in(project: str, fingerprint: str) -> str:
+    return with_project(f"/1.0/images/{fingerprint}", project)
 
 
 def _etag(record: Record) -> str:
@@ -536,14 +544,15 @@ def _last_used(use: ImageUse | None) -> datetime:
     return to_datetime(use.last_used_at if use else ZERO_TIME)
 
 
-def _render(request: ApiRequest, view: View, fingerprint: str, record: Record) -> Image:
-    project = _project(request)
+def _render(view: View, project: str, user: str, fingerprint: str, record: Record) -> Image:
+    """Return an image of `project` with the profiles that it has in the project `user`."""
     return Image(
+        project=project,
         type=record.type,
         auto_update=record.auto_update,
         properties=record.properties,
         public=record.public,
-        profiles=image_profiles.names(view, request.project, record),
+        profiles=image_profiles.names(view, user, record),
         aliases=[AliasName(alias.name, alias.description) for alias in image_db.aliases(view, project, fingerprint)],
         architecture=record.architecture,
         cached=record.cached,

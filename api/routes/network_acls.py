@@ -4,16 +4,17 @@ from urllib.parse import quote
 
 from quart.wrappers import Response
 
-from lxdnode.api.permissions import Permission, networks_owner
+from lxdnode.api.permissions import Permission, listed_projects, networks_owner
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.networks import NetworkAcl, NetworkAclPut, NetworkAclsPost, NetworkPost
 from lxdnode.drivers.network import acl
+from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.networks import acls, used_by
 from lxdnode.node.networks.records import ACLS, Acl
-from lxdnode.node.projects.records import with_project
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.projects.records import NETWORKS_FEATURE, with_project
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("network_acls", __name__)
@@ -24,14 +25,20 @@ _EXTENSION = "network_acl"
 
 @blueprint.api_route("GET", _ALL, response=list[NetworkAcl], permission=Permission.LIST_ACLS, extension=_EXTENSION)
 async def list_acls(request: ApiRequest) -> Response:
-    """List the network ACLs sorted by name, as URLs or, with `recursion`, as objects."""
+    """List the network ACLs of a project, or with `all-projects` of all, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    owner = networks_owner(request)
-    records = [record for _id, record in view.in_project(ACLS, owner)]
-    if not request.recursion:
-        return sync([_url(record.name) for record in records])
-    nics = await used_by.urls_by_name(view, owner, acl.KEY)
-    return sync([_render(request, view, record, nics) async for record in Sliced(records)])
+    listed: list[NetworkAcl | str] = []
+    async for owner in Sliced(listed_projects(request, view, NETWORKS_FEATURE, Entitlement.VIEW_ACLS)):
+        if owner == DEFAULT_PROJECT and not request.caller.is_admin:
+            continue
+        records = [record for _id, record in view.in_project(ACLS, owner)]
+        if request.recursion:
+            nics = await used_by.urls_by_name(view, owner, acl.KEY)
+            listed += [_render(request, view, record, nics) async for record in Sliced(records)]
+        else:
+            urls = [_url(record.name) for record in records]
+            listed += [with_project(url, owner) for url in urls] if request.all_projects else urls
+    return sync(listed)
 
 
 @blueprint.api_route(
@@ -106,7 +113,9 @@ def _render(request: ApiRequest, view: View, record: Acl, nics: dict[str, list[s
     networks = acls.users(view, record).values()
     urls = [with_project(f"/1.0/networks/{quote(network.name)}", record.project) for network in networks]
     urls = request.caller.visible_urls(urls + nics.get(record.name, []))
-    return NetworkAcl(record.description, record.egress, record.ingress, record.config, record.name, urls)
+    return NetworkAcl(
+        record.description, record.egress, record.ingress, record.config, record.name, urls, record.project
+    )
 
 
 def _url(name: str) -> str:

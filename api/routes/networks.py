@@ -1,7 +1,6 @@
 """The /1.0/networks endpoints (API extension `network`)."""
 
 from dataclasses import replace
-from functools import partial
 from urllib.parse import quote
 
 import msgspec
@@ -9,7 +8,7 @@ import trio
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
-from lxdnode.api.permissions import Permission, networks_owner
+from lxdnode.api.permissions import Permission, listed_projects, networks_owner
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
@@ -34,8 +33,17 @@ from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks.records import NETWORKS, OVERLAY, find_network, network_project
 from lxdnode.node.networks.records import Network as Record
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import container_url, get_project, profile_url, project_names, split_qualified
+from lxdnode.node.projects.records import (
+    NETWORKS_FEATURE,
+    container_url,
+    get_project,
+    profile_url,
+    project_names,
+    split_qualified,
+    with_project,
+)
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
+from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("networks", __name__)
 
@@ -50,20 +58,31 @@ async def list_networks(request: ApiRequest) -> Response:
     """List the managed networks, sorted by name, followed by this host's unmanaged interfaces.
 
     Returns URLs or, with `recursion`, objects. Restricted clients see only managed networks and their addresses.
+    `all-projects` extends the list to every project.
     """
     view = await request.view()
-    is_visible = partial(_is_visible, request, view)
-    records = (record for _id, record in view.in_project(NETWORKS, network_project(view, request.project)))
-    managed = {record.name: record for record in records if is_visible(record.name)}
-    host_interfaces = [one for one in await request.services.networks.interfaces.read() if is_visible(one.name)]
-    others = {interface.name: interface for interface in host_interfaces if interface.name not in managed}
+    owners = listed_projects(request, view, NETWORKS_FEATURE, Entitlement.VIEW_NETWORKS)
+    listed: list[Network | str] = []
+    async for owner, users in Sliced(owners.items()):
+        listed += await _list_of(request, view, owner, users)
+    return sync(listed)
+
+
+async def _list_of(request: ApiRequest, view: View, owner: str, users: list[str]) -> list[Network] | list[str]:
+    """List the networks of the project `owner` that one of the projects `users` may use."""
+
+    def is_visible(name: str) -> bool:
+        return any(_is_visible(request, view, name, user) for user in users)
+
+    managed = {record.name: record for _id, record in view.in_project(NETWORKS, owner) if is_visible(record.name)}
+    host_interfaces = await request.services.networks.interfaces.read() if owner == DEFAULT_PROJECT else []
+    others = {one.name: one for one in host_interfaces if one.name not in managed and is_visible(one.name)}
     if not request.recursion:
-        return sync([_url(name) for name in [*sorted(managed), *others]])
-    used = await _used_by(request, view, [*managed, *others])
-    return sync(
-        [_managed(request, view, managed[name], None, used[name]) for name in sorted(managed)]
-        + [_unmanaged(other, used[name]) for name, other in others.items()]
-    )
+        urls = [_url(name) for name in [*sorted(managed), *others]]
+        return [with_project(url, owner) for url in urls] if request.all_projects else urls
+    used = await _used_by(view, owner, [*managed, *others])
+    networks = [_managed(request, view, managed[name], None, used[name]) for name in sorted(managed)]
+    return networks + [_unmanaged(other, used[name]) for name, other in others.items()]
 
 
 @blueprint.api_route(
@@ -110,7 +129,7 @@ async def create_network(request: ApiRequest) -> Response:
 async def show_network(request: ApiRequest) -> Response:
     """Get a managed network or an unmanaged interface of this host, with its ETag."""
     view, name = await request.view(), _name(request)
-    used = (await _used_by(request, view, [name]))[name]
+    used = (await _used_by(view, network_project(view, request.project), [name]))[name]
     if record := find_network(view, name, request.project):
         target = request.target(view)
         etag = _etag(request, view, record, target) if _sees_all(request, record) else None
@@ -250,11 +269,11 @@ async def list_allocations(request: ApiRequest) -> Response:
     return sync(found)
 
 
-def _is_visible(request: ApiRequest, view: View, name: str) -> bool:
-    """Return whether the request's project may use a network. Only administrators see the host's own interfaces."""
-    is_allowed = restrictions.allows_network(view, get_project(view, request.project), name)
-    sees_host = request.caller.is_admin and network_project(view, request.project) == DEFAULT_PROJECT
-    return is_allowed and (sees_host or find_network(view, name, request.project) is not None)
+def _is_visible(request: ApiRequest, view: View, name: str, project: str) -> bool:
+    """Return whether a project may use a network. Only administrators see the host's own interfaces."""
+    is_allowed = restrictions.allows_network(view, get_project(view, project), name)
+    sees_host = request.caller.is_admin and network_project(view, project) == DEFAULT_PROJECT
+    return is_allowed and (sees_host or find_network(view, name, project) is not None)
 
 
 def _sees_all(request: ApiRequest, record: Record) -> bool:
@@ -264,7 +283,7 @@ def _sees_all(request: ApiRequest, record: Record) -> bool:
 def _name(request: ApiRequest, view: View | None = None) -> str:
     """Return the name of the network in the URL, or raise NotFound if it is hidden from the request."""
     name = request.arguments["name"]
-    if not _is_visible(request, view or request.node.store.view(), name):
+    if not _is_visible(request, view or request.node.store.view(), name, request.project):
         raise not_found("Network", name)
     return name
 
@@ -316,9 +335,8 @@ def _url(name: str) -> str:
     return f"/1.0/networks/{quote(name, safe='')}"
 
 
-async def _used_by(request: ApiRequest, view: View, names: list[str]) -> dict[str, list[str]]:
+async def _used_by(view: View, owner: str, names: list[str]) -> dict[str, list[str]]:
     """Return the URLs of the instances and profiles that use each of the named networks and host interfaces."""
-    owner = network_project(view, request.project)
     overlays = {name for name in names if (record := find_network(view, name, owner)) and record.type == OVERLAY}
     on_overlays = await used_by.urls_by_name(view, owner, "network") if overlays else {}
     on_hosts = await used_by.by_network(view) if set(names) - overlays else {}
@@ -339,10 +357,11 @@ def _managed(request: ApiRequest, view: View, record: Record, target: int | None
         type=record.type,
         used_by=request.caller.visible_urls(used),
         managed=True,
+        project=record.project,
         status=definition_db.status(record),
         locations=definition_db.locations(record, view),
     )
 
 
 def _unmanaged(interface: interfaces.Interface, used: list[str]) -> Network:
-    return Network({}, "", interface.name, interface.type, used, False, "", None)
+    return Network({}, "", interface.name, interface.type, used, False, "", None, DEFAULT_PROJECT)

@@ -15,6 +15,7 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
+from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.node import budgets
 from lxdnode.node.certificates import tokens
@@ -22,7 +23,15 @@ from lxdnode.node.certificates.tokens import TokenOperation
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.http.operation_websockets import CONTROL, NO_SECRET
 from lxdnode.node.members.db import find_member
-from lxdnode.node.operations.operations import CANCELLED, RUNNING, SUCCESS, Operation, lost_operation, parse_id
+from lxdnode.node.operations.operations import (
+    CANCELLED,
+    RESTARTED,
+    RUNNING,
+    SUCCESS,
+    Operation,
+    lost_operation,
+    parse_id,
+)
 from lxdnode.node.operations.visibility import redact_operation, shows_operation
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 from lxdnode.node.trio_util import Sliced
@@ -40,11 +49,20 @@ _ROLLBACK_WAIT = 10.0
 async def list_operations(request: ApiRequest) -> Response:
     """List a project's operations on all reachable members, by status, as URLs or, with `recursion`, as objects.
 
+    `all-projects` extends the list to every project, and `history` to the long and failed operations of the last week.
     A cluster member gets this member's operations in all projects, each with `project` and `author` fields.
     """
     rendered = [one.render() | {"project": one.project, "author": one.author} for one in request.node.operations.all()]
+    query = ""
+    if is_true(request.query.get("history")):
+        query = "&history=true&" + ("all-projects=true" if request.all_projects else f"project={request.project}")
+        rendered += [
+            one.operation | {"project": one.project, "author": one.author}
+            async for one in Sliced(await request.node.operations.history())
+            if request.all_projects or one.project == request.project
+        ]
     if request.caller.member is None:
-        rendered += await request.services.event_forwarder.operations()
+        rendered += await request.services.event_forwarder.operations(query)
         if request.caller.is_admin:
             rendered += [
                 issued.render() | {"project": DEFAULT_PROJECT, "author": issued.token.issuer}
@@ -53,7 +71,7 @@ async def list_operations(request: ApiRequest) -> Response:
         listed = [(item.pop("project"), item.pop("author"), item) for item in rendered]
         rendered = [
             redact_operation(item, project, author, request.caller)
-            for project, author, item in listed
+            async for project, author, item in Sliced(listed)
             if request.includes(project) and shows_operation(item, project, author, request.caller, None)
         ]
     else:
@@ -68,10 +86,10 @@ async def list_operations(request: ApiRequest) -> Response:
 
 @blueprint.api_route("GET", "/1.0/operations/<id>", permission=Permission.CLIENT, needs_project=False)
 async def show_operation(request: ApiRequest) -> Response:
-    """Get an operation. A finished operation remains available until its result is evicted."""
+    """Get an operation. A finished operation remains available for up to a week, also after a restart."""
     if token := await _find_token(request):
         return sync(token.render())
-    return _foreign_operation_response(request) or sync(_render(request, _find(request)))
+    return await _foreign_operation_response(request) or sync(_render(request, _find(request)))
 
 
 @blueprint.api_route(
@@ -82,7 +100,7 @@ async def cancel_operation(request: ApiRequest) -> Response:
     if token := await _find_token(request):
         await request.transact(lambda tx: tokens.revoke(tx, token.id))
         return empty()
-    if elsewhere := _foreign_operation_response(request):
+    if elsewhere := await _foreign_operation_response(request):
         return elsewhere
     operation = _find(request)
     if not request.caller.owns(operation.author):
@@ -118,7 +136,7 @@ async def wait_for_operation(request: ApiRequest) -> Response:
     """Wait for an operation to finish, or for `timeout` seconds, and return it with status 200 in either case."""
     if token := await _find_token(request):
         return sync((await _wait_for_token(request, token)).render())
-    if elsewhere := _foreign_operation_response(request):
+    if elsewhere := await _foreign_operation_response(request):
         return elsewhere
     has_secret = not request.caller.trusted  # Nothing else admits an untrusted client to this route.
     operation = request.node.operations.get(request.arguments["id"]) if has_secret else _find(request)
@@ -190,24 +208,28 @@ async def _wait_for_token(request: ApiRequest, operation: TokenOperation) -> Tok
     return operation
 
 
-def _foreign_operation_response(request: ApiRequest) -> Response | None:
-    """Return the response for an operation started by another member or before a daemon restart.
+async def _foreign_operation_response(request: ApiRequest) -> Response | None:
+    """Return the response for an operation that this daemon process does not have in memory, or else None.
 
-    The request is forwarded to the owning member, unless that member has restarted or been removed; the operation is
-    then reported as failed. Returns None if this daemon process owns the operation.
+    The request is forwarded to the owning member, which responds from its journal. An operation whose outcome was lost
+    in a restart, or with its member, is reported as failed.
     """
     id = request.arguments["id"]
-    if request.node.operations.is_from_previous_run(id):
-        return _lost(request, "the daemon was restarted")
-    number = request.node.operations.owner(id)
-    if number is None:
+    operations = request.node.operations
+    if id in operations:
         return None
-    owner, parsed = find_member(request.node.store.view(), number), parse_id(id)
-    if owner is None or parsed is None:
-        raise NotFound
-    if owner.phase == "removed" or owner.incarnation > parsed[1]:
-        return _lost(request, f"member {owner.name} restarted or went offline")
-    return forward(request, number)
+    if (number := operations.owner(id)) is not None:
+        if (owner := find_member(request.node.store.view(), number)) is None:
+            raise NotFound
+        if owner.phase == "removed":
+            return _lost(request, f"member {owner.name} restarted or went offline")
+        return forward(request, number)
+    if (entry := await operations.recorded(id)) is None:
+        return _lost(request, RESTARTED) if operations.is_from_previous_run(id) else None
+    is_shown = shows_operation(entry.operation, entry.project, entry.author, request.caller, None)
+    if request.method == "DELETE" or not is_shown:
+        raise not_found("Operation", id)
+    return sync(redact_operation(entry.operation, entry.project, entry.author, request.caller))
 
 
 def _lost(request: ApiRequest, message: str) -> Response:

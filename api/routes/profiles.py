@@ -7,7 +7,7 @@ import trio
 from quart.wrappers import Response
 
 from lxdnode.api import config_secrets
-from lxdnode.api.permissions import Permission
+from lxdnode.api.permissions import Permission, listed_projects
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
@@ -31,11 +31,12 @@ Content = Callable[[Record, ProfilePut], Fields]
 
 @blueprint.api_route("GET", "/1.0/profiles", permission=Permission.LIST_PROFILES, response=list[Profile])
 async def list_profiles(request: ApiRequest) -> Response:
-    """List the profiles sorted by name, as URLs or, with `recursion`, as objects."""
+    """List the profiles of a project, or with `all-projects` of all, as URLs or, with `recursion`, as objects."""
     view = await request.view()
-    records = view.in_project(PROFILES, _project(request))
+    owners = listed_projects(request, view, PROFILES_FEATURE, Entitlement.VIEW_PROFILES)
+    records = (pair for owner in owners for pair in view.in_project(PROFILES, owner))
     if request.recursion:
-        return sync_list(_render(request, view, id, record) for id, record in records)
+        return sync_list(_render(request, view, id, record, owners[record.project][0]) for id, record in records)
     return sync_list(profile_url(record.project, record.name) for _id, record in records)
 
 
@@ -60,7 +61,7 @@ async def show_profile(request: ApiRequest) -> Response:
     view = await request.view()
     with error_context("Fetch profile"):
         id, record = view.get_by_name(PROFILES, request.arguments["name"], _project(request))
-    rendered = _render(request, view, id, record)
+    rendered = _render(request, view, id, record, request.project)
     return sync(rendered, etag=_etag(rendered))
 
 
@@ -165,7 +166,10 @@ def _project(request: ApiRequest) -> str:
     return request.project_for(PROFILES_FEATURE)
 
 
-def _render(request: ApiRequest, view: View, id: str, record: Record) -> Profile:
+def _render(request: ApiRequest, view: View, id: str, record: Record, project: str) -> Profile:
+    """Return a profile as the caller sees it in `project`, which owns or inherits it."""
     used_by = [container_url(user.project, user.name) for _, user in profile_db.containers_using(view, id)]
-    config = record.config if request.may(Entitlement.EDIT_PROFILES) else config_secrets.hide(record.config)
-    return Profile(record.name, record.description, config, record.devices, request.caller.visible_urls(used_by))
+    config = record.config if request.may(Entitlement.EDIT_PROFILES, project) else config_secrets.hide(record.config)
+    return Profile(
+        record.name, record.description, config, record.devices, request.caller.visible_urls(used_by), record.project
+    )

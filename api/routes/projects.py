@@ -9,10 +9,12 @@ import trio
 from quart.wrappers import Response
 
 from lxdnode.api.permissions import Permission
+from lxdnode.api.project_deletion import delete_contents
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.projects import Project, ProjectPost, ProjectPut, ProjectResource, ProjectsPost, ProjectState
+from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.node import budgets
 from lxdnode.node.errors import NodeError
@@ -23,7 +25,7 @@ from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects import limits, network_restrictions, record_budget
 from lxdnode.node.projects.records import Project as Record
 from lxdnode.node.projects.records import get_project, project_names
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.node.trio_util import take_turn
 
 blueprint = ApiBlueprint("projects", __name__, needs_project=False)
@@ -130,12 +132,17 @@ async def rename_project(request: ApiRequest) -> Response:
     "DELETE",
     "/1.0/projects/<name>",
     permission=Permission.DELETE_PROJECT,
+    needs_slot=False,
     idempotent=True,
     extension="projects",
 )
 async def delete_project(request: ApiRequest) -> Response:
-    """Delete an empty project."""
-    await request.transact(lambda tx: project_db.remove(tx, request.arguments["name"]))
+    """Delete an empty project or, with `force`, a project and all its objects."""
+    name = request.arguments["name"]
+    if is_true(request.query.get("force")) and name != DEFAULT_PROJECT:
+        await delete_contents(request, name)
+    async with request.concurrency_slot():
+        await request.transact(lambda tx: project_db.remove(tx, name))
     return empty()
 
 

@@ -17,7 +17,7 @@ _ALL = "/1.0/registries"
 _ONE = f"{_ALL}/<name>"
 
 
-@blueprint.api_route("GET", _ALL, response=list[Registry], permission=Permission.LIST_IMAGES)
+@blueprint.api_route("GET", _ALL, response=list[Registry], permission=Permission.LIST_REGISTRIES)
 async def list_registries(request: ApiRequest) -> Response:
     """List a project's logins to OCI registries, as URLs or, with `recursion`, as objects."""
     logins = (await request.view()).in_project(records.REGISTRIES, request.project)

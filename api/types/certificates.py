@@ -21,6 +21,7 @@ class CertificatesPost(msgspec.Struct):
     token: bool = False
     restricted: bool = False
     projects: list[str] = []
+    description: str = ""
 
 
 class CertificatePut(msgspec.Struct):
@@ -35,6 +36,7 @@ class CertificatePut(msgspec.Struct):
     restricted: bool | None = None
     projects: list[str] | None = None
     certificate: str = ""
+    description: str | None = None
 
 
 class Certificate(msgspec.Struct):
@@ -46,3 +48,4 @@ class Certificate(msgspec.Struct):
     fingerprint: str
     restricted: bool
     projects: list[str]
+    description: str

@@ -100,6 +100,7 @@ class Image(msgspec.Struct):
     expires_at: datetime
     last_used_at: datetime
     uploaded_at: datetime
+    project: str
     update_source: UpdateSource | msgspec.UnsetType = msgspec.UNSET
     type: str = "container"
 

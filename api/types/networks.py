@@ -41,6 +41,7 @@ class Network(msgspec.Struct):
     managed: bool
     status: str
     locations: list[str] | None
+    project: str
 
 
 class Address(msgspec.Struct):
@@ -105,6 +106,7 @@ class NetworkAcl(NetworkAclsPost):
     """A network ACL. `used_by` has the URLs of the networks, instances and profiles that use it."""
 
     used_by: list[str] = []
+    project: str = ""
 
 
 class NetworkForwardPut(msgspec.Struct):

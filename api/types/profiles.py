@@ -38,3 +38,4 @@ class Profile(msgspec.Struct):
     config: dict[str, str]
     devices: Devices
     used_by: list[str]
+    project: str

@@ -13,6 +13,7 @@ from lxdnode.node.auth.records import IDENTITIES, TLS, IdentityRecord
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES, Certificate
 from lxdnode.node.errors import AlreadyExists, Invalid, not_found
 from lxdnode.node.projects.records import get_project, project_id
+from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of
 
@@ -21,6 +22,12 @@ def check_type(kind: str) -> None:
     """Check that a certificate type is "client" or "metrics"."""
     if kind not in TABLES:
         raise Invalid("Invalid certificate type")
+
+
+def check_description(tx: Tx, description: str) -> None:
+    """Raise Invalid if there is a description, and an older member would drop it."""
+    if description:
+        require_schema_version(tx, Feature.CERTIFICATE_DESCRIPTIONS)
 
 
 def decode(text: str) -> bytes:
@@ -109,6 +116,7 @@ def add(
     restricted: bool = False,
     projects: Iterable[str] = (),
     groups: list[str] | None = None,
+    description: str = "",
 ) -> str:
     """Add a DER certificate of a valid type to the trust store, and return its fingerprint.
 
@@ -119,23 +127,33 @@ def add(
     fingerprint = fingerprint_of(der)
     if _get(tx, fingerprint) is not None:
         raise AlreadyExists("Certificate already in trust store")
+    check_description(tx, description)
     pem = ssl.DER_cert_to_PEM_cert(der)
-    record = Certificate(name=name, type=kind, certificate=pem, restricted=restricted, projects=sorted(projects))
+    record = Certificate(
+        name=name, type=kind, certificate=pem, restricted=restricted, projects=sorted(projects), description=description
+    )
     tx.put(TABLES[kind], fingerprint, record)
     if groups:
         tx.put(IDENTITIES, fingerprint, IdentityRecord(groups=groups), TLS)
     return fingerprint
 
 
-def change(tx: Tx, fingerprint: str, name: str, kind: str, restricted: bool, projects: Iterable[str]) -> None:
-    """Set a certificate's name and restriction, given project names, and check that its type stays the same."""
+def change(
+    tx: Tx, fingerprint: str, name: str, kind: str, restricted: bool, projects: Iterable[str], description: str
+) -> None:
+    """Set a certificate's name, description and restriction, given project names. Its type must stay the same."""
     full, record = find(tx, fingerprint)
     if kind != record.type:
         check_type(kind)
         raise Invalid("The certificate type cannot be changed: remove the certificate and add it again")
+    check_description(tx, description)
     ids = sorted(project_ids(tx, projects).values())
     table = CERTIFICATES if tx.get(CERTIFICATES, full) else METRICS_CERTIFICATES
-    tx.put(table, full, msgspec.structs.replace(record, name=name, restricted=restricted, projects=ids))
+    tx.put(
+        table,
+        full,
+        msgspec.structs.replace(record, name=name, restricted=restricted, projects=ids, description=description),
+    )
 
 
 def renew(tx: Tx, fingerprint: str, der: bytes) -> None:
@@ -149,7 +167,9 @@ def renew(tx: Tx, fingerprint: str, der: bytes) -> None:
     if not start <= datetime.now(UTC) <= end:
         raise Invalid(f"The new certificate is not valid now: it is valid from {start} until {end}")
     old = find(tx, fingerprint)[1]
-    new = add(tx, der, old.name, old.type, restricted=old.restricted, projects=old.projects)
+    new = add(
+        tx, der, old.name, old.type, restricted=old.restricted, projects=old.projects, description=old.description
+    )
     if identity := tx.get(IDENTITIES, fingerprint, TLS):
         tx.put(IDENTITIES, new, identity, TLS)
     remove(tx, fingerprint)

@@ -16,6 +16,7 @@ class Certificate(Record, frozen=True):
     type: str = "client"
     restricted: bool = False
     projects: list[str] = []
+    description: str = ""
 
 
 CERTIFICATES = Table("certificates", Certificate)
@@ -53,6 +54,7 @@ class Token(Record, frozen=True):
     projects: dict[str, str] = {}
     claimed_by: str = ""
     groups: list[str] | None = None
+    description: str = ""
 
 
 TOKENS = Table("certificate_tokens", Token)

@@ -17,6 +17,7 @@ _ENTRY_FIELDS = {
     "networks": _COMMON_FIELDS | {"type", "managed", "status", "locations"},
     "storage_pools": _COMMON_FIELDS | {"driver", "status", "locations"},
     "projects": _COMMON_FIELDS,
+    "storage_volumes": _COMMON_FIELDS | {"pool", "type", "content_type", "source", "restore", "location", "created_at"},
     "placement_groups": _COMMON_FIELDS,
     "profiles": _COMMON_FIELDS | {"devices"},
 }
@@ -39,7 +40,9 @@ _FEATURES = {
 def dump(client: Client) -> Preseed:
     """Return the configuration, managed networks, ACLs, pools, projects, placement groups and profiles as a preseed."""
     preseed: Preseed = {"config": _without_hidden(client.request("GET", "/1.0")["config"])}
-    preseed |= {section: _dump_section(client, section, "default") for section in _ENTRY_FIELDS}
+    preseed |= {
+        section: _dump_section(client, section, "default") for section in _ENTRY_FIELDS if section != "storage_volumes"
+    }
     for project in preseed["projects"]:
         for section, feature in _FEATURES.items():
             if (name := project["name"]) != "default" and (not feature or is_true(project["config"].get(feature))):
@@ -79,6 +82,8 @@ def apply(client: Client, preseed: Preseed) -> None:
         for item in preseed.get("projects") or []:
             _apply_object(client, "/1.0/projects", item, undo)
         _apply_networks(client, preseed, undo, are_shared=False)
+        for item in preseed.get("storage_volumes") or []:
+            _apply_object(client, f"/1.0/storage-pools/{quote(item['pool'], safe='')}/volumes/custom", item, undo)
         for item in preseed.get("placement_groups") or []:
             _apply_object(client, "/1.0/placement-groups", item, undo)
         for item in preseed.get("profiles") or []:
@@ -114,13 +119,24 @@ def _entry_problems(section: str, item: object) -> Iterator[str]:
         return
     entry = f'entry "{item["name"]}" of section "{section}"'
     yield from _unknown_fields(entry, item, _ENTRY_FIELDS[section])
-    if section not in _FEATURES and (item.get("project") or "default") != "default":
+    if section == "storage_volumes":
+        yield from _volume_problems(entry, item)
+    elif section not in _FEATURES and (item.get("project") or "default") != "default":
         yield f'{entry} is in project "{item["project"]}", but the entries of this section belong to no project'
     config, devices = item.get("config") or {}, item.get("devices") or {}
     if not isinstance(devices, dict) or not all(isinstance(device, dict) for device in devices.values()):
         yield f'{entry} must have a map of maps as "devices"'
     if not isinstance(config, dict):
         yield f'{entry} must have a map as "config"'
+
+
+def _volume_problems(entry: str, item: dict[str, Any]) -> Iterator[str]:
+    if not item.get("pool") or not isinstance(item["pool"], str):
+        yield f'{entry} needs a "pool"'
+    if (item.get("type") or "custom") != "custom":
+        yield f'{entry} must have the type "custom"'
+    if item.get("restore"):
+        yield f'{entry} cannot have "restore": use "lxc storage volume restore"'
 
 
 def _cluster_problems(section: dict[str, Any]) -> Iterator[str]:

@@ -5,6 +5,7 @@ A websocket to each peer's /1.0/events (a feed) is kept open only while local cl
 
 import math
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -73,13 +74,17 @@ class EventForwarder:
             with trio.move_on_after(READY_LIMIT):
                 await self._feed(number).live.wait()
 
-    async def operations(self) -> list[dict[str, Any]]:
-        """Return the operations of all other reachable members, as API objects with `project` and `author` fields."""
+    async def operations(self, query: str = "") -> list[dict[str, Any]]:
+        """Return the operations of all other reachable members, as API objects with `project` and `author` fields.
+
+        Args:
+            query: More parameters for the members' lists, each preceded by `&`.
+        """
         operations: list[dict[str, Any]] = []
 
         async def ask(number: int) -> None:
             try:
-                operations.extend(await self._operations_of(number))
+                operations.extend(await self._operations_of(number, query))
             except NodeError as error:
                 logger.info("failed to list the operations of a member", member=number, error=str(error))
 
@@ -130,7 +135,7 @@ class EventForwarder:
     async def _follow(self, number: int) -> None:
         """Keep one member's event feed connected, with exponential backoff, until that member is removed."""
         feed, delay, logged = self._feed(number), _FIRST_DELAY, False
-        while not self._fail_lost(number, feed):
+        while not await self._fail_lost(number, feed):
             try:
                 await self._read(number, feed)
                 delay = _FIRST_DELAY
@@ -177,10 +182,11 @@ class EventForwarder:
     async def _resync_operations(self, number: int, feed: _Feed) -> None:
         """Publish the current state of a member's operations after connecting to it.
 
-        Operations that were running and that the member no longer lists are reported as failed.
+        Operations that were running and that the member no longer lists get their recorded outcome, or fail.
         """
         current = await self._operations_of(number)
         ids = {operation["id"] for operation in current}
+        await self._report_outcomes(number, feed, feed.running.keys() - ids)
         for id in feed.running.keys() - ids:
             self._report_lost(
                 number, feed, id, "the operation finished while its member was unreachable: its outcome is unknown"
@@ -190,8 +196,19 @@ class EventForwarder:
             self._track_operation(feed, operation, project)
             self._publish(number, "operation", operation["updated_at"], operation, project, author)
 
-    def _fail_lost(self, number: int, feed: _Feed) -> bool:
-        """Report operations as failed if their member has restarted, gone offline or been removed.
+    async def _report_outcomes(self, number: int, feed: _Feed, ids: Iterable[str]) -> None:
+        """Publish the final events that a feed has missed, as far as the member responds and knows them."""
+        for id in ids:
+            try:
+                response = await self._peers.query(number, f"/1.0/operations/{id}")
+            except NodeError:
+                return
+            with suppress(NodeError):
+                if (operation := response.metadata())["status_code"] >= SUCCESS:
+                    self._publish(number, "operation", operation["updated_at"], operation, feed.running.pop(id))
+
+    async def _fail_lost(self, number: int, feed: _Feed) -> bool:
+        """Report the end of operations if their member has restarted, gone offline or been removed.
 
         Returns whether the member has left the cluster.
         """
@@ -200,12 +217,11 @@ class EventForwarder:
             incarnation = math.inf
         else:
             incarnation = math.inf if self._is_offline(number) else member.incarnation
-        for id in list(feed.running):
-            parsed = parse_id(id)
-            if parsed is not None and parsed[1] < incarnation:
-                self._report_lost(
-                    number, feed, id, f"member {member.name if member else number} restarted or went offline"
-                )
+        ended = {id for id in feed.running if (parsed := parse_id(id)) and parsed[1] < incarnation}
+        if incarnation < math.inf:
+            await self._report_outcomes(number, feed, ended)
+        for id in ended & feed.running.keys():
+            self._report_lost(number, feed, id, f"member {member.name if member else number} restarted or went offline")
         return member is None or member.phase == "removed"
 
     def _is_offline(self, number: int) -> bool:
@@ -217,8 +233,8 @@ class EventForwarder:
         operation = lost_operation(id, message)
         self._publish(number, "operation", operation["updated_at"].isoformat(), operation, project)
 
-    async def _operations_of(self, number: int) -> list[dict[str, Any]]:
-        response = await self._peers.query(number, "/1.0/operations?recursion=1")
+    async def _operations_of(self, number: int, query: str = "") -> list[dict[str, Any]]:
+        response = await self._peers.query(number, f"/1.0/operations?recursion=1{query}")
         listed = (operation for of_status in response.metadata().values() for operation in of_status)
         return [
             {"project": DEFAULT_PROJECT, "author": ""} | operation for operation in listed

@@ -4,11 +4,13 @@ Publishing never blocks: a listener that falls too far behind is disconnected.
 """
 
 import json
+import re
 import sys
 from collections.abc import Callable, Hashable, Iterator, MutableMapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Any, Self
+from urllib.parse import unquote
 
 import msgspec
 import structlog
@@ -39,6 +41,7 @@ _MIN_BACKLOG = 64 << 10
 _MAX_RELAYED_SIZE = 256 << 10
 """Bytes above which an event is abbreviated for other members. A much longer message would break their connection."""
 _LEVELS = {"debug": "dbug", "info": "info", "warning": "warn", "error": "eror", "exception": "eror", "critical": "crit"}
+_INSTANCE_SOURCE = re.compile(r"/1\.0/instances/([^/?]+)(?:/(?:snapshots|backups)/([^/?]+))?")
 _encoder = msgspec.json.Encoder()
 
 
@@ -246,7 +249,9 @@ def _message(type: str, timestamp: datetime | str, metadata: Any, location: str,
 
 
 def _metadata(event: Event) -> dict[str, Any]:
-    optional = {"context": event.context, "requestor": event.requestor}
+    optional: dict[str, Any] = {"context": event.context, "requestor": event.requestor}
+    if match := _INSTANCE_SOURCE.match(event.source):
+        optional |= {"name": unquote("/".join(filter(None, match.groups()))), "project": project_of_url(event.source)}
     return {"action": event.action, "source": event.source} | {key: value for key, value in optional.items() if value}
 
 

@@ -27,6 +27,7 @@ from lxdnode.node.errors import (
 from lxdnode.node.http.operation_websockets import OperationWebsockets, new_secret
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations import cancellation
+from lxdnode.node.operations.journal import Entry, Journal
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.store import in_doubt
 from lxdnode.node.store.tables import DEFAULT_PROJECT
@@ -35,6 +36,10 @@ logger = structlog.get_logger(__name__)
 
 LISTED_SECONDS = 5.0
 """Seconds for which a finished operation is still listed, as in LXD."""
+LONG_SECONDS = 1.0
+"""Seconds after which an operation is long: the journal then has it while it runs, and lists it afterwards."""
+RESTARTED = "the daemon was restarted"
+_UNKNOWN_OUTCOME = "The operation may have taken effect: check that before repeating it"
 PENDING, RUNNING, CANCELLING, SUCCESS, FAILURE, CANCELLED = 105, 103, 104, 200, 400, 401
 STATUSES = {
     PENDING: "Pending",
@@ -85,6 +90,8 @@ class Operation:
         self.metadata = metadata
         self.sockets = sockets
         self.author = requestor
+        self.requestor = lifecycle_events.requestor_of(requestor)
+        self.is_long = False
         self.caller = caller
         self.status = PENDING
         self.err = ""
@@ -131,6 +138,7 @@ class Operation:
             "may_cancel": self.may_cancel,
             **error_fields("err", self.err),
             "location": self.location,
+            **({"requestor": self.requestor} if self.requestor else {}),
         }
 
     def update(self, *, metadata: Mapping[str, Any] | None = None, resources: Resources = None) -> None:
@@ -204,7 +212,7 @@ class Operation:
             logger.warning("operation failed", **self._summary(), reason=reason, **fault)
         except trio.Cancelled:
             # The daemon is shutting down. Tell the clients that are waiting.
-            self._end(FAILURE, "the daemon was shut down")
+            self._end(FAILURE, with_remedy("the daemon was shut down", _UNKNOWN_OUTCOME))
             raise
 
     def _summary(self) -> dict[str, Any]:
@@ -250,11 +258,14 @@ async def _run_interruptibly(run: Run, operation: Operation) -> None:
 class Operations:
     """Registry of this member's operations. Their work runs in `nursery`, and `publish` emits their events."""
 
-    def __init__(self, nursery: trio.Nursery, member: int, incarnation: int, publish: Publish) -> None:
+    def __init__(
+        self, nursery: trio.Nursery, member: int, incarnation: int, publish: Publish, journal: Journal
+    ) -> None:
+        self._journal = journal
         self._nursery = nursery
         self._member = member
         self._incarnation = incarnation
-        self._publish = publish
+        self._publish_event = publish
         self._known: dict[str, Operation] = {}
         self.ledger = budgets.Ledger(budgets.OPERATIONS)
         self._results: dict[str, Operation] = {}
@@ -327,7 +338,27 @@ class Operations:
         self._publish(operation)
         operation.begin()
         self._nursery.start_soon(self._run_and_expire, operation, run, self._charge(operation))
+        if kind != "token":
+            self._nursery.start_soon(self._record_if_long, operation)
         return operation
+
+    def _publish(self, operation: Operation) -> None:
+        self._publish_event(operation)
+        if operation.is_final and operation.kind != "token":
+            self._record(operation)
+
+    async def _record_if_long(self, operation: Operation) -> None:
+        await operation.wait(LONG_SECONDS)
+        if not operation.is_final:
+            operation.is_long = True
+            self._record(operation)
+
+    def _record(self, operation: Operation) -> None:
+        rendered = operation.render() | {"updated_at": datetime.now(UTC)}
+        if not operation.is_final:  # This is read only if the daemon dies before it records the end.
+            rendered |= _lost_fields(RESTARTED)
+        is_listed = operation.is_long or operation.status == FAILURE
+        self._journal.add(rendered, operation.project, operation.author, is_listed=is_listed)
 
     def _charge(self, operation: Operation) -> budgets.Charge:
         """Count a new operation, with its websockets and the body of its request, to which its work refers."""
@@ -410,6 +441,18 @@ class Operations:
             raise not_found("Operation", id)
         return operation
 
+    def __contains__(self, id: str) -> bool:
+        return id in self._known or id in self._results
+
+    async def recorded(self, id: str) -> Entry | None:
+        """Return the journal's entry for an operation that `get` no longer finds, or None."""
+        return await self._journal.find(id) if parse_id(id) else None
+
+    async def history(self) -> list[Entry]:
+        """Return last week's long and failed operations, except those that `all` returns before or after the call."""
+        current = set(self._known)
+        return [one for one in await self._journal.listed() if one.id not in current and one.id not in self._known]
+
     def all(self) -> list[Operation]:
         """Return the running and recently finished operations, oldest first."""
         return list(self._known.values())
@@ -439,7 +482,7 @@ class Operations:
 
     def owner(self, id: str) -> int | None:
         """Return the ID of the other member that owns an operation, or None if it is local or the ID is invalid."""
-        parsed = None if id in self._known or id in self._results else parse_id(id)
+        parsed = None if id in self else parse_id(id)
         return None if parsed is None or parsed[0] == self._member else parsed[0]
 
 
@@ -483,8 +526,12 @@ def lost_operation(id: str, message: str) -> dict[str, Any]:
     A 404 would leave the client waiting for a final event that never comes.
     """
     placeholder = Operation(id, "task", "", None, None, None, False, "", None, lambda operation: None, location="")
-    placeholder.status, placeholder.err = FAILURE, message
-    return placeholder.render()
+    placeholder.requestor = {}  # Not the client that asks.
+    return placeholder.render() | _lost_fields(message)
+
+
+def _lost_fields(message: str) -> dict[str, Any]:
+    return {"status": STATUSES[FAILURE], "status_code": FAILURE, "err": message, "remedy": _UNKNOWN_OUTCOME}
 
 
 def _checksum(noise: int, more: int, member: int, incarnation: int) -> int:

@@ -45,14 +45,15 @@ def redact_operation(operation: dict[str, Any], project: str, author: str, calle
     """Return a rendered operation as `caller` may see it: only its `author` and administrators get its secrets.
 
     The metadata of a websocket or token operation consists of secrets. A task has at most the one named `secret`,
-    and the `output` of a command.
+    and the `output` of a command. The `requestor` is hidden too, as in lifecycle events.
     """
     if caller.owns(author):
         return operation
     metadata = operation["metadata"] if operation["class"] == "task" else None
     resources = operation["resources"]
     hidden = ("secret",) if caller.grants.allows(Entitlement.EXEC, project) else ("secret", "output")
-    return operation | {
+    return {
+        **{key: value for key, value in operation.items() if key != "requestor"},
         **{key: visible_error(operation[key], caller.grants, project) for key in operation.keys() & {"err", "remedy"}},
         "metadata": metadata and {key: value for key, value in metadata.items() if key not in hidden},
         "may_cancel": False,

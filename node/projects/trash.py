@@ -200,6 +200,11 @@ def url(project: str, id: str) -> str:
 # Deleting and restoring objects
 
 
+def expiry_of_new_entry(view: View, project: str, member: int, now: datetime) -> float:
+    """Return the Unix time until which the trash would keep an object that is deleted `now`, or 0 if it is off."""
+    return expiry_time(project_setting(view, project, TRASH_RETENTION) or value_of(view, member, TRASH_RETENTION), now)
+
+
 def add(
     tx: Tx, id: str, record: Instance | Volume, pool: str, allocations: Iterable[limits.Allocation], requestor: str
 ) -> None:
@@ -210,9 +215,8 @@ def add(
         allocations: What the object takes from the project's limits.
     """
     project = record.project
-    retention = project_setting(tx, project, TRASH_RETENTION) or value_of(tx, record.member, TRASH_RETENTION)
     now = datetime.now(UTC)
-    if record.phase != "created" or not (expires_at := expiry_time(retention, now)):
+    if record.phase != "created" or not (expires_at := expiry_of_new_entry(tx, project, record.member, now)):
         return
     name = _NAME_PREFIX + secrets.token_hex(6)
     is_instance = isinstance(record, Instance)

@@ -18,6 +18,7 @@ class Feature(Enum):
     APPLICATIONS = 6, "Application containers"
     AUTORESTARTS = 6, "Automatic restarts"
     BUDGETS = 5, "Project limits for records and logs"
+    CERTIFICATE_DESCRIPTIONS = 6, "Descriptions of certificates"
     DISK_SOURCES = 6, "Disks with a tmpfs or a path in a volume"
     HANDOVERS = 5, "Failovers of single containers"
     HEALTH_CHECKS = 6, "Health checks and image updates of instances"
@@ -36,6 +37,9 @@ class Feature(Enum):
     PROJECT_NETWORKS = 5, "Networks in projects"
     REQUIRED_FILTERS = 5, "Required IP filters"
     SINGLE_SIGN_ON = 6, "OIDC logins"
+    SSH_KEYS = 6, "SSH keys in cloud-init.ssh-keys"
+    START_PROTECTION = 6, "Instances with security.protection.start"
+    SYSINFO = 6, "Intercepted sysinfo calls"
     TRASH = 6, "Retention periods for deleted instances and volumes"
     VIRTUAL_MACHINES = 6, "Virtual machines"
 

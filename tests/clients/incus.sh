@@ -23,6 +23,9 @@ expect web1 "$(incus list status=running '^w.*[0-9]$' -f csv -c n)"
 incus info web1 > /dev/null
 incus info > /dev/null
 incus cluster list > /dev/null
+# top needs a terminal, and runs until it is killed.
+sleep 8 | script -qc "timeout --foreground 6 $program top" top.log > /dev/null
+grep -Eq 'web1 .*[0-9][KM]iB' top.log
 expect hello "$(incus exec web1 --env WORD=hello -- sh -c 'echo $WORD')"
 
 # Files, in a running and in a stopped container
@@ -60,7 +63,17 @@ incus profile remove web1 extra
 incus profile delete extra
 incus project create team
 incus project list > /dev/null
-incus project delete team
+incus image import image.tar --alias small --project team
+incus launch small doomed --project team --storage default --target m2
+incus storage volume create default data --project team
+incus profile create extra --project team
+incus image list --all-projects -f csv | grep -q '^team,small'
+incus profile list --all-projects -f csv | grep -q '^team,extra'
+incus network list --all-projects -f csv | grep -q '^default,lxdbr0'
+incus network acl list --all-projects > /dev/null
+incus operation list --all-projects > /dev/null
+echo yes | incus project delete team --force
+expect "" "$(incus project list -f csv | grep team || true)"
 incus network list > /dev/null
 incus network list-leases lxdbr0 > /dev/null
 

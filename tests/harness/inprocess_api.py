@@ -32,6 +32,7 @@ from lxdnode.node.members.records import CLUSTER, CLUSTERS, KIND, MEMBERS, Clust
 from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
+from lxdnode.node.operations.journal import Journal
 from lxdnode.node.operations.operations import Operations
 from lxdnode.node.projects import admission
 from lxdnode.node.server.configuration import Configuration
@@ -238,7 +239,7 @@ async def _start(
     store = Store(log, member.number, admission.check_transaction)
     await store.transact(lambda draft: _put_others(draft, member, members), requestor="test", request="TEST")
     events = Events()
-    operations = Operations(nursery, member.number, member.incarnation, events.operation)
+    operations = Operations(nursery, member.number, member.incarnation, events.operation, Journal(home, str))
     node = Node(home, store, own, shown, operations)
     network = TlsListener(shown, own)
     parts = Services(

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from lxdnode.node.operations import journal
 from lxdnode.node.settings.records import SECRET_GROUP
 from lxdnode.node.store.tables import COMMIT_MARKERS
 from lxdnode.raft import recovery
@@ -24,7 +25,7 @@ _RANDOM = (
     (re.compile(r"\b([0-9a-f]{2}:){5}[0-9a-f]{2}\b"), "MAC"),
     (re.compile(r"(lxd-node\.[\w.-]+)\.[0-9a-f]{8}\.\d+$"), r"\1.ID"),
 )
-_SKIPPED = ("raft", "logs", "history", "unix.socket", "networks", "health")
+_SKIPPED = ("raft", "logs", "history", "unix.socket", "networks", "health", "usage")
 _VOLUMES = ("containers", "snapshots")
 _LIMITS = ("memory.max", "memory.limit_in_bytes", "pids.max")
 _GROUPS = Path("/sys/fs/cgroup")
@@ -108,7 +109,9 @@ def _files(directory: Path) -> Iterator[str]:
         links = [name for name in directories if (here / name).is_symlink()]
         for name in (*directories, *files):
             path = here / name
-            if path.match("devices/*/stopped") or path == directory / "health":
+            if path == directory / journal.FILE_NAME:
+                continue
+            if path.match("devices/*/stopped") or path in (directory / "health", directory / "usage"):
                 continue
             yield f"file {path.relative_to(directory)}" + (f" -> {path.readlink()}" if path.is_symlink() else "")
         passed = ("rootfs", *links, *(_SKIPPED if here == directory else ()))

@@ -158,6 +158,7 @@ def test_certificate_can_be_renamed_but_not_retyped(server: Daemon) -> None:
         "certificate": pair.certificate,
         "fingerprint": pair.fingerprint,
         "restricted": False,
+        "description": "",
         "projects": [],
     }
     _status, headers, _body = server.request("GET", url)

@@ -291,7 +291,11 @@ async def test_no_feed_is_opened_without_listeners(tmp_path: Path) -> None:
         assert not b.parts.events._listeners
 
 
-async def test_feed_recovers_events_missed_while_disconnected(tmp_path: Path) -> None:
+@pytest.mark.parametrize("listed_for", [5, 0])
+async def test_feed_recovers_events_missed_while_disconnected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, listed_for: int
+) -> None:
+    monkeypatch.setattr("lxdnode.node.operations.operations.LISTED_SECONDS", listed_for)
     async with cluster(tmp_path, 2) as (a, b), listening(a, "?type=operation") as ear:
         await a.parts.event_forwarder.wait_until_ready(2)
         done = trio.Event()
@@ -318,8 +322,7 @@ async def test_operations_of_restarted_member_fail(tmp_path: Path) -> None:
             connection.end()
         end = (await ear.wait_for_operation(operation.id))["metadata"]
         assert (end["status"], end["err"]) == ("Failure", "member m2 restarted or went offline")
-        shown = (await a.request("GET", f"{operation.url}/wait")).metadata
-        assert (shown["status"], shown["err"]) == ("Failure", "member m2 restarted or went offline")
+        assert (await a.request("GET", f"{operation.url}/wait")).status == 503  # Only m2 knows the outcome.
 
 
 async def _raise_incarnation(site: ApiMember, number: int) -> None:

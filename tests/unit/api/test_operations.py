@@ -25,7 +25,13 @@ from tests.harness.inprocess_api import ApiMember, single_member
 
 
 def make(nursery: trio.Nursery, told: list[Any] | None = None) -> Operations:
-    return Operations(nursery, 3, 7, lambda operation: told.append(operation.render()) if told is not None else None)
+    return Operations(
+        nursery,
+        3,
+        7,
+        lambda operation: told.append(operation.render()) if told is not None else None,
+        Mock(add=lambda *_, **__: None),
+    )
 
 
 async def at_once(_: Operation) -> None:

@@ -198,6 +198,7 @@ export interface Operation {
   status_code: number;
   created_at: string;
   may_cancel: boolean;
+  requestor?: { username: string; name?: string };
   err: string;
   remedy?: string;
   location: string;
@@ -291,6 +292,7 @@ export interface Volume extends Named {
 }
 
 export interface Certificate {
+  description: string;
   name: string;
   type: string;
   fingerprint: string;

@@ -60,10 +60,10 @@ export function subjectOf(operation: Operation): string {
   return [...new Set(names)].join(", ") || (serverName ?? request?.name ?? "");
 }
 
-/** Return the operations of a project, or with null of all. The server forgets finished ones after a few seconds. */
-export function useKnownOperations(project: string | null) {
+/** Return the operations of a project, or with null of all. `hasHistory` adds last week's long and failed ones. */
+export function useKnownOperations(project: string | null, hasHistory = false) {
   const scope = project === null ? { "all-projects": "true" } : { project };
-  const listed = useApi<Record<string, Operation[]>>(query(urls.operations.expanded, scope));
+  const listed = useApi<Record<string, Operation[]>>(query(urls.operations.expanded, { ...scope, history: String(hasHistory) }));
   const seen = [...useLive((live) => live.operations).values()].filter(
     (one) => project === null || one.project === project,
   );
@@ -74,7 +74,7 @@ export function useKnownOperations(project: string | null) {
 export function Operations() {
   return (
     <Page title="Operations">
-      <Load from={useKnownOperations(useScope().project)}>
+      <Load from={useKnownOperations(useScope().project, true)}>
         {(operations) => <OperationTable operations={operations} />}
       </Load>
     </Page>
@@ -90,7 +90,7 @@ export function OperationTable({ operations }: { operations: Operation[] }) {
         (a, b) => Number(isRunning(b)) - Number(isRunning(a)) || b.created_at.localeCompare(a.created_at),
       )}
       id={(row) => row.id}
-      empty={<Empty title="Nothing is running">Launches, copies and other long tasks appear here.</Empty>}
+      empty={<Empty title="Nothing is running">Launches, copies and other long tasks stay here for a week.</Empty>}
       columns={[
         { title: "Operation", text: (row) => `${row.description} ${subjectOf(row)}` },
         { title: "Status", render: (row) => <Badge>{row.status}</Badge> },
@@ -98,6 +98,7 @@ export function OperationTable({ operations }: { operations: Operation[] }) {
           title: "Progress",
           render: (row) => (isRunning(row) && row.class === "task" ? <Progress operation={row} /> : errorText(row)),
         },
+        { title: "Requested by", text: (row) => row.requestor?.name ?? format.shorten(row.requestor?.username ?? ""), minor: true },
         ...(isClustered
           ? [{ title: "Member", text: (row: Operation) => row.location.replace(/^none$/, ""), minor: true }]
           : []),

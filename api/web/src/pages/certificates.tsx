@@ -19,6 +19,7 @@ export function Certificates() {
       name={(row) => row.name || row.fingerprint.slice(0, 12)}
       to={(row) => path`/certificates/${row.fingerprint}`}
       columns={[
+        { title: "Description", text: (row) => row.description, minor: true },
         { title: "Type", text: (row) => row.type },
         {
           title: "Access",
@@ -125,7 +126,7 @@ export function CertificateDetail() {
       parent={["Certificates", "/certificates"]}
       base={path`/certificates/${fingerprint}`}
       url={url}
-      fields={["name", "type", "restricted", "projects"]}
+      fields={["name", "description", "type", "restricted", "projects"]}
       consequence="Its client loses all access."
     >
       {(value, change) => (
@@ -134,6 +135,11 @@ export function CertificateDetail() {
             label="Name"
             value={String(value.name ?? "")}
             onChange={(event) => change({ name: event.target.value })}
+          />
+          <Input
+            label="Description"
+            value={String(value.description ?? "")}
+            onChange={(event) => change({ description: event.target.value })}
           />
           <Check
             label="Restrict it to some projects"
