@@ -21,7 +21,7 @@ from wsproto.events import AcceptConnection, CloseConnection, Ping, TextMessage
 from lxdnode.api import image_transfer
 from lxdnode.api.request import fields
 from lxdnode.api.server.listener import accept, unix_peer
-from lxdnode.drivers.config import is_false, is_true
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.scm_rights import Stream
@@ -35,6 +35,8 @@ from lxdnode.node.instances.records import READY, Devices, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.members.records import STANDALONE
+from lxdnode.node.profiles import ssh_keys
+from lxdnode.node.profiles.instance_keys import allows_guest_api, allows_guest_images
 from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project
 from lxdnode.node.state import Node
 from lxdnode.node.trio_util import unwrap_exception_groups
@@ -180,7 +182,7 @@ class _Connection:
     def _check(self) -> None:
         if not self._is_root:
             raise _HttpError(401, "Access denied for non-root user")
-        if is_false(self._container().config.get("security.devlxd")):
+        if not allows_guest_api(self._container().config):
             raise _HttpError(403, "not authorized")
 
     def _container(self) -> Expanded:
@@ -219,6 +221,8 @@ class _Connection:
             return _json({"state": state, "api_version": "1.0", "instance_type": container.type, "location": location})
         if path == "/1.0/devices":
             return _json(_devices(container))
+        if path.startswith("/1.0/config") and ssh_keys.configured(config):
+            config = await compute(ssh_keys.merge, config, queue=f"cloud-init data of {container.project}")
         if path == "/1.0/config":
             return _json([f"/1.0/config/{key}" for key in sorted(config) if key.startswith(_READABLE)])
         if path.startswith("/1.0/config/"):
@@ -231,7 +235,7 @@ class _Connection:
 
     async def _export(self, container: Expanded, fingerprint: str) -> Response:
         """Export a public or cached image, identified by its full fingerprint (API extension `devlxd_images`)."""
-        if not is_true(container.config.get("security.devlxd.images")):
+        if not allows_guest_images(container.config):
             raise _HttpError(403, "not authorized")
         view = self._node.store.view()
         image = view.get(IMAGES, fingerprint, image_group(effective_project(view, container.project, IMAGES_FEATURE)))

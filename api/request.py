@@ -54,7 +54,9 @@ REVERT_HEADER = "x-lxd-node-reverts"
 
 _INCUS_HEADERS = {
     f"x-incus-{name}": f"x-lxd-{name}"
-    for name in "authenticated filename fingerprint gid mode name pool properties public secret type uid write".split()
+    for name in """
+        authenticated filename fingerprint gid mode name pool profiles properties public secret type uid write
+    """.split()
 }
 
 Receive = Callable[[], Awaitable[Mapping[str, Any]]]

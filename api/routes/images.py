@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
+from urllib.parse import parse_qs
 
 from msgspec import UNSET
 from quart.wrappers import Response
@@ -154,12 +155,16 @@ def _import(
     """
     requestor = request.caller.author if token is None else token.author
     secret = {} if token is None else {"secret": (token.metadata or {})["secret"]}
+    profiles = parse_qs(request.headers.get("x-lxd-profiles", "")).get("profile", [])
 
     async def run(operation: Operation) -> None:
         async with incoming:
             if isinstance(wanted, Invalid):
                 raise wanted
+            await _check_profiles(request, profiles, is_pushed=token is not None)
             fingerprint, size = await request.services.images.import_upload(incoming, wanted, requestor)
+        if token is None:
+            await _set_profiles(request, fingerprint, profiles)
         await request.services.image_replicator.wait_for_copies(fingerprint)
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)} | secret)
 
@@ -174,12 +179,32 @@ def _import(
     )
 
 
+async def _check_profiles(request: ApiRequest, profiles: list[str], *, is_pushed: bool) -> None:
+    """Raise Invalid or Forbidden if a new image cannot have the requested profiles."""
+    if is_pushed:  # The other server would choose them, and could pick a privileged one for its own image.
+        if profiles not in ([], [DEFAULT_PROFILE]):
+            raise Invalid("A pushed image cannot choose its profiles. Copy it with --mode=pull or --mode=relay")
+    elif profiles:
+        request.require_feature(IMAGES_FEATURE, Entitlement.EDIT_IMAGES)  # The image may exist already.
+        image_profiles.find_ids(await request.view(), request.project, profiles)
+
+
+async def _set_profiles(request: ApiRequest, fingerprint: str, profiles: list[str]) -> None:
+    if profiles:
+        await request.node.store.transact(
+            lambda tx: image_profiles.replace(tx, request.project, fingerprint, profiles),
+            requestor=request.caller.author,
+            request=f"set the profiles of image {fingerprint[:12]}",
+        )
+
+
 async def _create_from_source(request: ApiRequest, body: ImagesPost) -> Response:
     source = body.source
     if body.aliases:
         request.require_feature(IMAGES_FEATURE, Entitlement.CREATE_ALIASES)
     if body.public:  # The image may exist already, and anyone could then download it.
         request.require_feature(IMAGES_FEATURE, Entitlement.EDIT_IMAGES)
+    await _check_profiles(request, body.profiles, is_pushed=source.mode == "push" and not source.type)
     if source.type in ("instance", VIRTUAL_MACHINE):
         source.type = "container"
     if source.mode == "push" and not source.type:
@@ -245,6 +270,7 @@ def _download(request: ApiRequest, body: ImagesPost) -> Operation:
             properties=body.properties,
             aliases=_aliases(body),
         )
+        await _set_profiles(request, fingerprint, body.profiles)
         await request.services.image_replicator.wait_for_copies(fingerprint)
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)})
 
@@ -298,6 +324,7 @@ def _publish(request: ApiRequest, body: ImagesPost) -> Operation:
             fingerprint, size = await publish(
                 request.node, request.services.storage, request.services.images, requested, wanted, incoming, requestor
             )
+        await _set_profiles(request, fingerprint, body.profiles)
         await request.services.image_replicator.wait_for_copies(fingerprint)
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)})
 
@@ -419,7 +446,7 @@ async def push_image(request: ApiRequest) -> Response:
     options = request.services.downloads.connection_options(body.certificate, restricted=not request.caller.is_admin)
 
     async def run(_operation: Operation) -> None:
-        await pushes.send(fingerprint, files, body.target, body.secret, options, body.project)
+        await pushes.send(fingerprint, files, body.target, body.secret, options, body.project, body.profiles)
 
     resources, requestor = {"images": [_url(request, fingerprint)]}, request.caller.author
     return operation(

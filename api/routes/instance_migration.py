@@ -185,7 +185,15 @@ async def receive_refresh(request: ApiRequest, source: Source, id: str, name: st
     with_snapshots = not (source.container_only or source.instance_only or "/" in source.source)
 
     async def work(_operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
-        await refresh(id, sockets, requestor, report, with_snapshots=with_snapshots, with_checkpoints=is_member)
+        await refresh(
+            id,
+            sockets,
+            requestor,
+            report,
+            with_snapshots=with_snapshots,
+            with_checkpoints=is_member,
+            exclude_older=source.refresh_exclude_older,
+        )
 
     resources = {"containers": [instance_db.url(request.project, name)]}
     if is_member:
@@ -215,11 +223,27 @@ async def _from_member(request: ApiRequest, source: Source, name: str) -> Dial:
         "container_only": source.container_only or source.instance_only,
         "allow_inconsistent": source.allow_inconsistent,
     }
+    return await _start_member_source(request, member.number, path, body)
+
+
+async def _start_member_source(request: ApiRequest, member: int, path: str, body: object) -> Dial:
+    """Post a migration request to a member on behalf of the caller, and return a function that connects to it."""
     headers = {key.decode(): value.decode() for key, value in identity_headers(request.caller)}
-    response = await request.node.peers.request(member.number, "POST", path, body, headers)
+    response = await request.node.peers.request(member, "POST", path, body, headers)
     sending = response.metadata()
-    connect = partial(request.node.peers.connect, member.number)
+    connect = partial(request.node.peers.connect, member)
     return partial(connect_member_operation, connect, sending["id"], sending["metadata"])
+
+
+async def pull_volume(request: ApiRequest, member: int, url: str, target: volume_copies.CopyTarget) -> Response:
+    """Start the operation that copies or moves the volume or snapshot at `url` from another member to this one."""
+
+    async def work(_operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
+        await request.services.storage.migrations.receive(target, sockets, report)
+
+    body = {"name": target.volume.name, "migration": True, "volume_only": target.volume_only}
+    dial = await _start_member_source(request, member, url, body)
+    return _pull(request, "Moving storage volume" if target.replaces else "Copying storage volume", None, work, dial)
 
 
 def receive_volume(request: ApiRequest, source: Origin, target: volume_copies.CopyTarget) -> Response:

@@ -106,7 +106,10 @@ async def change_all_states(request: ApiRequest) -> Response:
     the operation's error lists all failures.
     """
     body = await request.json(InstancesPut)
-    action, view = _action(body.state), await request.view()
+    action = _action(body.state)
+    if body.state.action == "start":  # For a single frozen container, `lxc start` asks to unfreeze it instead.
+        action = _Action(action.description, (*action.states, FROZEN), _start_or_unfreeze)
+    view = await request.view()
     request.node.watermark.check()
     await request.services.containers.boot.may_start.wait()
     selected = _select(request, view, action)
@@ -133,6 +136,10 @@ async def change_all_states(request: ApiRequest) -> Response:
             requestor=request.caller.author,
         )
     )
+
+
+async def _start_or_unfreeze(lifecycle: Lifecycle, id: str, body: StatePut) -> None:
+    await _ACTIONS["unfreeze" if lifecycle.runner.state(id) == FROZEN else "start"].run(lifecycle, id, body)
 
 
 def _action(body: StatePut) -> _Action:

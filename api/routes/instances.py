@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -14,6 +15,7 @@ from lxdnode.api.forward import OnOtherMember, forward
 from lxdnode.api.instance_json import InstanceJsonCache, LiveState, render_backup, render_container, render_snapshot
 from lxdnode.api.permissions import Permission, check_target_allowed, limit_decompression, limit_upload
 from lxdnode.api.request import ApiRequest
+from lxdnode.api.request import fields as parse_fields
 from lxdnode.api.responses import WithList, empty, encoder, etag_of, operation, sync, sync_list, sync_with_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import receive_container, receive_refresh, send_container
@@ -48,13 +50,16 @@ from lxdnode.node.instances.evacuation.manager import Job
 from lxdnode.node.instances.evacuation.policy import LIVE_MIGRATE, live_obstacle, moves_saved_state, needs_restart
 from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.moves import volumes as move_volumes
+from lxdnode.node.instances.overrides import MoveOverrides
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, get_project, qualify, with_project
 from lxdnode.node.storage import backup_db
 from lxdnode.node.storage.records import POOLS
-from lxdnode.node.store.tables import View
+from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("instances", __name__)
@@ -201,7 +206,7 @@ async def _refresh(request: ApiRequest, id: str, body: InstancesPost, origin: so
         request,
         "Creating instance",
         body.name,
-        lambda _op: refreshes.from_local(id, origin, requestor),
+        lambda _op: refreshes.from_local(id, origin, requestor, body.source.refresh_exclude_older),
         instance_db.url(body.source.project or request.project, body.source.source),
         deferred_cancel=True,
     )
@@ -265,7 +270,8 @@ async def _import(request: ApiRequest) -> Response:
     A disk image in place of the tarball becomes a virtual machine.
 
     X-LXD-name and X-LXD-pool override the backup's name and pool. A configuration that grants host privileges requires
-    `trusted=true` or the `backups.trusted` setting, and an administrator.
+    `trusted=true` or the `backups.trusted` setting, and an administrator. X-LXD-devices overrides device keys: it is a
+    URL-encoded form of device names, whose values are forms of keys.
     """
     if is_trusted := is_true(request.query.get("trusted")):
         request.require_admin("importing a backup as trusted")
@@ -279,6 +285,8 @@ async def _import(request: ApiRequest) -> Response:
         member = placement.choose_member(view, request.node, workload)
     if member != request.node.member:
         return forward(request, member)
+    overridden = parse_fields(request.headers.get("x-lxd-devices", ""))
+    devices = {name: parse_fields(keys) for name, keys in overridden.items()}
     tarball = await importer.receive(
         request.services.containers.backups.directory,
         request.stream(),
@@ -289,6 +297,7 @@ async def _import(request: ApiRequest) -> Response:
         name=request.headers.get("x-lxd-name", ""),
         pool=request.headers.get("x-lxd-pool", ""),
         trusted=is_trusted or (request.caller.is_admin and request.node.settings.flag("backups.trusted")),
+        devices=devices,
         project=request.project,
     )
 
@@ -400,7 +409,14 @@ async def rename_or_move_container(request: ApiRequest) -> Response:
     await check_target_allowed(request)
     body = await request.json(InstancePost)
     _authorize_move(request, body)
-    is_local_move = body.migration and (body.pool or body.project not in ("", request.project))
+    overrides = MoveOverrides(
+        body.config | body.Config,
+        body.devices | body.Devices,
+        body.Profiles if body.profiles is None else body.profiles,
+    )
+    if overrides and not (body.migration and (body.pool or body.project or request.query.get("target"))):
+        raise Invalid("Only a move to a member, pool or project can override settings. Update the instance instead")
+    is_local_move = body.migration and (overrides or body.pool or body.project not in ("", request.project))
     if (
         not is_local_move
         and body.migration
@@ -410,9 +426,10 @@ async def rename_or_move_container(request: ApiRequest) -> Response:
         return taken
     container = await find_local_container(request)
     if is_local_move or (body.migration and body.project and not request.query.get("target")):
-        return _move_locally(request, container, body)
+        return await _move_in_steps(request, container, body, overrides)
     if body.migration and request.query.get("target"):
-        return _move(request, container, body.name or container.name, body.live)
+        move = _plan_member_move(request, container, body.name or container.name, body.live)
+        return start_operation(request, "Moving instance", container.name, move, deferred_cancel=True)
     if body.migration:
         live = request.services.containers.migrations.is_live(container.id, body.live)
         if live:  # It stops the source.
@@ -446,32 +463,62 @@ def _authorize_move(request: ApiRequest, body: InstancePost) -> None:
         request.require(Entitlement.DELETE, instance=name)
 
 
-def _move_locally(request: ApiRequest, container: Expanded, body: InstancePost) -> Response:
-    """Move a stopped container to another storage pool or project on the same member, optionally renaming it."""
-    if request.query.get("target"):
-        other = "pool" if body.pool else "project"
-        raise Invalid(f"Cannot move a container to another member and another {other} at once: do one after the other")
-    view, name = request.node.store.view(), body.name or container.name
+async def _move_in_steps(
+    request: ApiRequest, container: Expanded, body: InstancePost, overrides: MoveOverrides
+) -> Response:
+    """Change a container's pool, then its project, name and settings, and then its member.
+
+    All steps are checked before the first begins. Each is atomic, and stays in effect if a later one fails.
+    """
+    store = request.node.store
+    view = store.view()
+    id = container.id
+    name = body.name or container.name
     project = get_project(view, body.project or container.project).name
-    if container.status.state != STOPPED:
+    pool = view.get_by_name(POOLS, body.pool or overrides.pool or container.container.pool)[1].name
+    target = request.query.get("target", "")
+    changes_pool = pool != container.container.pool
+    changes_project = project != container.project
+    changes_member = target not in ("", name_of(view, request.node.member))
+    renames = changes_project or (name != container.name and not changes_member)
+    if container.status.state != STOPPED and (changes_pool or changes_project or not changes_member):
         raise Invalid(move_db.RUNNING_ERROR)
     _check_new_name(view, container, project, name)
-    if project != container.project:  # Fail before the volume is copied to another pool.
+    if changes_project:
         placement.check_project(view, project, request.node.member)
-        request.node.store.dry_run(lambda tx: instance_db.rename(tx, container.id, name, project))
-    pool = view.get_by_name(POOLS, body.pool or container.container.pool)[1].name
-    own, requestor = request.services.containers, request.caller.author
+        if target and not request.may(Entitlement.CHOOSE_MEMBER, project):
+            restrictions.check_action(view, project, restrictions.TARGET)
+    own = request.services.containers
+    requestor = request.caller.author
     instance_only = body.container_only or body.instance_only
+    reconfigure = partial(overrides.apply, id=id, host=own.lifecycle.host) if overrides else None
+
+    def preview(tx: Tx) -> Expanded:
+        if changes_pool:
+            move_db.begin(tx, id, container.name, "")
+            move_db.change_pool(tx, id, pool, "", instance_only)
+        if changes_project:
+            instance_db.rename(tx, id, name, project, reconfigure)
+        elif reconfigure:
+            reconfigure(tx)
+        return expand(tx, id)
+
+    moved = await store.dry_run_pure(preview) if changes_project or changes_member or overrides else container
+    move_to_member = _plan_member_move(request, moved, name, body.live) if changes_member else None
 
     async def move(operation: Operation) -> None:
-        if pool != container.container.pool:
-            await own.move_source.change_pool(container.id, pool, operation.id, requestor, container_only=instance_only)
+        if changes_pool:
+            await own.move_source.change_pool(id, pool, operation.id, requestor, container_only=instance_only)
         point_of_no_return()
-        if (project, name) != (container.project, container.name):
-            await own.lifecycle.rename(container.id, name, requestor, project)
-        if instance_only and project != container.project:
-            for _id, snapshot in snapshot_db.list_snapshots(request.node.store.view(), container.id):
-                await own.snapshots.delete(container.id, snapshot.name, requestor)
+        if overrides and not changes_project:
+            await own.lifecycle.update(id, requestor, lambda _old: None, partial(overrides.settings, store.view()))
+        if renames:
+            await own.lifecycle.rename(id, name, requestor, project, reconfigure if changes_project else None)
+        if instance_only and changes_project:
+            for _id, snapshot in snapshot_db.list_snapshots(store.view(), id):
+                await own.snapshots.delete(id, snapshot.name, requestor)
+        if move_to_member:
+            await move_to_member(operation)
 
     return start_operation(request, "Moving instance", container.name, move, deferred_cancel=True)
 
@@ -505,8 +552,10 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
     )
 
 
-def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Response:
-    """Move a container and its data to another member. A running one is restarted, unless it can move `live`."""
+def _plan_member_move(
+    request: ApiRequest, container: Expanded, name: str, live: bool
+) -> Callable[[Operation], Awaitable[None]]:
+    """Check a move to the member `target`, and return its work. A running container restarts unless it moves `live`."""
     view = request.node.store.view()
     requestor = request.caller.author
     obstacles = move_volumes.obstacles(view, container)
@@ -546,7 +595,7 @@ def _move(request: ApiRequest, container: Expanded, name: str, live: bool) -> Re
         else:
             await own.move_source.send(container.id, target, name, operation.id, requestor, live_migration=is_running)
 
-    return start_operation(request, "Moving instance", container.name, move, deferred_cancel=True)
+    return move
 
 
 @blueprint.api_route("DELETE", "/1.0/instances/<name>", permission=Permission.DELETE)

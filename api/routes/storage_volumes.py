@@ -13,7 +13,7 @@ from lxdnode.api.permissions import Permission, check_target_allowed, limit_deco
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instance_migration import receive_volume, send_volume
+from lxdnode.api.routes.instance_migration import pull_volume, receive_volume, send_volume
 from lxdnode.api.types.storage import (
     PoolVolume,
     Volume,
@@ -43,8 +43,9 @@ from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, get_p
 from lxdnode.node.storage import backup_db, snapshots_db, volumes_db
 from lxdnode.node.storage.records import POOLS, Pool, to_driver_volume, volume_prefix
 from lxdnode.node.storage.records import Volume as Record
-from lxdnode.node.storage.volume_copies import CopyTarget
+from lxdnode.node.storage.volume_copies import CopySource, CopyTarget
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
+from lxdnode.node.timeutil import ZERO_TIME, to_datetime
 from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("storage_volumes", __name__)
@@ -151,9 +152,16 @@ async def create_volume(request: ApiRequest) -> Response:
         )
         return empty()
     refresh = request.services.containers.runner.check_volume_not_in_use if body.source.refresh else None
-    target = CopyTarget(pool, fresh, request.caller.author, refresh, body.source.volume_only or "/" in body.source.name)
+    target = CopyTarget(
+        pool,
+        fresh,
+        request.caller.author,
+        refresh,
+        body.source.volume_only or "/" in body.source.name,
+        body.source.refresh_exclude_older,
+    )
     if body.source.type != "migration":
-        return operation(_copy(request, body.source, target))
+        return await _copy(request, view, body.source, target)
     if body.source.mode not in ("pull", "push"):
         raise NotImplementedHere(f'Mode "{body.source.mode}" not implemented')
     return receive_volume(request, body.source, target)
@@ -162,7 +170,7 @@ async def create_volume(request: ApiRequest) -> Response:
 async def _choose_member(request: ApiRequest, view: View, source: VolumeSource | None = None) -> int:
     """Return the ID of the member for a new volume: the target, or else this member if the project may use it.
 
-    A copy is made where its source is. Naming that member chooses nothing, so it is always allowed.
+    Naming the member that has the source of a copy chooses nothing, so it is always allowed.
 
     Raises:
         Forbidden: The client may not choose a member.
@@ -245,27 +253,48 @@ def _new_record(body: VolumesPost, project: str, member: int) -> Record:
     )
 
 
-def _copy(request: ApiRequest, requested: VolumeSource, target: CopyTarget) -> Operation:
-    copies, requestor = request.services.storage.copies, request.caller.author
-    project = request.project_for(VOLUMES_FEATURE, requested.project)
-    source = copies.source(requested.pool or target.pool, project, requested.name, requested.volume_only)
+async def _copy(request: ApiRequest, view: View, requested: VolumeSource, target: CopyTarget) -> Response:
+    """Start the operation that copies a volume or snapshot from any member to this one."""
+    copies = request.services.storage.copies
+    pool = requested.pool or target.pool
+    name, _, snapshot = requested.name.partition("/")
+    member, id = _locate_source(request, view, pool, requested.project, name, requested.location)
+    source = CopySource(id, snapshot, requested.volume_only)
     disk = {"pool": target.pool, "source": target.volume.name}
-    if not target.refresh and volumes_db.find(
-        request.node.store.view(), target.volume.project, disk, request.node.member
-    ):
+    if not target.refresh and volumes_db.find(view, target.volume.project, disk, request.node.member):
         raise AlreadyExists(volumes_db.ALREADY_EXISTS)
+    if member != request.node.member:
+        path = url(pool, "custom", requested.name, requested.project or request.project)
+        return await pull_volume(
+            request, member, _with_target(path, name_of(view, member)), copies.configured(target, source)
+        )
 
-    async def run(_operation: Operation) -> None:
-        await copies.copy(source, target)
-
-    return request.node.operations.create(
-        project=request.project,
-        kind="task",
-        description="Copying storage volume",
-        run=run,
-        deferred_cancel=True,
-        requestor=requestor,
+    return operation(
+        request.node.operations.create(
+            project=request.project,
+            kind="task",
+            description="Copying storage volume",
+            run=lambda _operation: copies.copy(source, target),
+            deferred_cancel=True,
+            requestor=request.caller.author,
+        )
     )
+
+
+def _locate_source(
+    request: ApiRequest, view: View, pool: str, project: str, name: str, location: str
+) -> tuple[int, str]:
+    """Return the (member ID, volume ID) of a custom volume: on `location`, else on this member, else the only one."""
+    owner = request.project_for(VOLUMES_FEATURE, project)
+    holders = volumes_db.ids_by_member(view, view.get_by_name(POOLS, pool)[0], owner, name)
+    if location:
+        holders = {member: id for member, id in holders.items() if name_of(view, member) == location}
+    if not holders:
+        raise not_found("Storage pool volume", name)
+    if len(holders) > 1 and request.node.member not in holders:
+        raise AlreadyExists(f"more than one node has a volume named {name}: select one with source.location")
+    member = request.node.member if request.node.member in holders else min(holders)
+    return member, holders[member]
 
 
 @blueprint.api_route(
@@ -343,7 +372,10 @@ async def patch_volume(request: ApiRequest) -> Response:
     body=VolumePost,
 )
 async def rename_volume(request: ApiRequest) -> Response:
-    """Rename a custom volume, or start an operation that moves it to another pool, project or server."""
+    """Rename a custom volume, or start an operation that moves it to another pool, project or server.
+
+    With `source.location`, the volume on that member moves to the member `target`.
+    """
     body = await request.json(VolumePost)
     if body.project not in ("", request.project):
         request.require_feature(VOLUMES_FEATURE, Entitlement.CREATE_VOLUMES, body.project)
@@ -352,7 +384,12 @@ async def rename_volume(request: ApiRequest) -> Response:
         raise Invalid(f'Renaming storage volumes of type "{request.arguments["type"]}" is not allowed')
     pool = request.arguments["pool"]
     view = await request.view()
-    member, id = locate(request, view, or_snapshot=body.migration)
+    if body.source.location and not body.migration:
+        member, id = _locate_source(request, view, pool, "", request.arguments["name"], body.source.location)
+        if (target := request.target(view)) is not None and target != member:
+            return await _move_to_member(request, view, id, target, body)
+    else:
+        member, id = locate(request, view, or_snapshot=body.migration)
     project = request.project_for(VOLUMES_FEATURE)
     if member != request.node.member:
         return forward(request, member)
@@ -371,6 +408,23 @@ async def rename_volume(request: ApiRequest) -> Response:
         return operation(_rename(request, id, body.name))
     await request.services.storage.volumes.rename(pool, id, body.name, request.caller.author)
     return created(url(pool, "custom", body.name, project))
+
+
+async def _move_to_member(request: ApiRequest, view: View, id: str, member: int, body: VolumePost) -> Response:
+    """Move an unused custom volume to another member. A failure or a crash leaves exactly one of the two."""
+    destination = get_project(view, body.project or request.project).name
+    if not request.may(Entitlement.CHOOSE_MEMBER, destination):
+        restrictions.check_action(view, destination, restrictions.TARGET)
+    if member != request.node.member:
+        return forward(request, member)
+    pool, old = volumes_db.locate(view, id)
+    view.get_by_name(POOLS, body.pool or pool)
+    request.node.store.dry_run(lambda tx: volumes_db.mark_deleting(tx, tx.get_by_name(POOLS, pool), id))
+    project = request.project_for(VOLUMES_FEATURE, destination)
+    new = msgspec.structs.replace(old, name=body.name or old.name, project=project, prefix=volume_prefix(project))
+    volumes_db.check_new("custom", new.name)
+    target = CopyTarget(body.pool or pool, new, request.caller.author, replaces=id)
+    return await _copy(request, view, VolumeSource(name=old.name, pool=pool, location=body.source.location), target)
 
 
 def _rename(request: ApiRequest, id: str, name: str) -> Operation:
@@ -561,6 +615,7 @@ def _render(request: ApiRequest, view: View, pool: str, volume: Record) -> Volum
         location,
         volume.content_type,
         volume.project,
+        to_datetime(volume.created_at or ZERO_TIME),
     )
 
 
@@ -578,7 +633,11 @@ def _listed_url(request: ApiRequest, volume: Volume) -> str:
     path = url(pool, volume.type, volume.name, volume.project)
     if volume.type in INSTANCE_TYPES or volume.location in ("", STANDALONE):
         return path
-    return f"{path}{'&' if '?' in path else '?'}target={quote(volume.location, safe='')}"
+    return _with_target(path, volume.location)
+
+
+def _with_target(path: str, member: str) -> str:
+    return f"{path}{'&' if '?' in path else '?'}target={quote(member, safe='')}"
 
 
 def _etag(volume: Record) -> str:

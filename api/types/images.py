@@ -46,6 +46,7 @@ class ImagesPost(msgspec.Struct):
     properties: dict[str, str] = {}
     aliases: Annotated[list[AliasName], BOUNDED] = []
     compression_algorithm: str = ""
+    profiles: ProfileNames = []
 
 
 class ImageExportPost(msgspec.Struct):
@@ -55,6 +56,7 @@ class ImageExportPost(msgspec.Struct):
     certificate: str = ""
     secret: str = ""
     project: str = ""
+    profiles: ProfileNames = []
 
 
 class ImagePut(msgspec.Struct):

@@ -30,6 +30,7 @@ class Source(msgspec.Struct, rename={"base_image": "base-image"}):
     base_image: str = ""
     live: bool = False
     refresh: bool = False
+    refresh_exclude_older: bool = False
     allow_inconsistent: bool = False
     operation: str = ""
     certificate: str = ""
@@ -99,6 +100,7 @@ class InstancePost(msgspec.Struct):
     """Request to rename, move or migrate a container.
 
     `live` (the default) includes the state of running processes. `pool` and `project` move it within this server.
+    A move can override `config`, `devices` and `profiles`. Go clients send these three names capitalized.
     """
 
     name: Name = ""
@@ -110,6 +112,12 @@ class InstancePost(msgspec.Struct):
     instance_only: bool = False
     allow_inconsistent: bool = False
     target: Target | None = None
+    config: dict[str, str] = {}
+    devices: dict[str, dict[str, str]] = {}
+    profiles: ProfileNames | None = None
+    Config: dict[str, str] = {}
+    Devices: dict[str, dict[str, str]] = {}
+    Profiles: ProfileNames | None = None
 
 
 class StatePut(msgspec.Struct):
@@ -149,11 +157,13 @@ class ConsolePost(msgspec.Struct):
     """Request to attach to an instance's console, with the size of the client's terminal.
 
     `type` is `console`, or for the screen of a virtual machine `vga` (SPICE) or `vnc`.
+    `force` disconnects the clients that are attached with the same type.
     """
 
     type: str = ""
     width: int = 0
     height: int = 0
+    force: bool = False
 
 
 class ChangedProfile(msgspec.Struct):
@@ -233,6 +243,7 @@ class Snapshot(msgspec.Struct):
 class State(msgspec.Struct):
     """A container's runtime state and resource usage. `network` is null if it is not running.
 
+    `started_at` is in the year 1 while it is stopped. A disk's `total` is its quota in bytes, or 0.
     `exit_status` tells how an application ended last, with 128 + N for signal N.
     `health` is present while it runs with a health check, and `update_error` if its last image update has failed.
     `failover` is present only with `cluster.failover=true`.
@@ -246,6 +257,7 @@ class State(msgspec.Struct):
     pid: int
     processes: int
     cpu: dict[str, int]
+    started_at: datetime
     failover: FailoverStatus | msgspec.UnsetType = msgspec.UNSET
     health: HealthState | msgspec.UnsetType = msgspec.UNSET
     update_error: str | msgspec.UnsetType = msgspec.UNSET

@@ -58,7 +58,7 @@ class Resources(msgspec.Struct):
 
 
 class VolumeSource(msgspec.Struct):
-    """Source of a new storage volume that is copied or migrated."""
+    """Source of a new storage volume that is copied or migrated. `location` is the member that has it."""
 
     name: Name = ""
     type: str = ""
@@ -69,6 +69,8 @@ class VolumeSource(msgspec.Struct):
     secrets: dict[str, str] = {}
     volume_only: bool = False
     refresh: bool = False
+    refresh_exclude_older: bool = False
+    location: Name = ""
     project: str = ""
 
 
@@ -83,8 +85,14 @@ class VolumesPost(msgspec.Struct):
     source: VolumeSource = msgspec.field(default_factory=VolumeSource)
 
 
+class VolumeLocation(msgspec.Struct):
+    """The member that has a volume, in a request whose `target` is the member that the volume moves to."""
+
+    location: Name = ""
+
+
 class VolumePost(msgspec.Struct):
-    """Request to rename a storage volume, move it to another pool or project, or migrate it."""
+    """Request to rename a storage volume, move it to another pool, project or member, or migrate it."""
 
     name: Name = ""
     pool: str = ""
@@ -92,6 +100,7 @@ class VolumePost(msgspec.Struct):
     migration: bool = False
     volume_only: bool = False
     target: Target | None = None
+    source: VolumeLocation = msgspec.field(default_factory=VolumeLocation)
 
 
 class VolumePut(msgspec.Struct):
@@ -103,7 +112,7 @@ class VolumePut(msgspec.Struct):
 
 
 class Volume(msgspec.Struct):
-    """A storage volume. `type` is container, image or custom."""
+    """A storage volume. `type` is container, image or custom. `created_at` is in the year 1 if it is unknown."""
 
     config: dict[str, str]
     description: str
@@ -113,6 +122,7 @@ class Volume(msgspec.Struct):
     location: str
     content_type: str
     project: str
+    created_at: datetime
 
 
 class PoolVolume(Volume):

@@ -18,6 +18,7 @@ from lxdnode.drivers.linux import idmap, mount_api
 from lxdnode.drivers.lxc import mounts
 from lxdnode.drivers.storage import initial_owner
 from lxdnode.drivers.storage.btrfs.subvolumes import is_in_btrfs
+from lxdnode.drivers.storage.keys import INITIAL_ROOT_KEYS
 
 _PROPAGATION = ("private", "shared", "slave", "unbindable", "rprivate", "rshared", "rslave", "runbindable")
 _RECURSIVE = "The recursive option is only supported for additional bind-mounted paths."
@@ -37,6 +38,12 @@ def is_root(device: Device) -> bool:
 def is_tmpfs(device: Device) -> bool:
     """Return whether a device is a disk that exists only in memory."""
     return device.get("type") == "disk" and device.get("source") == "tmpfs:" and not device.get("pool")
+
+
+def initial_volume_config(device: Device) -> dict[str, str]:
+    """Return the volume keys that a root disk's `initial.*` keys stand for."""
+    names = (name for name in device if any(key.matches(name) for key in INITIAL_ROOT_KEYS))
+    return {name.removeprefix("initial."): device[name] for name in names if device[name]}
 
 
 def volume_name(disk: Device) -> str:
@@ -94,10 +101,12 @@ def _check(device: Device) -> None:
 
 def _unused(device: Device) -> list[str]:
     """Return the keys of a disk that are for other kinds of sources."""
+    keys = [] if is_root(device) else [f"initial.{key}" for key in initial_volume_config(device)]
     if is_tmpfs(device):
-        return [key for key in (_RAW_OPTIONS, "shift", "limits.read", "limits.write", "limits.max") if device.get(key)]
-    keys = [_RAW_OPTIONS] if device.get("pool") or is_root(device) else []
-    keys += () if subpath(device) else initial_owner.INITIAL_KEYS
+        keys += (_RAW_OPTIONS, "shift", "limits.read", "limits.write", "limits.max")
+    else:
+        keys += [_RAW_OPTIONS] if device.get("pool") or is_root(device) else []
+        keys += () if subpath(device) else initial_owner.INITIAL_KEYS
     return [key for key in keys if device.get(key)]
 
 
@@ -288,6 +297,7 @@ DISK = DeviceType(
         Key("pool", extension="storage", doc="Storage pool that holds the volume"),
         Key("size", size, live=True, doc="Quota of the root disk, or size of a tmpfs"),
         *initial_owner.keys("a tmpfs, or of the directories that are created for a subpath", "container_disk_tmpfs"),
+        *INITIAL_ROOT_KEYS,
         Key("readonly", boolean, "false", doc="Whether to mount read-only"),
         Key("optional", boolean, "false", doc="Whether the source may be missing"),
         Key("required", boolean, "true", doc="Whether the source must exist; the inverse of `optional`"),

@@ -286,6 +286,21 @@ VOLUME = Table(
     ignored=[*_SWITCHED_OFF, *only_for("later versions of LXD", "volatile.uuid")],
 )
 
+FORMAT_KEYS = ("block.filesystem", "block.mount_options", "zfs.blocksize")
+"""The keys that a driver needs before it writes the files of a root volume."""
+INITIAL_ROOT_KEYS = tuple(
+    replace(
+        key,
+        name=f"initial.{key.name}",
+        live=True,
+        extension="disk_initial_volume_configuration",
+        doc=f"`{key.name}` of a new instance's root volume",
+    )
+    for key in VOLUME
+    if key.name.startswith(("block.", "zfs.", "user."))
+)
+"""The keys of a root disk device that configure its volume."""
+
 # Keys, or key prefixes, that only some drivers accept. All other keys are valid for every driver.
 _POOL_DRIVERS = {
     "size": ("btrfs", "lvm", "zfs"),
@@ -377,6 +392,11 @@ def known_volume_keys(driver: str, config: Mapping[str, str]) -> dict[str, str]:
     optional = ("lvm.stripes", "lvm.stripes.size")
     known = VOLUME.known(config).items()
     return {name: value for name, value in known if _applies_to(driver, name, _VOLUME_DRIVERS) and name not in optional}
+
+
+def format_keys(config: Mapping[str, str]) -> dict[str, str]:
+    """Return the `FORMAT_KEYS` of a volume. With any of them, it cannot be a clone of an image's volume."""
+    return {key: config[key] for key in FORMAT_KEYS if key in config}
 
 
 def default_size(driver: str, pool_config: Mapping[str, str]) -> dict[str, str]:

@@ -49,14 +49,21 @@ def replace(tx: Tx, project: str, prefix: str, profiles: Sequence[str]) -> None:
     owner = effective_project(tx, project, PROFILES_FEATURE)
     if (owner_id := project_id(tx, owner)) is None:
         raise project_not_found(owner)
-    ids: list[str] = []
-    for name in profiles:
-        if (id := DEFAULT if name == DEFAULT else tx.find(PROFILES.kind, name, owner)) is None:
-            raise Invalid(f"Profile '{name}' doesn't exist")
-        if id in ids:
-            raise Invalid(f"Profile '{name}' is listed more than once")
-        ids.append(id)
+    ids = find_ids(tx, project, profiles)
     of_existing_projects = {id: listed for id, listed in image.profiles.items() if names_of_ids(tx, [id])}
     changed = msgspec.structs.replace(image, profiles=of_existing_projects | {owner_id: ids})
     db.check_size(changed)
     tx.put(IMAGES, fingerprint, changed, image_group(image_project))
+
+
+def find_ids(view: View, project: str, profiles: Sequence[str]) -> list[str]:
+    """Return the list to store for profile names. Raises Invalid if one does not exist or is listed twice."""
+    owner = effective_project(view, project, PROFILES_FEATURE)
+    ids: list[str] = []
+    for name in profiles:
+        if (id := DEFAULT if name == DEFAULT else view.find(PROFILES.kind, name, owner)) is None:
+            raise Invalid(f"Profile '{name}' doesn't exist")
+        if id in ids:
+            raise Invalid(f"Profile '{name}' is listed more than once")
+        ids.append(id)
+    return ids

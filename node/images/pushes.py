@@ -4,7 +4,8 @@ The receiver creates a token operation for each image, and its secret authorizes
 observed with LXD 5.0.2.
 """
 
-from urllib.parse import quote
+from collections.abc import Sequence
+from urllib.parse import quote, urlencode
 
 import trio
 
@@ -67,12 +68,19 @@ def upload_options(view: View, token: Operation, filename: str) -> UploadOptions
 
 
 async def send(
-    fingerprint: str, files: ImageFiles, server: str, secret: str, options: ConnectionOptions, project: str = ""
+    fingerprint: str,
+    files: ImageFiles,
+    server: str,
+    secret: str,
+    options: ConnectionOptions,
+    project: str = "",
+    profiles: Sequence[str] = (),
 ) -> None:
     """Push an image to a server, given its URL and a token secret, and wait until the server has imported it.
 
     Args:
         project: The project on that server for which the token was issued, or "" for its default project.
+        profiles: Names of the profiles that the image should have there.
 
     Raises:
         NodeError: The server rejected the image. The message includes its error.
@@ -84,6 +92,8 @@ async def send(
         "x-lxd-fingerprint": fingerprint,
         "x-lxd-secret": secret,
     }
+    if profiles:
+        headers["x-lxd-profiles"] = urlencode({"profile": profiles}, doseq=True)
     url = with_project(f"{server}/1.0/images", project or DEFAULT_PROJECT)
     response = await http_client.post(url, options, headers, body.chunks, limit=_MAX_RESPONSE_SIZE)
     operation = response.metadata()

@@ -4,7 +4,7 @@ Nothing here touches the host. Error messages match LXD's, and an operation repo
 """
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
@@ -13,13 +13,15 @@ from urllib.parse import quote
 
 import msgspec
 
-from lxdnode.drivers.config import is_true, without_empty
+from lxdnode.drivers.config import InvalidKey, is_true, without_empty
+from lxdnode.drivers.devices.disk import initial_volume_config
 from lxdnode.drivers.devices.nic.keys import expand_network
+from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux.idmap import Range
-from lxdnode.drivers.storage.keys import default_size, known_volume_keys
+from lxdnode.drivers.storage.keys import check_volume, default_size, known_volume_keys
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, error_context, instance_busy
 from lxdnode.node.instances import (
     applicability,
@@ -67,6 +69,8 @@ from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
+Reconfigure = Callable[[Tx], None]
+"""Calls `update` for a container that has just arrived in another project, and still has its former profiles."""
 DEFAULT_PROFILES = ("default",)
 _NOTHING: Mapping[str, str] = MappingProxyType({})
 _CREATING = "Failed creating instance record"
@@ -205,7 +209,7 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
         devices=local,
         profiles=[profile_id for profile_id, _ in profiles],
         pool=pool,
-        volume=_volume_config(tx.peek, pool, wanted.volume),
+        volume=_volume_config(tx.peek, pool, wanted, root_disk(devices)[1]),
         volume_description=wanted.volume_description,
         created_at=time.time() if wanted.created_at is None else wanted.created_at,
     )
@@ -326,10 +330,18 @@ def put(tx: Tx, id: str, old: Instance, new: Instance) -> None:
     _update_references(tx, id, _references(tx, old), _references(tx, new))
 
 
-def _volume_config(view: View, pool_name: str, inherited: Mapping[str, str]) -> dict[str, str]:
-    """Return the configuration of a new container's volume, given that of the volume that it is copied from."""
+def _volume_config(view: View, pool_name: str, wanted: InstanceSpec, root: Mapping[str, str]) -> dict[str, str]:
+    """Return the configuration of a new container's volume: its source's, or else its root disk's `initial.*` keys."""
     pool = view.get(POOLS, view.find(POOLS.kind, pool_name) or "")
-    return default_size(pool.driver, pool.config) | known_volume_keys(pool.driver, inherited) if pool else {}
+    if pool is None:
+        return {}
+    is_fresh = wanted.trigger == "create" and not wanted.is_restored
+    initial = initial_volume_config(root) if is_fresh else {}
+    try:
+        check_volume(pool.driver, initial, wanted.name)
+    except InvalidKey as error:
+        raise Invalid(f"Invalid initial.* keys of the root disk: {error}") from None
+    return default_size(pool.driver, pool.config) | known_volume_keys(pool.driver, wanted.volume) | initial
 
 
 def record_rebuild(tx: Tx, id: str, image_keys: Mapping[str, str], architecture: str) -> None:
@@ -445,7 +457,7 @@ def _update_volatile(tx: Tx, id: str, volatile: Mapping[str, str]) -> None:
     tx.put(STATUS, id, msgspec.structs.replace(status, volatile={**status.volatile, **volatile}))
 
 
-def rename(tx: Tx, id: str, new: str, project: str = "") -> None:
+def rename(tx: Tx, id: str, new: str, project: str = "", reconfigure: Reconfigure | None = None) -> None:
     """Rename the records of a stopped container, and move them to `project` if one is given.
 
     The next start applies the `rename` template trigger, unless another trigger is already pending.
@@ -463,18 +475,23 @@ def rename(tx: Tx, id: str, new: str, project: str = "") -> None:
     if renamed.project == container.project:
         tx.put(CONTAINERS, id, renamed)
     else:
-        _change_project(tx, expand(tx, id), renamed)
+        _change_project(tx, expand(tx, id), renamed, reconfigure)
     if "volatile.apply_template" not in (tx.get(STATUS, id) or Status()).volatile:
         _update_volatile(tx, id, {"volatile.apply_template": "rename"})
     cloud_init.renew(tx, [id])
 
 
-def _change_project(tx: Tx, old: Expanded, moved: Instance) -> None:
+def _change_project(tx: Tx, old: Expanded, moved: Instance, reconfigure: Reconfigure | None) -> None:
     """Store a container in its new project, where it and its snapshots use the profiles with the same names.
 
     The root disk stays in its pool. The next start allocates what the new profiles need, such as MAC addresses.
     """
     project = get_project(tx, moved.project).name
+    if reconfigure:
+        put(tx, old.id, old.container, moved)
+        reconfigure(tx)
+        old = expand(tx, old.id)
+        moved = old.container
     profiles = dict(validation.find_profiles_for_create(tx, project, old.profiles))
     records = list(profiles.values())
     bounds.check(f'Container "{moved.name}" with its profiles', bounds.measure(moved.config, moved.devices, records))

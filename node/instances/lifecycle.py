@@ -40,6 +40,7 @@ from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import point_of_no_return
+from lxdnode.node.profiles.instance_keys import START_PROTECTION
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.projects.trash import TRASH
 from lxdnode.node.state import Node
@@ -193,11 +194,13 @@ class Lifecycle:
             await self._node.store.evaluate(lambda tx: db.update(tx, old.id, self.host, **wanted))
             await driver.validate(wanted["config"])
 
-    async def rename(self, id: str, new: str, requestor: str, project: str = "") -> None:
+    async def rename(
+        self, id: str, new: str, requestor: str, project: str = "", reconfigure: db.Reconfigure | None = None
+    ) -> None:
         """Rename a stopped container, along with its volume and logs, and move it to `project` if one is given."""
         await self._node.wait_until_ready()
         async with self.exclusive(id, Action.RENAME):
-            await self.renames.rename(self._get(id), new, requestor, project)
+            await self.renames.rename(self._get(id), new, requestor, project, reconfigure)
 
     async def delete(self, id: str, requestor: str, *, to_trash: bool = False) -> None:
         """Delete a stopped container and everything that belongs to it, aborting any incoming migration.
@@ -257,8 +260,14 @@ class Lifecycle:
                 check_no_pending_intent(self._node.local_state, id)
             if self.runner.live(id) is not None:
                 raise NodeError("The instance is already running")
+            self._check_start_protection(id)
             await self._start(id, stateful)
             self._backoff.cancel(id)
+
+    def _check_start_protection(self, id: str) -> None:
+        """Refuse a requested start. Reboots, moves and failovers only keep an instance running, and do not ask."""
+        if is_true(self._get(id).config.get(START_PROTECTION)):
+            raise NodeError(with_remedy("Instance is protected from being started", f"Unset {START_PROTECTION} first"))
 
     async def _start(self, id: str, stateful: bool) -> None:
         if not stateful:
@@ -338,6 +347,8 @@ class Lifecycle:
                 raise NodeError("Instance is not running")
             self.runner.addresses.check_start(self._get(id))  # Leave it running if it could not start again.
             unsupported_keys.check_restrictions(self._get(id))
+            self.runner.driver(live.type).check_host(self._get(id))
+            self._check_start_protection(id)
             await self._stop_running(id, live, timeout, force, restarting=True)
             try:
                 await self.runner.start(id, "instance-restarted")
@@ -359,6 +370,8 @@ class Lifecycle:
         live = self.runner.live(id)
         if live is not None:
             await self._stop_running(id, live, 0, force=True)
+        elif stateful:
+            self._check_start_protection(id)
         try:
             yield
         except RestoreRefused:

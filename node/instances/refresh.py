@@ -23,6 +23,7 @@ from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Freezer, Kind, Volume
+from lxdnode.drivers.storage.keys import format_keys
 from lxdnode.drivers.storage.refresh import Stage, delete_replaced_files, stage_for
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.instances import db as instance_db
@@ -41,7 +42,7 @@ from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import trust_checkpoint, validate_volume
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.transfer import LocalSource, Receiver, Source, while_frozen
+from lxdnode.node.storage.transfer import LocalSource, Receiver, Source, missing_snapshots, while_frozen
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tasks import Task
 
@@ -79,7 +80,9 @@ class Refreshes:
             name = self._reports.name(id)
             raise Invalid(f'Cannot {action} running instance "{name}": stop it first')
 
-    async def from_local(self, id: str, origin: CopySource | SnapshotSource, requestor: str) -> None:
+    async def from_local(
+        self, id: str, origin: CopySource | SnapshotSource, requestor: str, exclude_older: bool = False
+    ) -> None:
         """Refresh a container from a container or snapshot on this member."""
         if origin.id == id:
             raise Invalid("A container cannot be refreshed from itself: restore a snapshot of it instead")
@@ -103,7 +106,7 @@ class Refreshes:
             source = _LocalSource(
                 driver, parts, freezer, disk_idmap=instance.local.get(_DISK_IDMAP, "[]"), type=instance.type
             )
-            await self.refresh(id, source, snapshots, requestor)
+            await self.refresh(id, source, snapshots, requestor, exclude_older=exclude_older)
 
     async def refresh(
         self,
@@ -112,6 +115,7 @@ class Refreshes:
         snapshots: Sequence[Snapshot] | None,
         requestor: str,
         before_commit: Callable[[], Awaitable[None]] | None = None,
+        exclude_older: bool = False,
     ) -> None:
         """Make a container's files and snapshots identical to those of a source.
 
@@ -119,13 +123,15 @@ class Refreshes:
             snapshots: The source's snapshots, oldest first, or None to leave the container's snapshots as they are.
                 They are matched by name and creation time, because names such as `snap0` are reused.
             before_commit: Awaited when all data has arrived and passed its checks. A failure still changes nothing.
+            exclude_older: See `missing_snapshots`.
         """
         async with self._containers.exclusive(id, Action.REFRESH):
             self.check_stopped(id)
             await self._finish(id, requestor)
             container = intents.readable(self._node, id)
             existing = {_identity(one): key for key, one in snapshot_db.list_snapshots(self._node.store.view(), id)}
-            gained = {str(uuid.uuid4()): one for one in snapshots or () if _identity(one) not in existing}
+            missing = missing_snapshots(snapshots or (), lambda one: _identity(one) in existing, exclude_older)
+            gained = {str(uuid.uuid4()): one for one in missing}
             lost = [] if snapshots is None else [existing[key] for key in existing.keys() - map(_identity, snapshots)]
             if len({snapshot.name for snapshot in snapshots or ()}) < len(snapshots or ()):
                 raise NodeError("The source server sent two snapshots with the same name")
@@ -168,6 +174,7 @@ class Refreshes:
             # An unpacked image would count towards the quota.
             if (
                 image
+                and not format_keys(container.volume)
                 and driver.capabilities.quota_excludes_image
                 and self._storage.uses_image_volume(driver.pool, instance.project, image.fingerprint)
             ):
@@ -175,7 +182,8 @@ class Refreshes:
                 return
             limit = self._storage.disk_limit(driver.pool, instance.project)
             content = image and limit.bounded(image, staged, root_quota(instance))
-            await driver.create_volume(Volume(staged.kind, staged.name, {"size": root_size(instance)}), image=content)
+            config = format_keys(container.volume) | {"size": root_size(instance)}
+            await driver.create_volume(Volume(staged.kind, staged.name, config), image=content)
             if image is None:
                 async with driver.mounted(staged) as path:
                     await self._containers.root_volumes.initialize(instance, path)

@@ -38,16 +38,18 @@ class Renames:
         self._in_progress: set[str] = set()
         """IDs of the containers that are being renamed."""
 
-    async def rename(self, instance: Expanded, new: str, requestor: str, project: str = "") -> None:
+    async def rename(
+        self, instance: Expanded, new: str, requestor: str, project: str = "", reconfigure: db.Reconfigure | None = None
+    ) -> None:
         """Rename a stopped container, along with its volume and logs, and move it to `project` if one is given."""
         if self._runner.live(instance.id) is not None:  # Its start may not be recorded in the database yet.
             raise NodeError(db.RENAME_RUNNING_ERROR)
-        await self._node.store.dry_run_pure(lambda tx: db.rename(tx, instance.id, new, project))
+        await self._node.store.dry_run_pure(lambda tx: db.rename(tx, instance.id, new, project, reconfigure))
         for snapshot in list(self._node.store.view().raw_records(SNAPSHOTS.name, instance.id)):
             await self._root_volumes.recover_snapshot_rename(snapshot)  # Otherwise its volume would be left behind.
         self._in_progress.add(instance.id)
         try:
-            await self._rename(instance, project or instance.project, new, requestor)
+            await self._rename(instance, project or instance.project, new, requestor, reconfigure)
         # Not on cancellation: the volume may keep the new name until the next daemon process recovers it.
         except Exception:
             self._in_progress.discard(instance.id)
@@ -57,7 +59,9 @@ class Renames:
         finally:
             self._in_progress.discard(instance.id)
 
-    async def _rename(self, instance: Expanded, project: str, name: str, requestor: str) -> None:
+    async def _rename(
+        self, instance: Expanded, project: str, name: str, requestor: str, reconfigure: db.Reconfigure | None
+    ) -> None:
         id, old, new, pool = instance.id, instance.qualified_name, qualify(project, name), instance.container.pool
         write = partial(self._node.store.transact, requestor=requestor, request=f"rename container {old}")
         await write(
@@ -67,7 +71,7 @@ class Renames:
         check_name_unused(self._node.local_state, id, pool, new)
         async with Rollback() as undo:
             if project != instance.project:
-                db.rename(preview := Tx(self._node.log.state), id, name, project)
+                db.rename(preview := Tx(self._node.log.state), id, name, project, reconfigure)
                 undo.add("restore the quota", self._root_volumes.apply_quota, instance)
                 await self._root_volumes.prepare_project_move(instance, expand(preview, id))
             undo.add(f"rename the volume back to {old}", self._root_volumes.recover_rename, id)
@@ -76,8 +80,14 @@ class Renames:
                 instance, container=msgspec.structs.replace(instance.container, name=name, project=project)
             )
             async with self._maas.changing(instance, renamed):
-                await write(partial(db.rename, id=id, new=name, project=project), undo=undo)
+                await write(
+                    partial(db.rename, id=id, new=name, project=project, reconfigure=reconfigure),
+                    undo=undo,
+                    pure=bool(reconfigure),
+                )
         await self._root_volumes.clear_intent(id)
+        if reconfigure:
+            await self._root_volumes.apply_quota(expand(self._node.store.view(), id))
 
     async def retry_rollback(self, id: str) -> None:
         """Retry the rollback of a failed rename. The caller must hold the container's lock."""

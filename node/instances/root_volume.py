@@ -7,6 +7,7 @@ not write to the database.
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -141,6 +142,7 @@ class RootVolumes:
 
     async def _fill(self, instance: Expanded, origin: InstanceSource) -> None:
         storage, pool, name, size = self._storage, instance.container.pool, instance.qualified_name, root_size(instance)
+        create = partial(storage.create_container, pool, name, size=size, config=instance.container.volume)
         match origin:
             case source.CopySource():
                 await self._copy(pool, name, size, origin)
@@ -158,13 +160,13 @@ class RootVolumes:
             case source.FilesSource():
                 await storage.receive_container(pool, name, (), size, origin.files, origin.validate)
             case source.ImageSource():
-                await storage.create_container(pool, name, image=origin.fingerprint, size=size)
+                await create(image=origin.fingerprint)
             case source.DiskSource():
-                path = await storage.create_container(pool, name, size=size)
+                path = await create()
                 await disks.convert(origin.image, path)
                 await fsutil.sync(path)
             case _:
-                await self.initialize(instance, await storage.create_container(pool, name, size=size))
+                await self.initialize(instance, await create())
 
     async def _copy(self, pool: str, name: str, size: str, origin: source.CopySource) -> None:
         """Copy a container's volume and snapshots, possibly into another pool."""

@@ -22,11 +22,9 @@ _RESTRICTIONS = ("limits.", "security.", "raw.mount.options")
 """Prefixes of keys that restrict a container. Matching by prefix makes keys of future LXD versions fail closed."""
 _PERMISSIONS = (
     *("security.syscalls.intercept.", "security.delegate_bpf", "security.bpffs.", "security.devlxd."),
-    *("security.guestapi", "security.promiscuous", "security.trusted"),
+    *("security.guestapi.", "security.promiscuous", "security.trusted"),
 )
 """Exceptions to the restriction prefixes: these keys grant something, so ignoring them is safe."""
-_ON_BY_DEFAULT = ("security.guestapi",)
-"""Permissions that become restrictions when they are set to false."""
 
 
 @dataclass(frozen=True, order=True)
@@ -44,7 +42,7 @@ class Setting:
     def is_restriction(self) -> bool:
         """Whether the container could do more than was intended if this setting is ignored."""
         if is_false(self.value) and self.key.startswith("security."):
-            return self.key in _ON_BY_DEFAULT
+            return False
         return self.key.startswith(_RESTRICTIONS) and not self.key.startswith(_PERMISSIONS)
 
 

@@ -16,6 +16,7 @@ from lxdnode.drivers.config import (
     boolean,
     cpus,
     integer,
+    is_false,
     is_true,
     list_of,
     memory,
@@ -27,7 +28,7 @@ from lxdnode.drivers.config import (
     size,
     uint32,
 )
-from lxdnode.drivers.devices.disk import is_tmpfs, subpath
+from lxdnode.drivers.devices.disk import initial_volume_config, is_tmpfs, subpath
 from lxdnode.drivers.linux import seccomp_keys
 from lxdnode.drivers.linux.idmap import parse_raw
 from lxdnode.drivers.linux.limits import HUGE_PAGE_SIZES
@@ -36,7 +37,7 @@ from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.oci.process import check_command, check_directory
 from lxdnode.drivers.storage.keys import check_expiry
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, check_backup_schedule, check_pattern, check_schedule
-from lxdnode.node.profiles import healthcheck_keys
+from lxdnode.node.profiles import healthcheck_keys, ssh_keys
 from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx
 
@@ -45,6 +46,7 @@ UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
 
 FAILOVER, FAILOVER_INTERVAL, FAILOVER_STANDBY = (f"cluster.failover{part}" for part in ("", ".interval", ".standby"))
 PLACEMENT_GROUP = "placement.group"
+START_PROTECTION = "security.protection.start"
 DEFAULT_FAILOVER_INTERVAL = 60
 DEFAULT_VM_MEMORY = "1GiB"
 SYSCTL = "linux.sysctl."
@@ -146,6 +148,13 @@ CONTAINER_KEYS = Table(
             doc="Containers with a higher value stop first",
         ),
         Key("cloud-init.network-config", live=True, extension="cloud_init", doc="cloud-init's network configuration"),
+        Key(
+            ssh_keys.PREFIX + "*",
+            ssh_keys.check_value,
+            live=True,
+            extension="cloud_init_ssh_keys",
+            doc="`USER:KEY`: a public key, `gh:ID` or `lp:ID` that cloud-init authorizes. `none` overrides a profile",
+        ),
         Key("cloud-init.user-data", live=True, extension="cloud_init", doc="cloud-init's user data"),
         Key("cloud-init.vendor-data", live=True, extension="cloud_init", doc="cloud-init's vendor data"),
         Key(
@@ -247,6 +256,8 @@ CONTAINER_KEYS = Table(
             extension="devlxd_images",
             doc="Whether the guest may download public and cached images through /dev/lxd",
         ),
+        Key("security.guestapi", boolean, "true", live=True, doc="Incus's name for `security.devlxd`"),
+        Key("security.guestapi.images", boolean, "false", live=True, doc="Incus's name for `security.devlxd.images`"),
         Key("security.idmap.base", uint32, extension="id_map_base", doc="First host ID of an isolated ID map"),
         Key(
             "security.idmap.isolated",
@@ -274,6 +285,14 @@ CONTAINER_KEYS = Table(
             extension="container_protection_shift",
             doc="Whether a start is refused if it would change the owners of the root file system's files",
         ),
+        Key(
+            START_PROTECTION,
+            boolean,
+            "false",
+            live=True,
+            extension="instance_protection_start",
+            doc="Whether starting and restarting the instance are refused",
+        ),
         Key("security.syscalls.allow", doc="The only system calls that are allowed, one per line"),
         Key("security.syscalls.deny", doc="System calls to deny, one per line"),
         Key("security.syscalls.deny_compat", boolean, "false", doc="Deny calls that only 32-bit ABIs have"),
@@ -298,6 +317,13 @@ CONTAINER_KEYS = Table(
             "false",
             extension="container_syscall_intercept",
             doc="Let root in an unprivileged container set the attribute `trusted.overlay.opaque`",
+        ),
+        Key(
+            "security.syscalls.intercept.sysinfo",
+            boolean,
+            "false",
+            extension="container_syscall_intercept_sysinfo",
+            doc="Make sysinfo(2) report the container's memory, swap, processes and uptime",
         ),
         Key(
             "security.syscalls.blacklist",
@@ -395,10 +421,8 @@ CONTAINER_KEYS = Table(
     ignored=[
         only_off("Interception of bpf", "security.syscalls.intercept.bpf"),
         only_off("Interception of mount", "security.syscalls.intercept.mount"),
-        only_off("Interception of sysinfo", "security.syscalls.intercept.sysinfo"),
         only_off("BPF delegation", "security.delegate_bpf"),
         only_off("Managing volumes through /dev/lxd", "security.devlxd.management.volumes"),
-        only_off("Protection from being started", "security.protection.start"),
         only_off("Loading modules on demand", "linux.kernel_modules.load", off="boot"),
         only_off("Ubuntu Pro", "ubuntu_pro.guest_attach", off="off"),
         *only_for("the interception of bpf", "security.syscalls.intercept.bpf.devices", kind=boolean),
@@ -429,19 +453,41 @@ def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
     _check_allowance(config.get("limits.cpu.allowance", ""))
     _check_kernel_limits(config)
     seccomp_keys.validate(config)
+    ssh_keys.validate(config)
     _check_raw_lxc(config.get("raw.lxc", ""))
     if os.environ.get(UNPRIVILEGED_ONLY) == "true":
         _check_unprivileged(config)
 
 
+def allows_guest_api(config: Mapping[str, str]) -> bool:
+    """Return whether an instance may use /dev/lxd. `false` under either name of the key forbids it."""
+    return not (is_false(config.get("security.devlxd")) or is_false(config.get("security.guestapi")))
+
+
+def allows_guest_images(config: Mapping[str, str]) -> bool:
+    """Return whether an instance may download images through /dev/lxd. `false` under either name forbids it."""
+    values = (config.get("security.devlxd.images"), config.get("security.guestapi.images"))
+    return any(map(is_true, values)) and not any(map(is_false, values))
+
+
 def require_features(tx: Tx, config: Mapping[str, str], devices: Mapping[str, Mapping[str, str]]) -> None:
-    """Raise Invalid if an instance or profile has application or disk settings that some member would misread."""
+    """Raise Invalid if an instance or profile has settings that some member would misread."""
     if is_application(config) or any(config.get(key.name) for key in APPLICATION_KEYS):
         require_schema_version(tx, Feature.APPLICATIONS)
     if is_true(config.get("boot.autorestart")):
         require_schema_version(tx, Feature.AUTORESTARTS)
+    if is_true(config.get(START_PROTECTION)):
+        require_schema_version(tx, Feature.START_PROTECTION)
+    if is_true(config.get("security.syscalls.intercept.sysinfo")):
+        require_schema_version(tx, Feature.SYSINFO)
+    if any(key.startswith(ssh_keys.PREFIX) for key in config):
+        require_schema_version(tx, Feature.SSH_KEYS)
     if any(is_tmpfs(device) or subpath(device) for device in devices.values()):
         require_schema_version(tx, Feature.DISK_SOURCES)
+    if any(map(initial_volume_config, devices.values())):
+        require_schema_version(tx, Feature.INITIAL_VOLUME_KEYS)
+    if config.get("security.guestapi") or config.get("security.guestapi.images"):
+        require_schema_version(tx, Feature.GUEST_API_KEYS)
 
 
 def _check_sysctls(config: Mapping[str, str]) -> None:

@@ -190,6 +190,7 @@ KEY_RULES = {
         """
         boot.autostart boot.autostart.priority boot.stop.priority cluster.evacuate cluster.failover placement.group
         cloud-init.network-config cloud-init.user-data cloud-init.vendor-data environment.* image.* user.*
+        cloud-init.ssh-keys.*
         limits.cpu limits.cpu.allowance limits.cpu.priority limits.disk.priority limits.memory limits.memory.enforce
         limits.memory.swap limits.memory.swap.priority limits.network.priority limits.processes
         limits.hugepages.64KB limits.hugepages.1MB limits.hugepages.2MB limits.hugepages.1GB
@@ -201,7 +202,7 @@ KEY_RULES = {
         linux.sysctl.kernel.shmmni
         migration.incremental.memory migration.incremental.memory.goal migration.incremental.memory.iterations
         security.devlxd security.idmap.isolated security.protection.delete security.protection.shift
-        security.syscalls.deny_compat security.syscalls.blacklist_compat
+        security.protection.start security.guestapi security.syscalls.deny_compat security.syscalls.blacklist_compat
         healthcheck healthcheck.command healthcheck.http healthcheck.tcp healthcheck.failure_count
         healthcheck.start_period healthcheck.timeout updates.discard_data updates.rollback_volumes
         backups.test.command backups.test.schedule backups.test.timeout
@@ -234,7 +235,7 @@ KEY_RULES = {
         security.syscalls.allow security.syscalls.deny security.syscalls.blacklist security.syscalls.whitelist
         """,
     ),
-    **_declare(_KeyRule(LOWLEVEL, _if_true), "nvidia.runtime security.devlxd.images"),
+    **_declare(_KeyRule(LOWLEVEL, _if_true), "nvidia.runtime security.devlxd.images security.guestapi.images"),
     # Real-time processes can starve the whole host.
     "security.syscalls.intercept.sched_setscheduler": _KeyRule(LOWLEVEL, _if_true),
     **_declare(_KeyRule(LOWLEVEL, _if_false), "security.syscalls.deny_default security.syscalls.blacklist_default"),
@@ -243,15 +244,14 @@ KEY_RULES = {
         _KeyRule(_INTERCEPTION, _if_true, "Container syscall interception is forbidden"),
         """
         security.syscalls.intercept.bpf security.syscalls.intercept.bpf.devices security.syscalls.intercept.mknod
-        security.syscalls.intercept.mount security.syscalls.intercept.setxattr
+        security.syscalls.intercept.mount security.syscalls.intercept.setxattr security.syscalls.intercept.sysinfo
         """,
     ),
     # Ignored keys. Another value, which only an import can bring, counts as low-level.
     **_declare(
         _KeyRule(LOWLEVEL, _if_true),
         """
-        security.delegate_bpf security.devlxd.management.volumes security.protection.start
-        security.syscalls.intercept.mount.shift security.syscalls.intercept.sysinfo
+        security.delegate_bpf security.devlxd.management.volumes security.syscalls.intercept.mount.shift
         """,
     ),
     **_declare(_KeyRule(), "limits.cpu.pin_strategy ubuntu_pro.guest_attach"),
@@ -447,6 +447,8 @@ _NIC_HOST_KEYS = """
 _DISK_KEYS = """
     boot.priority io.bus io.cache limits.max limits.read limits.write optional path pool propagation readonly recursive
     required size size.state source initial.gid initial.mode initial.uid
+    initial.block.filesystem initial.block.mount_options initial.user.* initial.zfs.blocksize
+    initial.zfs.remove_snapshots initial.zfs.reserve_space initial.zfs.use_refquota
 """
 DEVICE_RULES = {
     "none": None,
@@ -495,5 +497,5 @@ def _check_device(view: View, project: Project, rule: _DeviceRule, device: Devic
     rule.check(view, project, device)
     if _setting(project, rule.restriction) != "allow":
         for key in sorted(device.keys() - rule.managed_keys - {"type"}):
-            if not key.startswith("user.") and not DEVICE_TYPES[device["type"]].table.ignores(key):
+            if not key.startswith(("user.", "initial.user.")) and not DEVICE_TYPES[device["type"]].table.ignores(key):
                 raise _Violation(f'Use of "{key}" is forbidden', rule.restriction)

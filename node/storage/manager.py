@@ -11,6 +11,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import POOLS as POOLS_DIRECTORY
 from lxdnode.drivers.storage.base import Freezer, ImageContent, Kind, Volume, rootfs_of
+from lxdnode.drivers.storage.keys import format_keys
 from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.images import db as image_db
@@ -208,16 +209,21 @@ class Storage(Pools):
 
     # Container root volumes, by qualified name. `size` is the future quota, which some drivers need at creation.
 
-    async def create_container(self, pool: str, name: str, *, image: str | None = None, size: str = "") -> Path:
+    async def create_container(
+        self, pool: str, name: str, *, image: str | None = None, size: str = "", config: Mapping[str, str] | None = None
+    ) -> Path:
         """Create a container's root volume and return its path.
 
         Args:
             image: Full fingerprint of the image to create the volume from, or None for an empty volume.
+            config: The volume's configuration.
         """
-        driver, volume = self.driver(pool), Volume(Kind.CONTAINER, name, {"size": size})
+        own_format = format_keys(config or {})
+        driver = self.driver(pool)
+        volume = Volume(Kind.CONTAINER, name, own_format | {"size": size})
         project = split_qualified(name)[0]
         async with Rollback() as undo:
-            if image is not None and self.uses_image_volume(pool, project, image):
+            if image is not None and not own_format and self.uses_image_volume(pool, project, image):
                 path = await driver.copy_volume(await self._image_volumes.ensure(pool, image), volume)
             else:
                 content = await self._image_volumes.content(image) if image is not None else None

@@ -52,7 +52,9 @@ def volume_with_snapshots(view: View, pool_id: str, volume: str) -> Iterator[Vol
     yield (record := volumes_db.get(view, pool_id, volume))
     for snapshot in list_snapshots(view, volume).values():
         name = f"{record.name}/{snapshot.name}"
-        yield msgspec.structs.replace(record, name=name, description=snapshot.description, config=snapshot.config)
+        yield msgspec.structs.replace(
+            record, name=name, description=snapshot.description, config=snapshot.config, created_at=snapshot.created_at
+        )
 
 
 def check_name_available(view: View, volume: str, name: str) -> None:

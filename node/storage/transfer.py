@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import trio
 
@@ -26,6 +26,7 @@ from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.node.storage.disk_limits import TRANSFER_QUOTA_FACTOR
 from lxdnode.node.trio_util import run_until
 
+T = TypeVar("T")
 Validate = Callable[[Path, str], Awaitable[None]]
 """Checks and syncs the files of a pass, given their path and the snapshot's name or "". It raises to reject them."""
 _OWN_SCRATCH = f"{SCRATCH}{uuid.uuid4().hex[:8]}-"
@@ -285,3 +286,18 @@ async def delete_stale(driver: Driver) -> None:
     for path in await trio.Path(driver.path(Volume(Kind.IMAGE, ""))).glob(f"{SCRATCH}*"):
         if not path.name.startswith(_OWN_SCRATCH):
             await driver.delete_volume(Volume(Kind.IMAGE, path.name))
+
+
+def missing_snapshots(offered: Sequence[T], is_present: Callable[[T], bool], exclude_older: bool) -> list[T]:
+    """Return those of a source's snapshots, oldest first, that a refresh must transfer.
+
+    Args:
+        exclude_older: Leave out the snapshots before the newest one that the target has too.
+    """
+    missing = []
+    for snapshot in offered:
+        if not is_present(snapshot):
+            missing.append(snapshot)
+        elif exclude_older:
+            missing.clear()
+    return missing

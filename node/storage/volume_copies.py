@@ -17,7 +17,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.errors import Invalid, NotImplementedHere, not_found
+from lxdnode.node.errors import Invalid, not_found
 from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
 from lxdnode.node.state import Node
@@ -73,6 +73,8 @@ class CopyTarget:
     Attributes:
         refresh: If set, an existing volume of that name is refreshed. The callable checks that it is not in use.
         volume_only: Refresh only the files, and do not synchronize the list of snapshots.
+        exclude_older: See `transfer.missing_snapshots`.
+        replaces: ID of an unused volume on another member, which is deleted by the transaction that completes the copy.
     """
 
     pool: str
@@ -80,6 +82,8 @@ class CopyTarget:
     author: str
     refresh: CheckIdle | None = None
     volume_only: bool = False
+    exclude_older: bool = False
+    replaces: str = ""
 
 
 @dataclass(frozen=True)
@@ -111,12 +115,8 @@ class VolumeCopies:
         view = self._node.store.view()
         name, _, snapshot = name.partition("/")
         holders = volumes_db.ids_by_member(view, view.get_by_name(POOLS, pool)[0], project, name)
-        if not holders:
-            raise not_found("Storage pool volume", name)
         if self._node.member not in holders:
-            raise NotImplementedHere(
-                f"Volume {name} is on another member: select that member with --target, or migrate the volume"
-            )
+            raise not_found("Storage pool volume", name)
         return CopySource(holders[self._node.member], snapshot, volume_only)
 
     def needs_transfer_quota(self, target: CopyTarget) -> bool:
@@ -144,7 +144,7 @@ class VolumeCopies:
                 with interruptible():
                     await stack.enter_async_context(self._snapshots.locked(id, Action.COPY))
             content = self._content(source, target, old)
-            target = self._configured(target, source)
+            target = self.configured(target, source)
             await (self.refresh(old, target, content) if old else self.create(target, content))
 
     async def move(self, id: str, pool: str, project: str, name: str, requestor: str) -> None:
@@ -161,11 +161,11 @@ class VolumeCopies:
             def hand_over(tx: Tx) -> None:
                 volumes_db.switch_to_copy(tx, tx.get_by_name(POOLS, origin.pool), id, pool, new)
 
-            target = self._configured(CopyTarget(pool, new, requestor), CopySource(id))
+            target = self.configured(CopyTarget(pool, new, requestor), CopySource(id))
             await self.create(target, self._content(CopySource(id), target), hand_over)
         await self._volumes.reconcile(id)
 
-    def _configured(self, target: CopyTarget, source: CopySource) -> CopyTarget:
+    def configured(self, target: CopyTarget, source: CopySource) -> CopyTarget:
         """Return a copy's target with the source volume's configuration merged into the requested keys.
 
         `lxc` requests all keys of the source, so those that the new pool does not support are dropped.
@@ -223,6 +223,9 @@ class VolumeCopies:
 
         def confirm(tx: Tx, id: str) -> None:
             snapshots_db.update(tx, id, gained, phase="created")
+            if target.replaces:
+                pool = volumes_db.locate(tx, target.replaces)[0]
+                volumes_db.mark_deleting(tx, tx.get_by_name(POOLS, pool), target.replaces)
             on_confirm(tx)
 
         await self._volumes.create_with(target.pool, target.volume, target.author, make, confirm)
@@ -250,7 +253,8 @@ class VolumeCopies:
             mark(snapshot): snapshot_id for snapshot_id, snapshot in snapshots_db.list_snapshots(view, id).items()
         }
         gained = self._for_target_pool(
-            target, (snapshot for snapshot in content.snapshots if mark(snapshot) not in existing)
+            target,
+            transfer.missing_snapshots(content.snapshots, lambda one: mark(one) in existing, target.exclude_older),
         )
         lost = (
             []

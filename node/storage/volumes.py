@@ -1,5 +1,6 @@
 """Create, update, rename and delete this member's custom volumes and image volumes, with crash recovery."""
 
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -150,7 +151,12 @@ class Volumes:
             on_confirm: Runs in the transaction that marks the volume as created, and also receives the volume ID.
         """
         driver = self._pools.driver(pool)
-        fresh = msgspec.structs.replace(volume, member=self._node.member, incarnation=self._incarnation())
+        fresh = msgspec.structs.replace(
+            volume,
+            member=self._node.member,
+            incarnation=self._incarnation(),
+            created_at=volume.created_at or time.time(),
+        )
         request = f"create volume {volume.name}"
 
         def reserve(tx: Tx) -> tuple[str, str]:

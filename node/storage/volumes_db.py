@@ -137,10 +137,17 @@ def root_volumes(view: View, pool: str) -> Iterator[Volume]:
             volume = Volume(name=container.name, member=container.member, kind="container", project=container.project)
             if container.type == VIRTUAL_MACHINE:
                 volume = msgspec.structs.replace(volume, content_type="block")
-            yield msgspec.structs.replace(volume, config=container.volume, description=container.volume_description)
+            yield msgspec.structs.replace(
+                volume,
+                config=container.volume,
+                description=container.volume_description,
+                created_at=container.created_at,
+            )
             for _, snapshot in view.all(SNAPSHOTS, id):
                 kept = {"config": snapshot.volume or {}, "description": snapshot.volume_description}
-                yield msgspec.structs.replace(volume, name=f"{container.name}/{snapshot.name}", **kept)
+                yield msgspec.structs.replace(
+                    volume, name=f"{container.name}/{snapshot.name}", created_at=snapshot.created_at, **kept
+                )
 
 
 def member_volumes(view: View, pool: str, member: int) -> Iterator[HostVolume]:

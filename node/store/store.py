@@ -211,10 +211,11 @@ class Store:
         self._run(func, tx := Tx(self.log.state))
         self._check_size(tx)
 
-    async def dry_run_pure(self, func: Callable[[Tx], object]) -> None:
-        """Like `dry_run`, for a function that may be slow and meets the conditions of `evaluate`."""
-        tx, _result = await self._open(func, pure=True)
+    async def dry_run_pure(self, func: Callable[[Tx], T]) -> T:
+        """Like `dry_run`, but return the result of a function that may be slow and meets `evaluate`'s conditions."""
+        tx, result = await self._open(func, pure=True)
         self._check_size(tx)
+        return result
 
     async def evaluate(self, func: Callable[[Tx], T]) -> T:
         """Return the result of a function of the latest snapshot. Its writes are discarded.

@@ -36,6 +36,7 @@ def main() -> None:
     _launch(members)
     if options.vm:
         _launch_vm(members)
+    _wait_for_addresses(members[0])
     _print_next_steps(members, options.dir)
     _print_login_link(members[0])
 
@@ -141,6 +142,19 @@ def _launch_vm(members: list[Daemon]) -> None:
         first.lxc("launch", "busybox-vm", "vm1", "--vm", *options)
         print("Waiting for vm1 to boot", flush=True)
         vms.wait_for_agent(first, "vm1")
+
+
+def _wait_for_addresses(member: Daemon) -> None:
+    """Wait for DHCP in the demo's running containers, so that the list shows their addresses."""
+
+    def have_addresses() -> bool:
+        rows = member.lxc("list", "^demo[0-9]+$", "--format=csv", "--columns=s4").stdout.decode().splitlines()
+        return "RUNNING," not in rows
+
+    try:
+        within(30, "the containers have addresses", have_addresses)
+    except AssertionError:
+        print('A container has no IPv4 address. A firewall may block DHCP: run "lxd-node doctor"', file=sys.stderr)
 
 
 def _print_next_steps(members: list[Daemon], directory: Path) -> None:

@@ -35,6 +35,7 @@ def privileged_configs(outside: Outside) -> Iterator[tuple[dict[str, Any], str]]
     yield {"config": {"raw.lxc": hook}}, "raw.lxc"
     yield {"config": {"security.privileged": "true"}}, "security.privileged"
     yield {"config": {"nvidia.runtime": "true", "environment.BASH_ENV": "evil"}}, "nvidia.runtime"
+    yield {"config": {"security.guestapi.images": "true"}}, "security.guestapi.images"
     yield {"config": {"security.devlxd.images": "true"}}, "security.devlxd.images"  # Cached images may be private.
     yield {"config": {"boot.autostart": "true", "boot.autostart.delay": "999999999"}}, "boot.autostart.delay"
     for name in ("rtprio", "rtprio ", "14"):  # LXC treats these names as the same limit.

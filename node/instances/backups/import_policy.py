@@ -34,6 +34,7 @@ the container, and could make a call that drops host privileges fail or falsely 
 _KERNEL_LIMITS = "limits.kernel."
 _PRIVILEGED_IF_TRUE = (
     *("limits.memory.hugepages", "nvidia.runtime", "security.devlxd.images", "security.privileged"),
+    "security.guestapi.images",
     "security.syscalls.intercept.sched_setscheduler",
 )
 """Keys that are privileged when true. The NVIDIA hook runs on the host file system with the container's environment.

@@ -6,7 +6,7 @@ An import never replaces an existing container, which LXD 3.3 did by mistake.
 import re
 import uuid
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import msgspec
@@ -31,6 +31,7 @@ from lxdnode.node.instances.backups import format as backup_format
 from lxdnode.node.instances.backups import import_policy, signing
 from lxdnode.node.instances.backups.format import BackupConfig, BackupInstance, Index
 from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.overrides import with_device_keys
 from lxdnode.node.instances.records import Devices, Snapshot, apply_profiles
 from lxdnode.node.instances.source import BackupSource, DiskSource
 from lxdnode.node.instances.validation import default_profile, find_profiles_for_create, profile_ids
@@ -159,12 +160,14 @@ class ImportOptions:
         name: Name of the new container, or "" to use the name in the backup.
         pool: Target storage pool, or "" to use the pool in the backup.
         trusted: Allow configuration that grants privileges on this host.
+        devices: Keys to override, by device name. Snapshots keep their devices.
     """
 
     name: str = ""
     pool: str = ""
     trusted: bool = False
     project: str = DEFAULT_PROJECT
+    devices: Devices = field(default_factory=dict)
 
 
 async def restore(
@@ -189,7 +192,9 @@ async def restore(
         is_vm = saved.type == VIRTUAL_MACHINE
         path = await tarball.decompress() if is_vm or snapshots or index.optimized or tarball.limit else tarball.path
         if not options.trusted:
-            await _check_privileges(view, options.project, tarball, [saved, *snapshots])
+            devices = with_device_keys(view, options.project, saved.profiles, saved.devices, options.devices)
+            overridden = msgspec.structs.replace(saved, devices=devices)
+            await _check_privileges(view, options.project, tarball, [overridden, *snapshots])
         pool = (
             view.get_by_name(POOLS, options.pool)[1].name
             if options.pool
@@ -198,8 +203,7 @@ async def restore(
         container = spec_from_backup(options.project, index.name, saved, pool if pool != index.pool else "")
         if options.name and options.name != index.name:
             container = with_new_name(container, options.name)
-        if options.pool:
-            container = replace(container, devices=override_root_pool(view, container, pool))
+        container = _with_overrides(view, container, options)
         volume = description.volume_of()
         container = replace(container, volume=volume.user_keys, volume_description=volume.description)
         entries = (_with_volume(snapshot_from_backup(view, options.project, one), description) for one in snapshots)
@@ -223,6 +227,12 @@ def _spec_for_disk(view: View, options: ImportOptions) -> instance_db.InstanceSp
         raise Invalid('A disk image has no instance name. Give one: "lxc import FILE NAME"')
     profiles = list(instance_db.DEFAULT_PROFILES)
     spec = instance_db.InstanceSpec(options.name, project=options.project, type=VIRTUAL_MACHINE, profiles=profiles)
+    return _with_overrides(view, spec, options)
+
+
+def _with_overrides(view: View, spec: instance_db.InstanceSpec, options: ImportOptions) -> instance_db.InstanceSpec:
+    devices = {name: dict(device) for name, device in spec.devices.items()}
+    spec = replace(spec, devices=with_device_keys(view, spec.project, spec.profiles or [], devices, options.devices))
     return replace(spec, devices=override_root_pool(view, spec, options.pool)) if options.pool else spec
 
 

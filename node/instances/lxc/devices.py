@@ -14,7 +14,7 @@ import structlog
 import trio
 
 from lxdnode.drivers import device_parts
-from lxdnode.drivers.config import is_false, is_true
+from lxdnode.drivers.config import is_true
 from lxdnode.drivers.device_parts import Mount, Nic
 from lxdnode.drivers.devices import cleanup
 from lxdnode.drivers.devices.device import Device, DeviceContext, Part
@@ -38,6 +38,7 @@ from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.idmap_shift import VolumeShifter
 from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
 from lxdnode.node.instances.records import Expanded
+from lxdnode.node.profiles.instance_keys import allows_guest_api
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 
@@ -72,7 +73,7 @@ class DeviceManager:
         attached: dict[str, AttachedDevice] = {}
         for context in self._device_requests(instance, bool(instance.idmap)):
             attached[context.name] = AttachedDevice(dict(context.entry), _start(context))
-        if not is_false(instance.config.get("security.devlxd")):
+        if allows_guest_api(instance.config):
             attached[DEVLXD] = self._devlxd_device(instance)
         return attached
 
@@ -289,7 +290,7 @@ class DeviceManager:
 
     async def _reconcile_devlxd(self, instance: Expanded, live: ContainerHandle) -> None:
         """Mount or unmount /dev/lxd according to `security.devlxd`."""
-        wanted = not is_false(instance.config.get("security.devlxd"))
+        wanted = allows_guest_api(instance.config)
         if DEVLXD in live.attached_devices and not (wanted and live.attached_devices[DEVLXD].entry):
             await self._remove(live, DEVLXD, live.attached_devices[DEVLXD].parts[0])
             del live.attached_devices[DEVLXD]
@@ -380,7 +381,7 @@ class DeviceManager:
                 return
             logger.warning("system call interception process died, restarting it", container=live.running.name)
             try:
-                await interception.start(devices)
+                await interception.start(devices, live.running.cgroup)
             except DriverError as error:
                 logger.warning("failed to restart interception", container=live.running.name, error=str(error))
             await trio.sleep(_PROXY_RESTART_DELAY)

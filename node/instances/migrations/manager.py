@@ -150,6 +150,7 @@ class Migrations:
         *,
         with_snapshots: bool,
         with_checkpoints: bool,
+        exclude_older: bool = False,
     ) -> None:
         """Refresh an existing container from an incoming migration.
 
@@ -166,7 +167,9 @@ class Migrations:
             # The source locks its container first, so two opposite refreshes fail instead of waiting for each other.
             with interruptible():
                 snapshots = await sink.receive_header()
-            await self._refreshes.refresh(id, sink, snapshots if with_snapshots else None, requestor)
+            await self._refreshes.refresh(
+                id, sink, snapshots if with_snapshots else None, requestor, exclude_older=exclude_older
+            )
         except (DriverError, NodeError) as error:
             await abort(sockets, str(error))
             raise

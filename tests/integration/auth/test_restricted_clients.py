@@ -45,7 +45,7 @@ UNTRUSTED = re.compile(
 WITHOUT_PROJECT = re.compile(
     r"GET /\.well-known/.*|"
     r"GET /(1\.0|healthz|readyz|internal/transaction|1\.0/(metadata|cluster|certificates).*(?<!/state)(?<!/failover)"
-    r"(?<!/addresses)(?<!/evacuation))"
+    r"(?<!/addresses)(?<!/evacuation)(?<!/usage-history))"
     r"|(PUT|PATCH) /1\.0/certificates/.*|\w+ /1\.0/operations/.*"
     r"|GET /(ui.*|1\.0/(identity|logins|projects))|POST /1\.0/logins|DELETE /1\.0/logins/.*"
     r"|GET /1\.0/auth/(explain|roles|identities(/<method>|/current)?)|\w+ /oidc/.*"
@@ -56,6 +56,7 @@ IN_PROJECT = re.compile(
     r"|GET /1\.0/networks(?!/<name>/(forwards|load-balancers)).*"
     r"|GET /1\.0/(storage-pools|storage-volumes|projects|operations|events|metrics).*"
     r"|GET /1\.0/network-allocations"
+    r"|GET /1\.0/instance-states|POST /1\.0/remote-images"
 )
 
 
@@ -471,6 +472,18 @@ def test_volume_is_copied_and_moved_between_members(cluster: Cluster, newcomer: 
         "delete default first",
     ):
         client.lxc(member, "storage", "volume", *command.split())
+
+
+def test_volume_changes_its_member_in_one_request(cluster: Cluster, newcomer: Client) -> None:
+    member = cluster[1]
+    client = newcomer.trust(cluster.members, ["ours"])
+    client.call(member, "POST", f"{VOLUMES}?project=ours&target=m2", {"name": "roaming"})
+    url = f"{VOLUMES}/roaming?project=ours&target=m3"
+    with pytest.raises(ApiError) as refused:
+        client.call(member, "POST", url, {"source": {"location": "m2"}, "project": "default"})
+    assert refused.value.code == 403
+    client.call(member, "POST", url, {"source": {"location": "m2"}})
+    client.call(member, "DELETE", url)
 
 
 def test_operation_of_the_cluster_opens_no_other_destination(cluster: Cluster, tenant: Client) -> None:

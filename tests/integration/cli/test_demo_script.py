@@ -43,7 +43,7 @@ def test_stop_leaves_another_demo_running(directory: Path) -> None:
     before = set(NAMESPACES.glob("lxdnode*"))
     try:
         output = demo(running, "--members", "2")
-        assert output.count("RUNNING") == 2
+        assert len(re.findall(r"RUNNING \| \d+\.[\d.]+ \(eth0\)", output)) == 2
         namespace = Path(re.findall(r"--net=(\S+)", output)[0])
         assert namespace not in before
         address, token = output.split()[-1].split("/ui/#login=")

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from tests.harness import devlxd_client
 from tests.harness.containers import RunningContainer
@@ -87,6 +88,17 @@ def test_container_reads_its_own_config(make: Make, privileged: str) -> None:
     assert box.ask("/1.0/config/user.none") == (404, b"not found\n")
     assert box.ask("/1.0/config/volatile.idmap.base") == (403, b"not authorized\n")
     assert box.ask("/1.0/containers") == (404, b"not found\n")
+
+
+@pytest.mark.extension("cloud_init_ssh_keys")
+def test_ssh_key_reaches_cloud_init_with_a_new_instance_id(make: Make) -> None:
+    box = make()
+    before = box.ask("/1.0/meta-data")
+    box.configure(**{"cloud-init.ssh-keys.laptop": "bob:ssh-ed25519 AAAAC3"})
+    assert box.ask("/1.0/meta-data") != before
+    assert "/1.0/config/cloud-init.vendor-data" in json.loads(box.ask("/1.0/config")[1])
+    users = yaml.safe_load(box.ask("/1.0/config/cloud-init.vendor-data")[1])["users"]
+    assert users == ["default", {"name": "bob", "ssh_authorized_keys": ["ssh-ed25519 AAAAC3"]}]
 
 
 @pytest.mark.extension("cloud_init")
@@ -211,6 +223,19 @@ def test_public_image_export_requires_devlxd_images(make: Make, cluster: Cluster
     status, body = box.ask(path)
     assert status == 200 and hashlib.sha256(body).hexdigest() == fingerprint
     assert box.ask(f"/1.0/images/{fingerprint[:12]}/export")[0] == 404
+
+
+def test_incus_names_of_the_keys_apply_and_false_wins(make: Make) -> None:
+    box = make()
+    path = f"/1.0/images/{'0' * 64}/export"
+    box.configure(security_guestapi_images="true")
+    assert box.ask(path)[0] == 404
+    box.configure(security_devlxd_images="false")
+    assert box.ask(path)[0] == 403
+    socket_path = Path(f"/proc/{box.pid}/root/dev/lxd/sock")
+    assert socket_path.exists()
+    box.configure(security_devlxd="true", security_guestapi="false")
+    assert not socket_path.exists()
 
 
 @pytest.mark.extension("instance_ready_state")

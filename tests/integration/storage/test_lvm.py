@@ -183,3 +183,13 @@ def test_stripes_and_metadata_size_in_a_shared_volume_group(server: Daemon, tmp_
                 server.post(f"{pools}/striped/volumes/custom", {"name": "data", "config": {"lvm.stripes": "2"}})
         wait_until_released(group)
         assert lv_report(group, "lv_name") == ["foreign"]
+
+
+def test_initial_keys_choose_the_file_system(pool: Daemon, fingerprint: str) -> None:
+    initial = {"initial.block.filesystem": "btrfs", "initial.block.mount_options": "noatime"}
+    launch(pool, fingerprint, size="512MiB", **initial)
+    assert run(pool, "grep", " / btrfs .*noatime", "/proc/mounts") == 0
+    pool.put(f"{C1}/state", {"action": "stop", "force": True})
+    pool.post(f"{C1}/rebuild", {"source": {"type": "image", "fingerprint": fingerprint}})
+    start(pool)
+    assert run(pool, "grep", " / btrfs .*noatime", "/proc/mounts") == 0

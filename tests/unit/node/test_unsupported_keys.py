@@ -23,12 +23,10 @@ FILTER = {"security.mac_filtering": "true"}
     [
         ("limits.hugepages.16GB", "1GB", True),
         ("limits.cpu.nodes", "0", True),
-        ("security.protection.start", "true", True),
         ("security.of.a.future.release", "false", False),
         ("security.of.a.future.release", "1", True),
         ("security.syscalls.deny_compat", "maybe", True),
-        ("security.guestapi", "false", True),
-        ("security.guestapi", "true", False),
+        ("security.guestapi", "maybe", True),
         ("security.syscalls.intercept.mount", "true", False),
         ("linux.sysctl.vm.swappiness", "1", False),
         ("cluster.future", "stop", False),
@@ -40,7 +38,7 @@ def test_unsupported_key_is_rejected_and_classified(key: str, value: str, is_res
     assert [one.is_restriction for one in unsupported_keys.find({key: value}, {})] == [is_restriction]
 
 
-@pytest.mark.parametrize("name", ["mount", "bpf", "sysinfo"])
+@pytest.mark.parametrize("name", ["mount", "bpf"])
 def test_unsupported_interception_is_named(name: str) -> None:
     with pytest.raises(InvalidKey, match=r"Interception of \w+ is not supported"):
         validate_config({f"security.syscalls.intercept.{name}": "true"})

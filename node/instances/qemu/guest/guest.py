@@ -11,7 +11,6 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.drivers.config import is_false
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.timeouts import scaled_timeout
@@ -23,6 +22,7 @@ from lxdnode.node.instances.driver.handle import DEVLXD_EVENT_TYPES, DevlxdHandl
 from lxdnode.node.instances.qemu.guest import credentials, share
 from lxdnode.node.instances.qemu.guest.agent import NOT_RUNNING, Agent, time_limit
 from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded
+from lxdnode.node.profiles.instance_keys import allows_guest_api
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 
@@ -214,7 +214,7 @@ class Guest:
         while True:  # The channel closes when the agent is too slow.
             with live.devlxd_events.listen(frozenset(DEVLXD_EVENT_TYPES)) as events:
                 async for event in events:
-                    if self.agent.is_present and not is_false(live.applied.get("security.devlxd")):
+                    if self.agent.is_present and allows_guest_api(live.applied):
                         with suppress(NodeError):
                             await self.agent.request("POST", "/1.0/events", event)
 
