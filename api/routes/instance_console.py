@@ -23,7 +23,9 @@ async def attach_console(request: ApiRequest) -> Response:
     """Attach to an instance's console or screen, with one websocket for the data and one for control messages."""
     container = await find_local_container(request)
     body = await request.json(ConsolePost)
-    session = console.new_session(request.services.containers.runner, container, body.type, body.width, body.height)
+    session = console.new_session(
+        request.services.containers.runner, container, body.type, body.width, body.height, force=body.force
+    )
     return operation(
         request.node.operations.create(
             project=request.project,

@@ -208,7 +208,8 @@ async def _stream(
 async def write_file(request: ApiRequest) -> Response:
     """Create or write a file, directory or symlink in a container.
 
-    The requested owner and mode apply only to a new file or directory. Under /1.0/containers they always apply.
+    The requested owner and mode apply only to a new file or directory, except for those of `uid,gid,mode` that the
+    header X-LXD-modify-perm lists. Under /1.0/containers they always apply.
     """
     container = await find_local_container(request)
     path, attributes = _path(request), _attributes(request)
@@ -250,9 +251,9 @@ def _guest_file(request: ApiRequest, instance: Expanded) -> GuestFile | None:
 
 async def _write_in_guest(request: ApiRequest, file: GuestFile, kind: str, mode: str) -> None:
     if kind == "file":
-        await file.write(_pieces(request.stream()), _attributes(request), mode)
+        await file.write(_pieces(request.stream()), _attributes(request), _modified(request), mode)
     elif kind == "directory":
-        await file.make_directory(_attributes(request))
+        await file.make_directory(_attributes(request), _modified(request))
     elif kind == "symlink":
         await file.make_symlink(await request.body())
     else:
@@ -261,10 +262,11 @@ async def _write_in_guest(request: ApiRequest, file: GuestFile, kind: str, mode:
 
 def _effective(request: ApiRequest, root: Root, requested: Attributes, default_mode: int | None = None) -> Attributes:
     """Return the attributes to set on the file or directory that a request writes."""
+    modified = _modified(request)
     if request.is_legacy:
         return requested
     if root.exists(_path(request)):
-        return Attributes()
+        return modified
     return replace(requested, mode=default_mode) if requested.mode is None else requested
 
 
@@ -414,3 +416,12 @@ def _attributes(request: ApiRequest) -> Attributes:
             return None
 
     return Attributes(parse("x-lxd-uid"), parse("x-lxd-gid"), parse("x-lxd-mode"))
+
+
+def _modified(request: ApiRequest) -> Attributes:
+    """Return the requested attributes that also apply to an existing file (`instances_files_modify_permissions`)."""
+    names = request.headers.get("x-lxd-modify-perm", "").replace(",", " ").split()
+    if not set(names) <= {"uid", "gid", "mode"}:
+        raise Invalid("Invalid X-LXD-modify-perm header: expected a comma-separated list of uid, gid and mode")
+    requested = _attributes(request)
+    return Attributes(**{name: getattr(requested, name) for name in names})

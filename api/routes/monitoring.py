@@ -9,10 +9,11 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import raw
 from lxdnode.api.route import ApiBlueprint
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.auth.trust import metrics_projects
 from lxdnode.node.cluster.health import unready_reason
-from lxdnode.node.metrics.exposition import CONTENT_TYPE
+from lxdnode.node.metrics.exposition import CONTENT_TYPE, with_incus_names
 
 blueprint = ApiBlueprint("monitoring", __name__)
 
@@ -47,7 +48,10 @@ async def show_metrics(request: ApiRequest) -> Response:
         projects = frozenset({request.project})
     if (target := request.other_target(request.node.store.view())) is not None:
         return forward(request, target)
-    return raw(await request.services.metrics.scrape(projects), content_type=CONTENT_TYPE)
+    body = await request.services.metrics.scrape(projects)
+    if request.headers.get("user-agent", "").startswith("Incus "):  # For `incus top`.
+        body = await compute(with_incus_names, body)
+    return raw(body, content_type=CONTENT_TYPE)
 
 
 @blueprint.api_route("GET", "/healthz", permission=Permission.CLIENT, allow_untrusted=True, needs_slot=False)

@@ -12,6 +12,9 @@ class Template(msgspec.Struct):
     create_only: bool = False
     template: str = ""
     properties: dict[str, str] | None = None
+    uid: metadata.OwnerId = ""
+    gid: metadata.OwnerId = ""
+    mode: metadata.Mode = ""
 
 
 class MetadataPut(msgspec.Struct):
@@ -35,4 +38,12 @@ class MetadataPut(msgspec.Struct):
 
 
 def _to_template(template: Template) -> metadata.Template:
-    return metadata.Template(template.when or [], template.create_only, template.template, template.properties or {})
+    return metadata.Template(
+        template.when or [],
+        template.create_only,
+        template.template,
+        template.properties or {},
+        uid=template.uid or msgspec.UNSET,
+        gid=template.gid or msgspec.UNSET,
+        mode=template.mode or msgspec.UNSET,
+    )

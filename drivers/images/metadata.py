@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import structlog
@@ -45,17 +45,27 @@ with hundreds of snapshots needs a tenth of this limit.
 """
 
 
+OwnerId = Annotated[str, msgspec.Meta(pattern=r"^[0-9]{0,10}$")]
+Mode = Annotated[str, msgspec.Meta(pattern=r"^0?[0-7]{0,3}$")]
+
+
 class NotInArchive(DriverError):
     """A tarball has no `metadata.yaml`."""
 
 
 class Template(msgspec.Struct, frozen=True):
-    """A template entry in `metadata.yaml`: its triggers (`when`) and its source file in `templates/`."""
+    """A template entry in `metadata.yaml`: its triggers (`when`) and its source file in `templates/`.
+
+    `uid`, `gid` and the octal `mode` are those of the rendered file.
+    """
 
     when: list[str] = []
     create_only: bool = False
     template: str = ""
     properties: dict[str, str] = {}
+    uid: OwnerId | msgspec.UnsetType = msgspec.UNSET
+    gid: OwnerId | msgspec.UnsetType = msgspec.UNSET
+    mode: Mode | msgspec.UnsetType = msgspec.UNSET
 
 
 class Metadata(msgspec.Struct, frozen=True):
@@ -379,7 +389,7 @@ def _render(
             logger.warning("template skipped: the file is immutable or append-only", volume=str(volume), path=path)
             return
         text = render(_source(volume, template.template), _variables(path, template, trigger, context), deadline)
-        _write(root, path, text, exists, deadline)
+        _write(root, path, template, text, exists, deadline)
 
 
 @contextmanager
@@ -429,12 +439,18 @@ def _exists(root: Root, path: str) -> bool:
     return True
 
 
-def _write(root: Root, path: str, text: str, exists: bool, deadline: float) -> None:
-    """Write a rendered file. An existing file keeps its owner and mode; new files and parents belong to root."""
+def _write(root: Root, path: str, template: Template, text: str, exists: bool, deadline: float) -> None:
+    """Write a rendered file. By default an existing file keeps its owner and mode, and a new one belongs to root."""
     if not exists:
         for parent in reversed(PurePosixPath(path).parents):
             check_time(deadline)  # With long symlinks each lookup takes milliseconds, and there may be thousands.
             if str(parent) not in ("/", ".") and not _exists(root, str(parent)):
                 root.make_directory(str(parent), Attributes(mode=_PARENT_MODE))
-    with open(root.create(path, Attributes(mode=None if exists else _MODE)), "wb") as file:
+    default_mode = None if exists else _MODE
+    attributes = Attributes(
+        uid=int(template.uid) if template.uid else None,
+        gid=int(template.gid) if template.gid else None,
+        mode=int(template.mode, 8) if template.mode else default_mode,
+    )
+    with open(root.create(path, attributes), "wb") as file:
         file.write(to_bytes(text))

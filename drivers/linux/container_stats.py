@@ -10,9 +10,10 @@ from typing import NamedTuple
 
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout
 from lxdnode.drivers.linux.files import file_system_type
+from lxdnode.drivers.linux.limits import parse_cpus
 from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.linux.procfs import root_of
-from lxdnode.drivers.linux.usage import count_processes, read_number
+from lxdnode.drivers.linux.usage import count_processes, read_number, total_memory
 
 MAX_INTERFACES = 32
 """Maximum interfaces reported per container. Container root can create any number, and each adds time series."""
@@ -101,6 +102,8 @@ class Stats:
     interfaces: Mapping[str, InterfaceCounters]
     file_systems: Mapping[str, FileSystem]
     processes: int
+    effective_cpus: int | None = None
+    oom_kills: int | None = None
 
 
 def read(init: Process, groups: ContainerCgroups, layout: Layout, mount_points: Iterable[str]) -> Stats:
@@ -116,6 +119,8 @@ def read(init: Process, groups: ContainerCgroups, layout: Layout, mount_points: 
         interfaces=_interfaces(init),
         file_systems=dict(_file_systems(init, mount_points)),
         processes=count_processes(groups, layout),
+        effective_cpus=_effective_cpus(groups, is_v1=layout.version("cpuset") == 1),
+        oom_kills=_oom_kills(groups, is_v1=layout.version("memory") == 1),
     )
 
 
@@ -149,17 +154,25 @@ def _cpus_v2(groups: ContainerCgroups) -> dict[int, CpuTime]:
     return {0: CpuTime(int(stat["user_usec"]) / 1e6, int(stat["system_usec"]) / 1e6)} if stat else {}
 
 
+def _effective_cpus(groups: ContainerCgroups, *, is_v1: bool) -> int | None:
+    cpus = groups.read("cpuset", "cpuset.effective_cpus" if is_v1 else "cpuset.cpus.effective")
+    return len(parse_cpus(cpus)) if cpus else os.cpu_count()
+
+
+def _oom_kills(groups: ContainerCgroups, *, is_v1: bool) -> int | None:
+    kills = _key_values(groups, "memory", "memory.oom_control" if is_v1 else "memory.events").get("oom_kill")
+    return int(kills) if kills else None
+
+
 def _memory(groups: ContainerCgroups, *, is_v1: bool) -> dict[str, int]:
     stat = _key_values(groups, "memory", "memory.stat")
     if not stat:
         return {}
     keys = {name: v1 if is_v1 else v2 for name, (v1, v2) in _MEMORY_STAT.items()}
     memory = {name: int(stat.get(key, 0)) for name, key in keys.items()}
-    limit = read_number(groups, "memory", "memory.limit_in_bytes" if is_v1 else "memory.max")
     used = read_number(groups, "memory", "memory.usage_in_bytes" if is_v1 else "memory.current") or 0
     swap = stat.get("total_swap") if is_v1 else groups.read("memory", "memory.swap.current")
-    host = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    total = min(limit or host, host)
+    total = total_memory(groups, is_v1=is_v1)
     free = max(total - used, 0)
     return memory | {
         "Active": memory["Active_anon"] + memory["Active_file"],

@@ -12,14 +12,13 @@ _ALIASES = {
     "deny_default": "blacklist_default",
 }
 """Maps each key to its name before LXD 4.4."""
-_INTERCEPTIONS = ("mknod", "sched_setscheduler", "setxattr")
+_INTERCEPTIONS = ("mknod", "sched_setscheduler", "setxattr", "sysinfo")
 
 
 def interceptions(config: Mapping[str, str]) -> list[str]:
-    """Return the names of the enabled `security.syscalls.intercept.*` keys. A privileged container needs none."""
-    if is_true(config.get("security.privileged")):
-        return []
-    return [name for name in _INTERCEPTIONS if is_true(config.get(f"{_PREFIX}intercept.{name}"))]
+    """Return the names of the enabled `security.syscalls.intercept.*` keys that a container needs."""
+    needed = ("sysinfo",) if is_true(config.get("security.privileged")) else _INTERCEPTIONS
+    return [name for name in needed if is_true(config.get(f"{_PREFIX}intercept.{name}"))]
 
 
 def key_in_use(config: Mapping[str, str], name: str) -> str:

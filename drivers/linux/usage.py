@@ -3,6 +3,7 @@
 Reading the files directly takes 0.1 ms, compared with 3 ms through liblxc.
 """
 
+import os
 from dataclasses import dataclass, field
 
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout
@@ -23,6 +24,7 @@ class Usage:
     cpu: int = -1
     memory: int = 0
     memory_peak: int = 0
+    memory_total: int = 0
     swap: int = 0
     swap_peak: int = 0
     processes: int = 0
@@ -36,6 +38,7 @@ def read(init: Process, groups: ContainerCgroups, layout: Layout) -> Usage:
         cpu=_cpu(groups, layout),
         memory=memory[0],
         memory_peak=memory[1],
+        memory_total=total_memory(groups, is_v1=layout.version("memory") == 1),
         swap=memory[2],
         swap_peak=memory[3],
         processes=count_processes(groups, layout),
@@ -56,6 +59,12 @@ def read_number(groups: ContainerCgroups, controller: str, file: str) -> int | N
     """Return the number in a cgroup file, or None if the file is unavailable or says `max`."""
     text = groups.read(controller, file)
     return int(text) if text and text.isdigit() else None
+
+
+def total_memory(groups: ContainerCgroups, *, is_v1: bool) -> int:
+    """Return a container's memory limit in bytes, or the host's memory if that is less."""
+    host = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return min(read_number(groups, "memory", "memory.limit_in_bytes" if is_v1 else "memory.max") or host, host)
 
 
 def _cpu(groups: ContainerCgroups, layout: Layout) -> int:

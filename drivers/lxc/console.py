@@ -2,6 +2,7 @@
 
 import os
 import re
+import select
 import stat
 from collections.abc import AsyncIterator, Hashable
 from contextlib import asynccontextmanager, closing, suppress
@@ -14,8 +15,11 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import blocking_io, terminal
 from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.linux.procfs import root_of
+from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.lxc.containers import RunningContainer
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
+
+_RELEASE_TIMEOUT = 5.0
 
 
 @dataclass(frozen=True)
@@ -50,6 +54,15 @@ async def attach(
                     yield Console(screen, keyboard)
             finally:
                 await blocking_io.close(container, master)  # The last close waits for the container's processes.
+            channel.close()
+            await trio.to_thread.run_sync(_wait_released, screen.fileno())
+
+
+def _wait_released(proxy: int) -> None:
+    """Wait until the liblxc monitor has closed a session's PTY. Until then it would refuse the next client."""
+    poll = select.poll()
+    poll.register(proxy, 0)
+    poll.poll(scaled_timeout(_RELEASE_TIMEOUT) * 1000)
 
 
 def _take_master(monitor: Process, proxy: int) -> int:

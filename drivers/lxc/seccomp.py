@@ -39,6 +39,7 @@ _NOTIFY_RULES = {
     "mknod": {"mknod": "[1,8192,SCMP_CMP_MASKED_EQ,61440]", "mknodat": "[2,8192,SCMP_CMP_MASKED_EQ,61440]"},
     "setxattr": {"setxattr": "[3,1,SCMP_CMP_EQ]", "lsetxattr": "[3,1,SCMP_CMP_EQ]"},
     "sched_setscheduler": {"sched_setscheduler": ""},
+    "sysinfo": {"sysinfo": ""},
 }
 """The calls of each interception key, with their conditions: only character devices, and only one-byte attributes."""
 

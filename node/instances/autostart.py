@@ -17,6 +17,7 @@ from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.offsite.records import is_paused
+from lxdnode.node.profiles.instance_keys import START_PROTECTION
 from lxdnode.node.state import Node
 
 logger = structlog.get_logger(__name__)
@@ -173,6 +174,6 @@ def int_config(instance: Expanded, key: str, default: int = 0) -> int:
 def should_autostart(instance: Expanded) -> bool:
     """Return whether a container starts with the daemon."""
     wanted = instance.config.get("boot.autostart", "")
-    if instance.container.phase != "created" or is_false(wanted):
+    if instance.container.phase != "created" or is_false(wanted) or is_true(instance.config.get(START_PROTECTION)):
         return False
     return is_true(wanted) or instance.status.volatile.get("volatile.last_state.power") == "RUNNING"

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from lxdnode.node.instances.records import STATUS, Expanded, Instance, Status, apply_profiles, expand
+from lxdnode.node.profiles import ssh_keys
 from lxdnode.node.profiles.db import containers_using
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.store.tables import Tx, View
@@ -43,8 +44,12 @@ def meta_data(instance: Expanded) -> str:
 
 
 def seed(instance: Expanded) -> dict[str, str]:
-    """Return the files of cloud-init's NoCloud data source, by name. `cloud-init.*` keys override `user.*` keys."""
-    configured = {key.partition(".")[2]: text for key in reversed(_KEYS) if (text := instance.config.get(key))}
+    """Return the files of cloud-init's NoCloud data source, by name. `cloud-init.*` keys override `user.*` keys.
+
+    Call from a worker thread.
+    """
+    config = ssh_keys.merge(instance.config)
+    configured = {key.partition(".")[2]: text for key in reversed(_KEYS) if (text := config.get(key))}
     return {"meta-data": meta_data(instance), "user-data": "#cloud-config\n{}\n"} | configured
 
 
@@ -54,6 +59,8 @@ def differs(container: Expanded, config: Mapping[str, str], devices: Devices) ->
     Both arguments must be expanded, that is, include the values from profiles.
     """
     if any(container.config.get(key) != config.get(key) for key in _KEYS):
+        return True
+    if ssh_keys.configured(container.config) != ssh_keys.configured(config):
         return True
     return _interface_names(container, container.devices) != _interface_names(container, devices)
 
@@ -101,7 +108,8 @@ def affected_by_profile(view: View, profile_id: str, previous: Profile) -> list[
 def _relevant_settings(record: Instance | Profile) -> tuple[object, ...]:
     """Return the settings of a container or profile on which `differs` depends."""
     devices = ((name, device.get("type"), device.get("name")) for name, device in record.devices.items())
-    return (*map(record.config.get, _KEYS), *devices)
+    keys = (item for item in record.config.items() if item[0].startswith(ssh_keys.PREFIX))
+    return (*map(record.config.get, _KEYS), *keys, *devices)
 
 
 def renew(tx: Tx, ids: Iterable[str]) -> None:

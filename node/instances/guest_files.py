@@ -61,27 +61,30 @@ class GuestFile:
                 size -= len(data)
                 yield data
 
-    async def write(self, pieces: AsyncIterator[bytes], attributes: Attributes, mode: str) -> None:
-        """Write a file in the mode "overwrite" or "append". Only a new file gets the attributes."""
+    async def write(
+        self, pieces: AsyncIterator[bytes], attributes: Attributes, modified: Attributes, mode: str
+    ) -> None:
+        """Write a file in the mode "overwrite" or "append". A new file gets `attributes`, any other `modified`."""
         async with self._session() as client:
             if old := await self._find(client, follow=True):
                 _require_regular(old)
             handle = await client.open(self._path, mode)
-            if old is None:
-                await client.set_attributes(self._path, attributes)
+            await client.set_attributes(self._path, modified if old else attributes)
             offset = old.size if old and mode == "append" else 0
             async for piece in pieces:
                 await client.write(handle, offset, piece)
                 offset += len(piece)
             await client.close(handle)
 
-    async def make_directory(self, attributes: Attributes) -> None:
-        """Create a directory unless it exists."""
+    async def make_directory(self, attributes: Attributes, modified: Attributes) -> None:
+        """Create a directory with `attributes`, or set `modified` on an existing one."""
         async with self._session() as client:
             old = await self._find(client, follow=True)
             if old is None or old.type != "directory":
                 await client.make_directory(self._path)
                 await client.set_attributes(self._path, attributes)
+            else:
+                await client.set_attributes(self._path, modified)
 
     async def make_symlink(self, target: bytes) -> None:
         """Create a symlink unless it exists with this target."""

@@ -14,11 +14,13 @@ import trio
 
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.linux import usage
 from lxdnode.drivers.linux.blocking_io import run_blocking, run_until_blocked
 from lxdnode.drivers.linux.netlink import Interface, interface_names
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.instances import vm_disks
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.records import (
     STATUS_CODES,
@@ -29,10 +31,12 @@ from lxdnode.node.instances.records import (
     expand,
     local_containers,
 )
+from lxdnode.node.instances.root_volume import root_quota
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volatile import EXIT_STATUS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
+from lxdnode.node.timeutil import ZERO_TIME, to_datetime
 from lxdnode.node.trio_util import take_turn
 
 logger = structlog.get_logger(__name__)
@@ -47,7 +51,7 @@ _READ_TIMEOUT = 3.0
 """Seconds, on an idle host, after which a listing or scrape omits a container. Container root can block the read."""
 States = dict[str, msgspec.Raw]
 """API state objects as JSON, by container ID. As dictionaries, thousands of them cause long garbage collections."""
-_NO_MEMORY = {"usage": 0, "usage_peak": 0, "swap_usage": 0, "swap_usage_peak": 0}
+_NO_MEMORY = {"usage": 0, "usage_peak": 0, "total": 0, "swap_usage": 0, "swap_usage_peak": 0}
 
 
 class _Listing(msgspec.Struct):
@@ -70,7 +74,11 @@ async def read(
     """
     live = runner.live(instance.id)
     status = displayed_state(instance, runner.state(instance.id))
-    state: dict[str, Any] = {"status": status, "status_code": STATUS_CODES[status]}
+    state: dict[str, Any] = {
+        "status": status,
+        "status_code": STATUS_CODES[status],
+        "started_at": to_datetime(ZERO_TIME),
+    }
     if re.fullmatch("[0-9]{1,3}", exit_status := instance.status.volatile.get(EXIT_STATUS, "")):
         state["exit_status"] = int(exit_status)
     if live is None or status == STOPPED:
@@ -90,19 +98,24 @@ async def read(
         "memory": {
             "usage": used.memory,
             "usage_peak": used.memory_peak,
+            "total": used.memory_total,
             "swap_usage": used.swap,
             "swap_usage_peak": used.swap_peak,
         },
         "network": {interface.name: _interface(interface, host_interfaces) for interface in used.interfaces},
         "pid": live.running.pid,
         "processes": used.processes,
+        "started_at": to_datetime(instance.status.last_used_at or ZERO_TIME),
     }
 
 
 async def _disk(runner: Runner, instance: Expanded) -> dict[str, Any]:
     """Return the `disk` section of a container's state: root disk usage, if the storage driver can report it."""
     used = await runner.disk_usage(instance)
-    return {} if used is None else {root_disk(instance.devices)[0]: {"usage": used}}
+    if used is None:
+        return {}
+    total = vm_disks.disk_size(instance) if instance.type == VIRTUAL_MACHINE else root_quota(instance)
+    return {root_disk(instance.devices)[0]: {"usage": used, "total": total}}
 
 
 def _interface(interface: Interface, host_interfaces: dict[int, str]) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.images import metadata
 from lxdnode.node.instances.records import Expanded
+from lxdnode.node.profiles import ssh_keys
 
 
 def triggers(instance: Expanded) -> list[str]:
@@ -12,7 +13,7 @@ def triggers(instance: Expanded) -> list[str]:
 
 
 def context(instance: Expanded) -> metadata.Context:
-    """Return the data that templates can use."""
+    """Return the data that templates can use. Call from a worker thread."""
     properties = {
         "name": instance.name,
         "type": instance.type,
@@ -20,4 +21,4 @@ def context(instance: Expanded) -> metadata.Context:
         "privileged": str(is_true(instance.config.get("security.privileged"))).lower(),
         "ephemeral": str(instance.container.ephemeral).lower(),
     }
-    return metadata.Context(properties, instance.config, instance.devices)
+    return metadata.Context(properties, ssh_keys.merge(instance.config), instance.devices)

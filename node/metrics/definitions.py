@@ -20,6 +20,7 @@ _FILESYSTEM = ("project", "name", "device", "fstype", "mountpoint")  # LXD 5.0 h
 _BACKED_UP = ("project", "kind", "pool", "name", "location", "target")
 
 INSTANCE_METRICS = (
+    Metric("lxd_cpu_effective_total", "gauge", _INSTANCE, "CPUs on which the instance can run."),
     Metric(
         "lxd_cpu_seconds_total",
         "counter",
@@ -45,6 +46,12 @@ INSTANCE_METRICS = (
     Metric("lxd_memory_MemAvailable_bytes", "gauge", _INSTANCE, "Free memory plus the page cache."),
     Metric("lxd_memory_MemFree_bytes", "gauge", _INSTANCE, "Total memory minus the memory in use."),
     Metric("lxd_memory_MemTotal_bytes", "gauge", _INSTANCE, "The memory limit, or the host's memory if that is less."),
+    Metric(
+        "lxd_memory_OOM_kills_total",
+        "counter",
+        _INSTANCE,
+        "Processes killed for lack of memory. cgroup v1 omits nested cgroups. A VM's count is from its agent.",
+    ),
     Metric("lxd_memory_RSS_bytes", "gauge", _INSTANCE, "Anonymous memory."),
     Metric("lxd_memory_Shmem_bytes", "gauge", _INSTANCE, "Shared memory, including tmpfs."),
     Metric("lxd_memory_Swap_bytes", "gauge", _INSTANCE, "Swap space in use, if the kernel accounts for it."),

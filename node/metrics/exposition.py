@@ -1,5 +1,6 @@
 """Encode samples in Prometheus's text format, with prometheus_client."""
 
+import re
 from collections.abc import Iterable, Set
 from itertools import accumulate
 
@@ -56,3 +57,10 @@ class Samples:
     def encode(self) -> bytes:
         """Return the response body. As in LXD, it ends with `# EOF`. With many containers, call this in a thread."""
         return prometheus_client.generate_latest(self) + b"# EOF\n"
+
+
+def with_incus_names(body: bytes) -> bytes:
+    """Rename LXD's metrics in an encoded scrape to those of Incus. With many containers, call this in a thread."""
+    name = re.compile(rb"(# HELP |# TYPE )?lxd_(?!node_)")
+    lines = body.splitlines(keepends=True)
+    return b"".join(line.replace(b"lxd_", b"incus_", 1) if name.match(line) else line for line in lines)

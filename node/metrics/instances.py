@@ -64,6 +64,10 @@ def add_samples(samples: Samples, readings: list[Reading]) -> None:
     for reading in readings:
         stats, instance = reading.stats, (*split_qualified(reading.name), reading.type)
         samples.add("lxd_procs_total", stats.processes, *instance)
+        if stats.effective_cpus is not None:
+            samples.add("lxd_cpu_effective_total", stats.effective_cpus, *instance)
+        if stats.oom_kills is not None:
+            samples.add("lxd_memory_OOM_kills_total", stats.oom_kills, *instance)
         for cpu, time in stats.cpus.items():
             samples.add("lxd_cpu_seconds_total", time.user, *instance, str(cpu), "user")
             samples.add("lxd_cpu_seconds_total", time.system, *instance, str(cpu), "system")

@@ -156,7 +156,7 @@ PROJECT_KEYS = Table(
         ),
         _restriction(
             "containers.interception",
-            "`security.syscalls.intercept.mknod` and `setxattr`",
+            "`security.syscalls.intercept.mknod`, `setxattr` and `sysinfo`",
             *("block", "allow", "full"),
             extension="projects_restricted_intercept",
         ),

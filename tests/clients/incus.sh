@@ -24,7 +24,7 @@ incus info web1 > /dev/null
 incus info > /dev/null
 incus cluster list > /dev/null
 # top needs a terminal, and runs until it is killed.
-sleep 8 | script -qc "timeout --foreground 6 $program top" top.log > /dev/null
+sleep 21 | script -qc "timeout --foreground 20 $program top" top.log > /dev/null
 grep -Eq 'web1 .*[0-9][KM]iB' top.log
 expect hello "$(incus exec web1 --env WORD=hello -- sh -c 'echo $WORD')"
 

@@ -13,6 +13,7 @@ from lxdnode.drivers.lxc.forkserver.reset_process import close_all_but
 
 AT_FDCWD = -100
 _PATH_MAX = 4096
+_AUDIT_ARCH_64BIT = 0x80000000
 _NS_GET_PARENT = 0xB702
 _PR_SET_DUMPABLE, _PR_SET_SECUREBITS, _NO_SETUID_FIXUP = 4, 28, 1 << 2
 _OWN_DESCRIPTOR = re.compile(rb"/proc/(?:self|thread-self)/fd/([0-9]+)(/.*|)", re.DOTALL)
@@ -27,9 +28,15 @@ class Caller:
     Args:
         proc: The thread's /proc directory, which cannot come to refer to another thread.
         memory: The thread's /proc/PID/mem.
+        architecture: The AUDIT_ARCH value of the call's ABI.
+        cgroup: The name of the container's cgroups.
+        monitor: The PID of the container's liblxc monitor.
     """
 
-    def __init__(self, proc: int, memory: int) -> None:
+    def __init__(self, proc: int, memory: int, architecture: int, cgroup: str, monitor: int) -> None:
+        self.is_64_bit = bool(architecture & _AUDIT_ARCH_64BIT)
+        self.cgroup = cgroup
+        self.monitor = monitor
         self._proc = proc
         self._memory = memory
         with open(self._open("status", os.O_RDONLY), "rb") as file:
@@ -62,6 +69,22 @@ class Caller:
         if not terminator:
             raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
         return text
+
+    def may_write(self, address: int, size: int) -> bool:
+        """Return whether a range of the thread's memory is mapped writable."""
+        end = address + size
+        with open(self._open("maps", os.O_RDONLY), "rb") as file:
+            for line in file:
+                span, permissions, _ = line.split(b" ", 2)
+                low, high = (int(bound, 16) for bound in span.split(b"-"))
+                if low <= address < high and b"w" in permissions:
+                    address = high
+        return address >= end
+
+    def write(self, address: int, data: bytes) -> None:
+        """Copy data to the thread's memory. Like a debugger, this ignores write protection: check `may_write`."""
+        if os.pwrite(self._memory, data, address) < len(data):
+            raise OSError(errno.EFAULT, os.strerror(errno.EFAULT))
 
     def open_writable_directory(self, path: bytes, flags: int, relative_to: int = AT_FDCWD) -> int:
         """Open a directory that the thread may write to, exactly as the thread would.

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from lxdnode.drivers.lxc.interception import sysinfo
 from lxdnode.drivers.lxc.interception.caller import AT_FDCWD, Caller
 
 Action = Callable[[], None]
@@ -85,6 +86,12 @@ def _sched_setscheduler(caller: Caller, arguments: Sequence[int]) -> Action | No
     return partial(caller.run_in_pid_namespace, partial(os.sched_setscheduler, target, policy, priority), _SYS_NICE)
 
 
+def _sysinfo(caller: Caller, arguments: Sequence[int]) -> Action | None:
+    address = arguments[0] if caller.is_64_bit else arguments[0] & 0xFFFFFFFF
+    result = sysinfo.build(caller.cgroup, caller.monitor, is_64_bit=caller.is_64_bit)
+    return partial(caller.write, address, result) if caller.may_write(address, len(result)) else None
+
+
 def _int(register: int) -> int:
     """Return the C `int` in a system call argument. The kernel ignores the upper half of the register."""
     return ctypes.c_int32(register).value
@@ -96,5 +103,6 @@ HANDLERS: dict[str, Callable[[Caller, Sequence[int]], Action | None]] = {
     "setxattr": _setxattr,
     "lsetxattr": partial(_setxattr, open_flags=os.O_NOFOLLOW),
     "sched_setscheduler": _sched_setscheduler,
+    "sysinfo": _sysinfo,
 }
 """The handler of each system call. It returns None to leave the call to the kernel."""

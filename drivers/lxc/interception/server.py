@@ -3,8 +3,8 @@
 liblxc's monitor receives the seccomp notifications of the container and of its exec sessions. It forwards them one at a
 time to `lxc.seccomp.notify.proxy`, and reconnects if this process is replaced.
 
-Run it as a module, with the paths of the socket and of the PID file as arguments. It detaches once it listens, and
-exits with the monitor. Imports are minimal, because each call is handled in a fork.
+Run it as a module, with the paths of the socket and of the PID file and the container's cgroup name as arguments. It
+detaches once it listens, and exits with the monitor. Imports are minimal, because each call is handled in a fork.
 """
 
 import ctypes
@@ -24,7 +24,7 @@ from lxdnode.drivers.lxc.interception.caller import Caller
 from lxdnode.drivers.lxc.interception.handlers import HANDLERS
 
 _HEADER = struct.Struct("=QiiHHHxxQ")
-"""liblxc's `seccomp_notify_proxy_msg`. The fourth field is the size of the notification that follows."""
+"""liblxc's `seccomp_notify_proxy_msg`. The second field is the monitor's PID, the fourth the notification's size."""
 _NOTIFICATION = struct.Struct("=QIIiIQ6Q")
 """`seccomp_notif`: ID, thread, flags, system call number, architecture, instruction pointer and arguments."""
 _RESPONSE = struct.Struct("=QqiI")
@@ -32,6 +32,8 @@ _RESPONSE = struct.Struct("=QqiI")
 _FLAG_CONTINUE = 1
 _CONTINUE = 255
 """The result, in place of an errno, that leaves a call to the kernel."""
+_ANSWERED = 254
+"""The result of a successful call that only writes to the caller's memory, and is handled again if it is repeated."""
 _TIMEOUT_MS = 20_000
 """Time for one call. After 30 seconds, the monitor would take the response for that of its next request."""
 _MAX_STUCK_WORKERS = 4
@@ -61,7 +63,7 @@ def main() -> None:
         null = os.open(os.devnull, os.O_RDWR)
         for stream in (0, 1, 2):
             os.dup2(null, stream)
-        _Server(listener.accept()[0]).serve()
+        _Server(listener.accept()[0], sys.argv[3]).serve()
     finally:
         address.unlink(missing_ok=True)
 
@@ -69,7 +71,9 @@ def main() -> None:
 class _Server:
     """Answers the requests on a connection from liblxc's monitor."""
 
-    def __init__(self, connection: socket.socket) -> None:
+    def __init__(self, connection: socket.socket, cgroup: str) -> None:
+        self._cgroup = cgroup
+        self._monitor = 0
         self._connection = connection
         self._workers: set[int] = set()
         self._interrupted: tuple[list[int], int] | None = None
@@ -80,6 +84,7 @@ class _Server:
             message, descriptors, _, _ = socket.recv_fds(self._connection, 4096, 3)
             if not message:
                 return
+            self._monitor = _HEADER.unpack_from(message)[1]
             id, *call = _NOTIFICATION.unpack_from(message, _HEADER.size)
             result = self._result(id, call, *descriptors)
             for descriptor in descriptors:
@@ -96,7 +101,7 @@ class _Server:
         else:
             result = self._run_worker(id, call, proc, memory, notifier)
         self._interrupted = (call, result) if result == 0 and not _is_waiting(notifier, id) else None
-        return result
+        return 0 if result == _ANSWERED else result
 
     def _run_worker(self, id: int, call: list[int], proc: int, memory: int, notifier: int) -> int:
         """Handle a call in a child process, because the container can make any access to its memory or files block."""
@@ -113,7 +118,7 @@ class _Server:
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
                 os.setpgid(0, 0)
                 close_all_but(proc, memory, notifier)
-                result = _handle(id, call, Caller(proc, memory), notifier)
+                result = _handle(id, call, Caller(proc, memory, call[3], self._cgroup, self._monitor), notifier)
             finally:
                 os._exit(result)
         poll = select.poll()
@@ -132,7 +137,8 @@ class _Server:
 def _handle(id: int, call: list[int], caller: Caller, notifier: int) -> int:
     """Perform a call if it is harmless. An exception from inspecting the caller leaves the call to the kernel."""
     _thread, _flags, number, architecture, _instruction, *arguments = call
-    action = HANDLERS[syscalls.name(number, architecture)](caller, arguments)
+    name = syscalls.name(number, architecture)
+    action = HANDLERS[name](caller, arguments)
     # A caller that is no longer waiting may have changed its credentials, or executed a setuid program.
     if action is None or not _is_waiting(notifier, id):
         return _CONTINUE
@@ -140,7 +146,7 @@ def _handle(id: int, call: list[int], caller: Caller, notifier: int) -> int:
         action()
     except OSError as error:
         return error.errno or errno.EPERM
-    return 0
+    return _ANSWERED if name == "sysinfo" else 0
 
 
 def _is_waiting(notifier: int, id: int) -> bool:

@@ -26,11 +26,11 @@ def socket_path(devices: Path) -> Path:
     return _SOCKETS / hashlib.sha256(bytes(devices)).hexdigest()[:32]
 
 
-async def start(devices: Path) -> None:
-    """Start the helper for the container with the given device directory. It outlives the daemon.
+async def start(devices: Path, cgroup: str) -> None:
+    """Start the helper for the container with the given device directory and cgroup name. It outlives the daemon.
 
     Raises:
         DriverError: The helper failed to start.
     """
-    command = (sys.executable, "-P", "-m", _MODULE, socket_path(devices), pid_file(devices))
+    command = (sys.executable, "-P", "-m", _MODULE, socket_path(devices), pid_file(devices), cgroup)
     await run(*command, timeout=scaled_timeout(_START_TIMEOUT), is_service=True, name="System call interception")

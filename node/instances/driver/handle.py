@@ -8,8 +8,8 @@ import shutil
 import socket
 import stat
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Literal
@@ -152,6 +152,32 @@ class DevlxdEvents:
                 send.close()
 
 
+class ConsoleClients:
+    """The sessions with one instance's console and screen, so that a client can take over (`console_force`)."""
+
+    def __init__(self) -> None:
+        self._sessions: dict[str, dict[trio.CancelScope, trio.Event]] = {}
+
+    @asynccontextmanager
+    async def register(self, kind: str, *, force: bool) -> AsyncIterator[trio.CancelScope]:
+        """Register a session during the block, and yield a scope for it to enter, which a takeover cancels.
+
+        Args:
+            force: First end the other sessions of this kind, and wait until they have left their blocks.
+        """
+        sessions = self._sessions.setdefault(kind, {})
+        while force and sessions:
+            other, ended = next(iter(sessions.items()))
+            other.cancel()
+            await ended.wait()
+        scope = trio.CancelScope()
+        sessions[scope] = trio.Event()
+        try:
+            yield scope
+        finally:
+            sessions.pop(scope).set()
+
+
 class AppliedConfig(msgspec.Struct, frozen=True):
     """The expanded configuration and devices that are currently applied to a running container."""
 
@@ -212,6 +238,7 @@ class InstanceHandle(ABC):
         self.attached_devices = attached
         self.lock = trio.Lock()
         self.devlxd_events = DevlxdEvents()
+        self.console_clients = ConsoleClients()
         self.busy = False
         self.is_stop_requested = False
         self.pausing = False

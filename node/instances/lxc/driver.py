@@ -240,7 +240,7 @@ class LxcDriver:
         if spec.stateful:
             state = await self.checkpoints.prepare_restore(instance.id, configuration.parts, undo, spec.held)
         if configuration.seccomp_proxy:
-            await interception.start(paths.devices)
+            await interception.start(paths.devices, self.cgroup_name(instance.id, instance.qualified_name))
         async with start_barrier.serve_start_barrier(configuration):
             try:
                 return await self._runtime.start(configuration, paths.configuration, state)

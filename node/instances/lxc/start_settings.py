@@ -65,7 +65,9 @@ def keys_with_prefix(config: Mapping[str, str], prefix: str) -> dict[str, str]:
 
 
 def check_image_requirements(config: Mapping[str, str]) -> None:
-    """Raise NodeError if a container's image needs cgroup v1, as systemd before 231 does, and this host has only v2."""
+    """Raise NodeError if a container's image needs nesting or, as systemd before 231 does, cgroup v1, but lacks it."""
+    if is_true(config.get("image.requirements.nesting")) and not is_true(config.get("security.nesting")):
+        raise NodeError("The image used by this instance requires nesting. Set security.nesting=true on the instance")
     if config.get("image.requirements.cgroup") == "v1" and not detect().hierarchies:
         raise NodeError(
             "The image used by this instance requires a CGroupV1 host system. Use a newer image, or boot the host with "

@@ -13,6 +13,7 @@ from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.container_stats import Stats
+from lxdnode.drivers.linux.limits import parse_cpus
 from lxdnode.drivers.linux.usage import Usage
 from lxdnode.drivers.qemu import console, hardware
 from lxdnode.drivers.qemu.machine import Machine
@@ -68,7 +69,7 @@ class VmHandle(InstanceHandle):
         return {name: part for name, device in devices.items() for part in device.parts if isinstance(part, Nic)}
 
     def usage(self) -> Usage:
-        return read_usage(self.machine.process, self._nics)
+        return replace(read_usage(self.machine.process, self._nics), memory_total=settings.memory(self.applied))
 
     async def complete_usage(self, measured: Usage) -> Usage:
         if not self.machine.frozen:
@@ -80,12 +81,14 @@ class VmHandle(InstanceHandle):
         return measured
 
     def stats(self, mount_points: Iterable[str]) -> Stats:
-        return read_stats(self.machine.process, self._nics, settings.memory(self.applied))
+        limit = self.applied.get("limits.cpu") or "1"
+        stats = read_stats(self.machine.process, self._nics, settings.memory(self.applied))
+        return replace(stats, effective_cpus=int(limit) if limit.isdigit() else len(parse_cpus(limit)))
 
     async def complete_stats(self, measured: Stats) -> Stats:
         if not self.machine.frozen and not is_false(self.applied.get("security.agent.metrics")):
             with suppress(NodeError, DriverError):
-                return await reports.stats(self.guest.agent)
+                return replace(await reports.stats(self.guest.agent), effective_cpus=measured.effective_cpus)
         return replace(measured, disks=await read_disks(self.machine.monitor, self.attached_devices))
 
     def host_ids(self, user: int, group: int) -> tuple[int, int]:

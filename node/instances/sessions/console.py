@@ -31,7 +31,8 @@ _OUTPUT_TIMEOUT = 10.0
 class ConsoleSession:
     """One client's console session with a container on this member."""
 
-    def __init__(self, live: InstanceHandle, width: int, height: int) -> None:
+    def __init__(self, live: InstanceHandle, width: int, height: int, *, force: bool) -> None:
+        self._force = force
         self._size = width, height
         self._live = live
         self.sockets = OperationWebsockets(("0", CONTROL))
@@ -39,13 +40,17 @@ class ConsoleSession:
     async def run(self, _operation: Operation) -> None:
         """Relay between the client and the console until the control websocket closes or the container exits."""
         terminal, control = await self.sockets.join("0", CONTROL)
-        async with self._live.attach_console() as opened:
+        async with (
+            self._live.console_clients.register("console", force=self._force) as until_takeover,
+            self._live.attach_console() as opened,
+        ):
             await self._resize(*self._size)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(receive_into, terminal, opened.input.send_all)
                 nursery.start_soon(self._forward_output, opened.output, terminal, nursery.cancel_scope)
                 nursery.start_soon(self._wait_for_exit, nursery.cancel_scope)
-                await self._handle_control(control)
+                with until_takeover:
+                    await self._handle_control(control)
                 nursery.cancel_scope.cancel()
         for socket in (terminal, control):
             with suppress(trio.BrokenResourceError):
@@ -81,7 +86,7 @@ class ConsoleSession:
 
 
 def new_session(
-    runner: Runner, instance: Expanded, console_type: str, width: int, height: int
+    runner: Runner, instance: Expanded, console_type: str, width: int, height: int, *, force: bool
 ) -> ConsoleSession | DisplaySession:
     """Return a session with a running instance's text console or screen, or raise Invalid."""
     if console_type not in ("", "console", *PROTOCOLS):
@@ -93,7 +98,9 @@ def new_session(
         raise Invalid("Instance is not running")
     if live.is_frozen:
         raise Invalid(with_remedy("Instance is frozen", 'Resume it with "lxc start" first'))
-    return DisplaySession(live, console_type) if console_type in PROTOCOLS else ConsoleSession(live, width, height)
+    if console_type in PROTOCOLS:
+        return DisplaySession(live, console_type, force=force)
+    return ConsoleSession(live, width, height, force=force)
 
 
 async def read_log(runner: Runner, instance: Expanded) -> bytes:

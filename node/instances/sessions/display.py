@@ -17,7 +17,8 @@ _MAX_CHANNELS = 32
 class DisplaySession:
     """One client's session with the screen of a virtual machine on this member."""
 
-    def __init__(self, live: InstanceHandle, console_type: str) -> None:
+    def __init__(self, live: InstanceHandle, console_type: str, *, force: bool) -> None:
+        self._force = force
         self._live = live
         self._protocol = PROTOCOLS[console_type]
         self.sockets = OperationWebsockets(("0", CONTROL), max_uses=_MAX_CHANNELS)
@@ -25,7 +26,10 @@ class DisplaySession:
     async def run(self, _operation: Operation) -> None:
         """Relay each data websocket to the screen, until the control websocket closes or the machine stops."""
         (control,) = await self.sockets.join(CONTROL)
-        async with trio.open_nursery() as nursery:
+        async with (
+            self._live.console_clients.register(self._protocol, force=self._force) as until_takeover,
+            trio.open_nursery() as nursery,
+        ):
 
             async def end_with_machine() -> None:
                 await self._live.ended.wait()
@@ -34,7 +38,7 @@ class DisplaySession:
             nursery.start_soon(end_with_machine)
             for number in range(_MAX_CHANNELS):
                 nursery.start_soon(self._relay, number)
-            with suppress(trio.EndOfChannel):
+            with until_takeover, suppress(trio.EndOfChannel):
                 while True:
                     await control.receive()
             nursery.cancel_scope.cancel()

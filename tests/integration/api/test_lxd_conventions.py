@@ -50,7 +50,7 @@ def test_key_that_asks_for_nothing_is_stored_and_unset(cluster: Cluster, url: st
 
 
 def test_missing_feature_can_only_be_switched_off(cluster: Cluster, cluster_fingerprint: str) -> None:
-    config = {"security.syscalls.intercept.mount": "false", "security.protection.start": "false"}
+    config = {"security.syscalls.intercept.mount": "false", "security.delegate_bpf": "false"}
     devices = {"eth0": {"type": "nic", "network": "lxdbr0", "gvrp": "false"}}
     with temporary_project(cluster[1], "tenant"):
         cluster[1].patch("/1.0/projects/tenant", {"config": {"restricted": "true"}})

@@ -73,10 +73,10 @@ def _with_nocloud_templates(image: Path, copy: Path) -> Path:
     return copy
 
 
-def _user_data(public_key: str) -> str:
+def _user_data(*, has_users: bool) -> str:
     unit = "[Service]\nExecStart=/bin/sleep infinity\n[Install]\nWantedBy=multi-user.target\n"
     config = {
-        "users": [{"name": "alice", "shell": "/bin/bash", "ssh_authorized_keys": [public_key]}],
+        **({"users": [{"name": "alice", "shell": "/bin/bash"}]} if has_users else {}),
         "write_files": [{"path": "/etc/systemd/system/demo.service", "content": unit}],
         "runcmd": [["systemctl", "enable", "--now", "demo.service"]],
         "ssh_genkeytypes": ["ed25519"],  # Generating an RSA key takes seconds.
@@ -100,11 +100,12 @@ def test_user_data_creates_user_ssh_key_and_service(
         image = _with_nocloud_templates(image, directory / "nocloud.tar")
     key = tmp_path / "key"
     run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key))
-    user_data = _user_data(key.with_suffix(".pub").read_text().strip())
+    user_data = _user_data(has_users=datasource == "nocloud")  # Without users, the key is in the vendor data.
+    authorized = f"--config=cloud-init.ssh-keys.laptop=alice:{key.with_suffix('.pub').read_text().strip()}"
     holder.lxc("image", "import", str(image), "--alias", name, timeout=120)
     # cloud-init prefers the LXD datasource whenever the socket exists.
     config = (f"--config=cloud-init.user-data={user_data}", f"--config=security.devlxd={datasource == 'lxd'}")
-    client.lxc("launch", name, name, "--target", "m3", *config, timeout=120)
+    client.lxc("launch", name, name, "--target", "m3", authorized, *config, timeout=120)
     try:
         # Unlike `cloud-init status --wait`, this starts no interpreter that competes with the boot.
         finished = ("exec", name, "--", "sh", "-c", "until [ -e /run/cloud-init/result.json ]; do sleep 0.2; done")

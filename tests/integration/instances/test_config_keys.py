@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Any
 
@@ -9,7 +10,7 @@ import pytest
 
 from lxdnode.drivers.linux.cgroup import detect
 from tests.harness.cgroups import limits_of
-from tests.harness.daemons import ApiError, Cluster, Daemon
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
 
 class Box:
@@ -311,3 +312,55 @@ def test_explicit_limits_override_instance_type(boxes: Any) -> None:
     assert box.run("nproc").strip() == "1"
     with pytest.raises(ApiError, match=r"^Provided instance type doesn't exist: aws:t9.huge$"):
         boxes(start=False, instance_type="aws:t9.huge")
+
+
+@pytest.mark.extension("instance_protection_start")
+def test_start_protection_refuses_start_and_restart(boxes: Any) -> None:
+    box = boxes()
+    box.api.patch(box.url, {"config": {"security.protection.start": "true"}})
+    with pytest.raises(ApiError, match="protected from being started"):
+        box.api.put(f"{box.url}/state", {"action": "restart", "force": True})
+    box.stop()
+    with pytest.raises(ApiError, match="protected from being started"):
+        box.start()
+    box.api.patch(box.url, {"config": {"security.protection.start": "false"}})
+    box.start()
+
+
+@pytest.mark.extension("image_restriction_nesting")
+def test_image_can_require_nesting(boxes: Any, cluster: Cluster) -> None:
+    url = f"/1.0/images/{boxes(start=False).config()['volatile.base_image']}"
+    image = cluster[2].get(url)
+    cluster[2].patch(url, {"properties": {"requirements.nesting": "true"}})
+    box = boxes(start=False)
+    cluster[2].put(url, image)
+    with pytest.raises(ApiError, match="requires nesting"):
+        box.start()
+    box.api.patch(box.url, {"config": {"security.nesting": "true"}})
+    box.start()
+
+
+@pytest.mark.extension("instance_state_started_at")
+def test_state_has_the_time_of_the_latest_start(boxes: Any) -> None:
+    def started_at() -> datetime:
+        return datetime.fromisoformat(box.api.get(f"{box.url}/state")["started_at"])
+
+    box = boxes()
+    box.stop()
+    assert started_at().year == 1
+    before = datetime.now(UTC).replace(microsecond=0)
+    box.start()
+    within(30, "the start is recorded", lambda: before <= started_at() <= datetime.now(UTC))
+
+
+@pytest.mark.extension("instances_files_modify_permissions")
+def test_listed_attributes_of_an_existing_file_are_changed(boxes: Any) -> None:
+    box = boxes()
+    for kind in ("file", "directory"):
+        url = f"/1.0/instances/{box.name}/files?path=/{kind}"
+        box.api.call("POST", url, b"", {"X-LXD-type": kind, "X-LXD-mode": "0700"})
+        headers = {"X-LXD-type": kind, "X-LXD-uid": "5", "X-LXD-gid": "6", "X-LXD-mode": "0750"}
+        for listed, expected in (("gid", "0 6 700\n"), ("uid,mode", "5 6 750\n")):
+            box.api.call("POST", url, b"", headers | {"X-LXD-modify-perm": listed})
+            assert box.run("stat", "-c", "%u %g %a", f"/{kind}") == expected
+        assert box.api.request("POST", url, b"", headers | {"X-LXD-modify-perm": "owner"})[0] == 400

@@ -1,12 +1,16 @@
 """`lxc console`, through a member that does not host the container."""
 
+import json
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
 from tests.harness.console_client import Client
 from tests.harness.daemons import ApiError, Cluster, scaled_timeout, within
+from tests.harness.restricted import Client as TlsClient
 
 
 @pytest.fixture(scope="module")
@@ -81,6 +85,21 @@ def test_console_is_exclusive_until_its_client_dies(
     within(10, "all sessions are closed", lambda: not sessions(cluster, "Running"))
     third = attach()
     within(10, "a new session opens", lambda: receives_output(third))
+
+
+@pytest.mark.extension("console_force")
+def test_forced_session_replaces_the_attached_client(cluster: Cluster, container: str, tmp_path: Path) -> None:
+    client = TlsClient.generate(tmp_path / "client").trust(cluster.members, None)
+    with ExitStack() as stack:
+        for height in (41, 42, 43):
+            body = json.dumps({"force": True, "width": 80, "height": height}).encode()
+            response = json.loads(cluster[2].request("POST", f"/1.0/instances/{container}/console", body)[2])
+            for secret in response["metadata"]["metadata"]["fds"].values():
+                stack.enter_context(client.websocket(cluster[2], f"{response['operation']}/websocket?secret={secret}"))
+            size = f"{height} 80\n"  # Only a session that has the console sets its size.
+            within(30, "it is attached", lambda size=size: run(cluster, container, "stty size </dev/console") == size)
+            within(30, "the other session has ended", lambda: len(sessions(cluster, "Running")) == 1)
+    within(30, "all sessions are closed", lambda: not sessions(cluster, "Running"))
 
 
 @pytest.mark.extension("console")

@@ -107,3 +107,9 @@ def test_containers_recover_from_lxcfs_crash(server: Daemon, own: Lxcfs, contain
     for box in (old, new):
         within(10, "the container sees its limit again", lambda box=box: box.memory() == LIMIT)
     assert server.output().count("lxcfs is not responding") == output + 1
+
+
+@pytest.mark.cgroup("memory")
+def test_free_combines_lxcfs_with_intercepted_sysinfo(own: Lxcfs, containers: Any) -> None:
+    box = containers(**{"security.syscalls.intercept.sysinfo": "true"})
+    assert box.run("free -k | grep Mem").split()[1] == str(LIMIT)

@@ -59,6 +59,23 @@ def test_metadata_and_templates_are_edited_through_any_member(cluster: Cluster, 
     assert third.get(f"{url(container)}/templates") == before
 
 
+@pytest.mark.extension("image_template_permissions")
+def test_template_sets_owner_and_mode(cluster: Cluster, container: str) -> None:
+    api = cluster[1]
+    original = api.get(url(container))
+    entry = {"when": ["start"], "template": "own.tpl", "uid": "5", "gid": "6", "mode": "750"}
+    for bad in ({"mode": "999"}, {"mode": "4755"}, {"uid": "root"}):
+        with pytest.raises(ApiError, match=next(iter(bad))):
+            api.patch(url(container), {"templates": {"/own": entry | bad}})
+    api.patch(url(container), {"templates": {"/own": entry}})
+    api.call("POST", url(container, "own.tpl"), b"text")
+    api.lxc("start", container)
+    assert api.lxc("exec", "-T", container, "--", "stat", "-c", "%u %g %a", "/own").stdout == b"5 6 750\n"
+    api.lxc("stop", "--force", container)
+    api.put(url(container), original)
+    api.delete(url(container, "own.tpl"))
+
+
 def test_lxc_edits_metadata_and_templates(cluster: Cluster, container: str) -> None:
     first = cluster[1]
     first.lxc("config", "template", "create", container, "empty.tpl")

@@ -1,7 +1,8 @@
-"""Interception of mknod, setxattr and sched_setscheduler, and what a container must not gain from it."""
+"""Interception of system calls, and what a container must not gain from it."""
 
 import os
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,16 +12,28 @@ from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.namespaces import run
 
 URL = "/1.0/instances/c1"
-KEYS = {f"security.syscalls.intercept.{name}": "true" for name in ("mknod", "setxattr", "sched_setscheduler")}
+KEYS = {
+    f"security.syscalls.intercept.{name}": "true" for name in ("mknod", "setxattr", "sched_setscheduler", "sysinfo")
+}
 OPAQUE = "trusted.overlay.opaque"
 _PROBE = r"""
 #define _GNU_SOURCE
 #include <errno.h>
 #include <sched.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/sysinfo.h>
 #include <sys/xattr.h>
 int main(int argc, char **argv) {
+    if (!strcmp(argv[1], "sysinfo")) {
+        static const struct sysinfo read_only = {1};
+        struct sysinfo s;
+        if (sysinfo(&s) || !sysinfo((void *)&read_only) || errno != EFAULT || !sysinfo((void *)8))
+            return 1;
+        printf("%lu %lu %d %ld\n", s.totalram * s.mem_unit, s.freeram * s.mem_unit, s.procs, s.uptime);
+        return 0;
+    }
     if (!strcmp(argv[1], "setxattr"))
         return setxattr(argv[2], argv[3], "y", 1, 0) ? errno : 0;
     struct sched_param none = {0};
@@ -45,7 +58,7 @@ def shared(directory: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def guest(server: Daemon, fingerprint: str, shared: Path) -> Iterator[Daemon]:
-    """The server, with the running container c1, which intercepts all three calls."""
+    """The server, with the running container c1, which intercepts all supported calls."""
     server.lxc("init", fingerprint, "c1")
     disk = {"type": "disk", "source": str(shared), "path": "/mnt"}
     server.patch(URL, {"config": KEYS | {"limits.kernel.nice": "0"}, "devices": {"shared": disk}})
@@ -139,6 +152,29 @@ def test_interception_outlives_the_daemon_and_its_own_process(guest: Daemon) -> 
     os.kill(int(old := helper_pid(guest)), signal.SIGKILL)
     within(20, "a new helper", lambda: helper_pid(guest) not in ("", old))
     assert shell(guest, "mknod /root/again c 1 3; echo $?") == "0"
+
+
+@pytest.mark.cgroup("memory", "pids")
+def test_sysinfo_follows_the_memory_limit(guest: Daemon) -> None:
+    for limit in (128, 192):
+        guest.patch(URL, {"config": {"limits.memory": f"{limit}MiB"}})
+        assert shell(guest, "/mnt/probe sysinfo", user=1000).split()[0] == str(limit << 20)
+
+
+@pytest.mark.extension("container_syscall_intercept_sysinfo")
+@pytest.mark.cgroup("memory", "pids")
+@pytest.mark.parametrize("privileged", ["false", "true"])
+def test_sysinfo_describes_the_container(guest: Daemon, fingerprint: str, shared: Path, privileged: str) -> None:
+    keys = ("limits.memory=128MiB", "security.syscalls.intercept.sysinfo=true", f"security.privileged={privileged}")
+    before = time.clock_gettime(time.CLOCK_BOOTTIME)
+    guest.lxc("launch", fingerprint, "c3", *(f"--config={key}" for key in keys))
+    guest.lxc("file", "push", str(shared / "probe"), "c3/probe")
+    output = guest.lxc("exec", "-T", "c3", "/probe", "sysinfo").stdout
+    guest.lxc("delete", "--force", "c3")
+    total, free, processes, uptime = map(int, output.split())
+    assert 0 < free < total == 128 << 20
+    assert 2 <= processes < 20
+    assert 0 < uptime < time.clock_gettime(time.CLOCK_BOOTTIME) - before + 2
 
 
 def test_commands_start_reliably(guest: Daemon) -> None:

@@ -66,6 +66,30 @@ def test_container_metrics_follow_its_usage(cluster: Cluster, container: Running
     assert not scrape(cluster[2]).select("lxd_procs_total")
 
 
+@pytest.mark.extension("metrics_memory_oom_total", "instances_state_total")
+@pytest.mark.cgroup("memory")
+def test_memory_limit_and_its_victims_are_reported(cluster: Cluster, container: RunningContainer) -> None:
+    assert container.api.get(f"{container.url}/state")["memory"]["total"] == 128 * 2**20
+    assert [sample.value for sample in scrape(cluster[1]).select("lxd_memory_OOM_kills_total")] == [0]
+    container.api.patch(container.url, {"config": {"limits.memory.swap": "false"}})
+    assert container.fails("dd", "if=/dev/zero", "of=/dev/null", "bs=400M", "count=1")
+    assert scrape(cluster[1]).value("lxd_memory_OOM_kills_total") >= 1
+
+
+@pytest.mark.extension("metrics_cpu_effective_total")
+@pytest.mark.cgroup("cpuset")
+def test_effective_cpus_follow_the_limit(cluster: Cluster, container: RunningContainer) -> None:
+    assert scrape(cluster[1]).value("lxd_cpu_effective_total") == int(container.run("nproc"))
+    container.api.patch(container.url, {"config": {"limits.cpu": "1"}})
+    within(scaled_timeout(30), "one CPU", lambda: scrape(cluster[1]).value("lxd_cpu_effective_total") == 1)
+    container.api.lxc("config", "unset", container.name, "limits.cpu")
+
+
+def test_incus_client_gets_the_names_of_incus(container: RunningContainer) -> None:
+    body = container.api.request("GET", f"{METRICS}?target=m1", headers={"User-Agent": "Incus 7.0"})[2]
+    assert b"\nincus_cpu_seconds_total{" in body and b"\nlxd_node_ready " in body and b"lxd_cpu" not in body
+
+
 @pytest.mark.extension("metrics_cpu_seconds")
 def test_cpu_time_is_in_seconds(cluster: Cluster, container: RunningContainer) -> None:
     def seconds() -> float:

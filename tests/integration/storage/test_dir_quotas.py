@@ -41,6 +41,7 @@ def test_root_disk_and_volume_are_limited(pool: Daemon, fingerprint: str) -> Non
     start(pool)
     assert not can_write("/large") and not can_write("/mnt/large")
     assert 0 < pool.get(f"{C1}/state")["disk"]["root"]["usage"] < 20 << 20
+    assert pool.get(f"{C1}/state")["disk"]["root"]["total"] == 20 << 20
     pool.lxc("config", "device", "set", "c1", "root", "size=60MiB")
     pool.lxc("storage", "volume", "unset", "limited", "data", "size")
     assert can_write("/large") and can_write("/mnt/large")

@@ -106,6 +106,8 @@ def test_files_are_pushed_pulled_and_deleted(api: Daemon, tmp_path: Path) -> Non
     api.call("POST", url, b"one", {"X-LXD-uid": "5", "X-LXD-mode": "0600"})
     api.call("POST", url, b"two", {"X-LXD-write": "append"})
     assert vms.run(api, "v1", "stat -c '%u %g %a' note; cat note") == "5 0 600\nonetwo"
+    api.call("POST", url, b"onetwo", {"X-LXD-uid": "7", "X-LXD-mode": "0640", "X-LXD-modify-perm": "mode"})
+    assert vms.run(api, "v1", "stat -c '%u %a' note").split() == ["5", "640"]
     assert api.request("HEAD", url)[1]["content-length"] == "6"
     with Sftp(api, f"{URL}/sftp") as sftp:
         assert sftp.read("/root/note") == b"onetwo"
@@ -126,6 +128,7 @@ def test_state_has_the_interface_as_the_agent_configured_it(api: Daemon) -> None
     assert state["network"]["lan"]["mtu"] == 1400
     assert state["network"]["lan"]["host_name"].startswith("veth")
     assert min(state["processes"], state["memory"]["usage"], state["cpu"]["usage"]) > 0
+    assert state["memory"]["total"] == 2**28
 
 
 @pytest.mark.extension("qemu_metrics")
@@ -135,6 +138,7 @@ def test_metrics_come_from_the_agent_or_from_qemu(members: Cluster, api: Daemon)
         assert samples.value("lxd_disk_read_bytes_total", name="v1", device=disk) > 0
         assert samples.value("lxd_network_transmit_bytes_total", name="v1", device=interface) > 0
         assert samples.value("lxd_cpu_seconds_total", name="v1", type="virtual-machine") > 0
+        assert samples.value("lxd_cpu_effective_total", name="v1") == 1
         return 2**27 < samples.value("lxd_memory_MemTotal_bytes", name="v1") <= 2**28
 
     within(90, "the agent's metrics", lambda: check("sda", "lan"))
@@ -194,6 +198,20 @@ def test_files_of_a_frozen_or_stopped_machine_are_refused(api: Daemon) -> None:
                 api.call(method, f"{URL}/files?path=/root.img")
         with pytest.raises(ApiError, match=reason):
             Sftp(api, f"{URL}/sftp")
+
+
+@pytest.mark.release
+def test_agent_gives_a_template_its_owner_and_mode(members: Cluster, api: Daemon) -> None:
+    entry = {"when": ["start"], "template": "own.tpl", "uid": "5", "gid": "6", "mode": "750"}
+    original = api.get(f"{URL}/metadata")
+    api.lxc("stop", "--force", "v1", check=False)
+    api.call("POST", f"{URL}/metadata/templates?path=own.tpl", b"text")
+    api.patch(f"{URL}/metadata", {"templates": {"/own": entry}})
+    api.lxc("start", "v1")
+    vms.wait_for_agent(api, "v1")
+    api.put(f"{URL}/metadata", original)
+    is_lxd_agent = "lxd-agent" in members[1].directory.parts
+    assert vms.run(api, "v1", "stat -c '%u %g %a' /own") == ("0 0 644" if is_lxd_agent else "5 6 750")
 
 
 def test_creation_templates_are_not_offered_again(members: Cluster, api: Daemon) -> None:

@@ -116,6 +116,7 @@ async def usage(agent: Agent, measured: Usage) -> Usage:
         cpu=state.cpu.usage if state.cpu.usage > 0 else measured.cpu,
         memory=state.memory.usage or measured.memory,
         memory_peak=state.memory.usage_peak,
+        memory_total=measured.memory_total,
         swap=state.memory.swap_usage,
         swap_peak=state.memory.swap_usage_peak,
         processes=state.processes,
@@ -142,6 +143,7 @@ async def stats(agent: Agent) -> Stats:
         interfaces={name: InterfaceCounters(*values(nic)[1:]) for name, nic in _named(metrics.network)},
         file_systems={one.mountpoint: FileSystem(*values(one)[2:]) for _, one in _named(metrics.filesystem)},
         processes=metrics.procs_total,
+        oom_kills=metrics.memory.get("memory_oom_kills"),
     )
 
 

@@ -12,6 +12,7 @@ import trio
 
 from lxdnode.drivers import command
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.devices.disk import is_share
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import metadata
@@ -96,7 +97,8 @@ def _templates(instance: Expanded, volume: Path) -> Iterator[tuple[str, bytes]]:
     index = {}
     rendered = metadata.render_to_memory(volume, _triggers(instance, volume), templates.context(instance))
     for number, (path, template, content) in enumerate(rendered):
-        index[os.path.normpath(Path("/", path))] = {"template": f"{number}.tpl", "create_only": template.create_only}
+        entry = msgspec.structs.replace(template, template=f"{number}.tpl", when=[], properties={})
+        index[os.path.normpath(Path("/", path))] = msgspec.to_builtins(entry)
         yield f"files/{number}.tpl.out", content
     yield "files/metadata.yaml", metadata.dump_yaml({"templates": index})
 
@@ -111,7 +113,7 @@ async def build_drive(source: str, instance: Expanded, share: Path, out: Path) -
         await _build_iso(share, "incus-agent", out)
         return
     with tempfile.TemporaryDirectory(dir=out.parent) as directory:
-        for name, content in cloud_init.seed(instance).items():
+        for name, content in (await compute(cloud_init.seed, instance)).items():
             await trio.Path(directory, name).write_bytes(content.encode())
         await _build_iso(Path(directory), "cidata", out)
 

@@ -1,0 +1,51 @@
+"""Validation of `cloud-init.ssh-keys.*`, and where the keys end up in a guest's cloud-config."""
+
+import pytest
+import yaml
+
+from lxdnode.drivers.config import InvalidKey
+from lxdnode.node.profiles.instance_keys import validate_config
+from lxdnode.node.profiles.ssh_keys import PREFIX, merge
+
+KEY = "ssh-ed25519 AAAAC3 laptop: #1"
+CONFIG = {PREFIX + "a": f"bob:{KEY}\n", PREFIX + "b": "bob:gh:bob", PREFIX + "c": "none"}
+BOB = {"name": "bob", "ssh_authorized_keys": [KEY], "ssh_import_id": ["gh:bob"]}
+USER_DATA = "cloud-init.user-data"
+VENDOR_DATA = "cloud-init.vendor-data"
+
+
+@pytest.mark.parametrize(
+    "text", ["", "#!/bin/sh", "#cloud-config\nruncmd: [a]", "#cloud-config\n" + "[" * 5000], ids=len
+)
+def test_vendor_data_takes_the_keys_and_keeps_the_default_user(text: str) -> None:
+    validate_config(config := CONFIG | {USER_DATA: text})
+    merged = merge(config)
+    assert merged[USER_DATA] == text
+    assert merged[VENDOR_DATA].startswith("#cloud-config\n")
+    assert yaml.safe_load(merged[VENDOR_DATA]) == {"users": ["default", BOB]}
+
+
+def test_user_data_takes_the_keys_if_the_vendor_data_is_a_script() -> None:
+    assert yaml.safe_load(merge(CONFIG | {VENDOR_DATA: "#!/bin/sh"})[USER_DATA]) == {"users": ["default", BOB]}
+
+
+@pytest.mark.parametrize("key", [USER_DATA, "user.user-data", "user.vendor-data"])
+def test_existing_users_and_values_are_kept(key: str) -> None:
+    text = "#cloud-config\nx: [0644, '0644', no, !!binary /w==]\nusers: [eve, {name: bob, ssh-authorized-keys: old}]"
+    assert yaml.safe_load(merge(CONFIG | {key: text})[key]) == {
+        "x": [0o644, "0644", False, b"\xff"],
+        "users": ["eve", BOB | {"ssh_authorized_keys": ["old", KEY]}],
+    }
+
+
+@pytest.mark.parametrize(
+    ("config", "message"),
+    [
+        *(({PREFIX + "a": value}, "Invalid SSH key") for value in (KEY, "bob:", "bob:secret", f"bob:{KEY}\n{KEY}")),
+        ({PREFIX + "a?b": "none"}, "only letters"),
+        (CONFIG | {USER_DATA: "#!/bin/sh", VENDOR_DATA: "#cloud-config-archive"}, "must be unset or a #cloud-config"),
+    ],
+)
+def test_unusable_key_is_refused(config: dict[str, str], message: str) -> None:
+    with pytest.raises(InvalidKey, match=message):
+        validate_config(config)
