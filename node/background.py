@@ -11,6 +11,7 @@ from lxdnode.node.instances.availability.records import FAILOVERS
 from lxdnode.node.instances.failover import monitor as failover_monitor
 from lxdnode.node.instances.quota_repair import repair_quotas
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.metrics.usage_history import UsageRecorder
 from lxdnode.node.networks.external import holder as address_holder
 from lxdnode.node.networks.records import PORT_BACKLOG
 from lxdnode.node.reconcile.loop import ReconcileLoop
@@ -86,6 +87,7 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         containers.scheduler.jobs.task(containers.runner.start_task),
         containers.update_scheduler.jobs.task(containers.runner.start_task),
         instance_checks.task(node),
+        UsageRecorder(node, containers.runner).task,
         *parts.offsite.tasks(),
         containers.refreshes.cleanup,
         storage.streams.move_cache.task,

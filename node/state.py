@@ -1,13 +1,16 @@
 """State shared by all daemon services: the database, keys, cluster peers and per-object locks."""
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 import trio
 
 from lxdnode.node.auth.trust import Authenticator, CandidLogins
+from lxdnode.node.errors import NodeError
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.locks import Locks
 from lxdnode.node.members.db import find_member
@@ -115,6 +118,19 @@ class Node:
         self.store.log, self.store.member = log, member
         record = find_member(self.store.view(), member)
         self.operations.set_identity(member, record.incarnation if record else 0)
+
+    async def query_members(self, path: str) -> dict[int, Any]:
+        """GET a path from the other reachable members, and return the metadata of each success by member ID."""
+        responses: dict[int, Any] = {}
+
+        async def query(member: int) -> None:
+            with suppress(NodeError):
+                responses[member] = (await self.peers.query(member, path)).metadata()
+
+        async with trio.open_nursery() as nursery:
+            for member in self.members.reachable() - {self.member}:
+                nursery.start_soon(query, member)
+        return responses
 
     async def delete_records(self, func: Callable[[Tx], None], request: str) -> None:
         """Commit a transaction that deletes the records of an object already removed from this host.

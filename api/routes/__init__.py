@@ -46,6 +46,7 @@ from lxdnode.api.routes import (
     profiles,
     projects,
     registries,
+    remote_images,
     server,
     storage_pools,
     storage_volume_backups,
@@ -53,6 +54,7 @@ from lxdnode.api.routes import (
     storage_volumes,
     trash,
     ui,
+    usage,
     warnings,
 )
 
@@ -85,6 +87,7 @@ BLUEPRINTS = (
     instance_files.blueprint,
     images.blueprint,
     image_aliases.blueprint,
+    remote_images.blueprint,
     networks.blueprint,
     network_acls.blueprint,
     network_forwards.blueprint,
@@ -98,6 +101,7 @@ BLUEPRINTS = (
     cluster.blueprint,
     cluster_evacuation.blueprint,
     cluster_groups.blueprint,
+    usage.blueprint,
     warnings.blueprint,
     notifications.blueprint,
     internal.blueprint,

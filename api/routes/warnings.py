@@ -12,6 +12,7 @@ from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.errors import Forbidden, Invalid, NotFound
 from lxdnode.node.health.findings import Report
+from lxdnode.node.members import db as member_db
 from lxdnode.raft.fsm.transaction import Event
 
 blueprint = ApiBlueprint("warnings", __name__)
@@ -64,6 +65,17 @@ async def delete_warning(request: ApiRequest) -> Response:
     """Delete a warning. It reappears when its problem recurs or its member's daemon restarts."""
     await request.services.warnings.delete(await _local_id(request))
     return empty()
+
+
+@blueprint.api_route(
+    "GET", "/1.0/health-checks", permission=Permission.VIEW_WARNINGS, response=dict[str, Report | None]
+)
+async def run_health_checks(request: ApiRequest) -> Response:
+    """Get the report of `lxd-node doctor` by member, with null for one that does not respond. Works without quorum."""
+    node = request.node
+    reports = await node.query_members("/internal/doctor")
+    reports[node.member] = await request.services.warnings.check()
+    return sync({member.name: reports.get(member.number) for member in member_db.members(node.store.view())})
 
 
 @blueprint.api_route("GET", "/internal/doctor", permission=Permission.ADMIN, target=True, response=Report)

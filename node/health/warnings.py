@@ -14,7 +14,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.errors import NotFound
 from lxdnode.node.health.checks import run_checks
 from lxdnode.node.health.findings import Context, Finding, Report, RunningDaemon
 from lxdnode.node.local_state import LocalState, StateKind
@@ -167,7 +167,7 @@ class Warnings:
 
     async def list_all(self) -> list[dict[str, Any]]:
         """Return the up-to-date warnings of all reachable members as API objects."""
-        by_member = await self._query_peers("/1.0/warnings?recursion=1")
+        by_member = await self._node.query_members("/1.0/warnings?recursion=1")
         by_member[self._node.member] = await self.list_local()
         return [warning for _member, warnings in sorted(by_member.items()) for warning in warnings]
 
@@ -178,27 +178,12 @@ class Warnings:
             NotFound: No reachable member has it.
         """
         try:
-            owners = await self._query_peers(f"/1.0/warnings/{uuid.UUID(id)}")
+            owners = await self._node.query_members(f"/1.0/warnings/{uuid.UUID(id)}")
         except ValueError:
             owners = {}
         if not owners:
             raise NotFound("Warning not found")
         return min(owners)
-
-    async def _query_peers(self, path: str) -> dict[int, Any]:
-        """Return the successful responses of the other reachable members."""
-        responses: dict[int, Any] = {}
-
-        async def query(member: int) -> None:
-            try:
-                responses[member] = (await self._node.peers.query(member, path)).metadata()
-            except NodeError as error:
-                logger.debug("no warnings from a member", member=member, error=str(error))
-
-        async with trio.open_nursery() as nursery:
-            for member in self._node.members.reachable() - {self._node.member}:
-                nursery.start_soon(query, member)
-        return responses
 
     def _load(self) -> dict[str, Record]:
         try:

@@ -6,9 +6,11 @@ from dataclasses import dataclass
 from functools import partial
 
 import msgspec
+import trio
 
 from lxdnode.drivers import sandbox
 from lxdnode.drivers.config import format_size, is_true
+from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.oci.reference import Reference
@@ -22,7 +24,7 @@ from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.metadata import check_file_boundary, describe
 from lxdnode.node.images.records import IMAGES, OCI, Image, Remote, image_group
-from lxdnode.node.images.remotes.base import FoundImage, ImageServer, is_fingerprint
+from lxdnode.node.images.remotes.base import FoundImage, ImageServer, OfferedImage, is_fingerprint
 from lxdnode.node.images.remotes.lxd import LxdServer
 from lxdnode.node.images.remotes.simplestreams import ListingCache, SimplestreamsServer
 from lxdnode.node.images.remotes.url import DirectServer
@@ -36,6 +38,8 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT
 ProgressCallback = Callable[[str], None]
 """Callback that receives the text for an operation's `download_progress` metadata."""
 _REPORT_INTERVAL = 1.0
+_MAX_OFFERED = 2000
+_LIST_TIMEOUT = 120.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,6 +110,27 @@ class Downloads:
         if not (is_new or options.cached):
             await self._update_existing(source, remote_image, requestor, options)
         return remote_image.fingerprint
+
+    async def list_offered(self, source: Remote, requestor: str) -> list[OfferedImage]:
+        """Return the images that a `simplestreams` or `lxd` server offers. A requestor fetches one list at a time.
+
+        Raises:
+            Forbidden: A restricted client may not connect to the server.
+            Invalid: The server is unreachable, or is no such image server.
+        """
+        options = self.connection_options(source.certificate, restricted=source.restricted)
+        try:
+            with trio.move_on_after(_LIST_TIMEOUT):
+                async with self._node.locks.hold_named(f"image-list:{requestor}", "download"):
+                    if source.protocol == "lxd":
+                        return (await LxdServer(source, "", options).offered())[:_MAX_OFFERED]
+                    listing = await self._listings.get(source.server, options)
+                    return (await compute(listing.offered))[:_MAX_OFFERED]
+            raise NodeError("the server is too slow")
+        except Forbidden:
+            raise
+        except NodeError as error:
+            raise Invalid(f"Cannot list the images: {error}. Check the server's URL and protocol") from None
 
     async def pull(
         self, project: str, reference: str, requestor: str, report: ProgressCallback, *, restricted: bool

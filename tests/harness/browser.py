@@ -1,5 +1,6 @@
 """Drive the web UI with Playwright and Debian's Chromium."""
 
+import json
 import os
 import re
 import shlex
@@ -27,10 +28,13 @@ _GO = """(url) => { history.pushState(null, "", url); dispatchEvent(new PopState
 
 
 @contextmanager
-def chromium(cluster: Cluster) -> Iterator[Browser]:
+def chromium(cluster: Cluster, key_pair: Path | None = None) -> Iterator[Browser]:
     """Run Chromium on a host of its own on the cluster's switch.
 
     Chromium aborts its requests whenever an interface or an address of its host changes, as they do on a member.
+
+    Args:
+        key_pair: The path, without .crt and .key, of a client certificate that the browser presents.
     """
     assert (WEB / "dist" / "index.html").exists(), "The web UI is not built: run scripts/build-ui"
     program = shutil.which("chromium")
@@ -40,7 +44,8 @@ def chromium(cluster: Cluster) -> Iterator[Browser]:
     run("ip", "-n", host.namespace, "-6", "address", "flush", "dev", "eth0", check=False)
     with tempfile.TemporaryDirectory() as directory, sync_playwright() as playwright:
         wrapper = Path(directory, "chromium")
-        wrapper.write_text(f'#!/bin/sh\nexec {shlex.join([*host.enter, program])} "$@"\n')
+        prefix = _install_certificate(Path(directory), key_pair) if key_pair else []
+        wrapper.write_text(f'#!/bin/sh\nexec {shlex.join([*host.enter, *prefix, program])} "$@"\n')
         wrapper.chmod(0o755)
         browser = playwright.chromium.launch(
             executable_path=wrapper, args=["--no-proxy-server", "--disable-gpu"], env={**os.environ, "HOME": directory}
@@ -49,6 +54,21 @@ def chromium(cluster: Cluster) -> Iterator[Browser]:
             yield browser
         finally:
             browser.close()
+
+
+def _install_certificate(home: Path, pair: Path) -> list[str]:
+    """Import a key pair into Chromium's store. Return a command prefix under which it is chosen without a dialog."""
+    store = home / ".pki/nssdb"
+    policies = home / "etc/policies/managed"
+    for directory in (store, policies):
+        directory.mkdir(parents=True)
+    bundle = str(home / "client.p12")
+    run("openssl", "pkcs12", "-export", f"-in={pair}.crt", f"-inkey={pair}.key", f"-out={bundle}", "-passout=pass:")
+    run("certutil", "-N", "-d", f"sql:{store}", "--empty-password")
+    run("pk12util", "-i", bundle, "-d", f"sql:{store}", "-W", "")
+    rule = json.dumps({"pattern": "*", "filter": {}})
+    (policies / "certificate.json").write_text(json.dumps({"AutoSelectCertificateForUrls": [rule]}))
+    return ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/chromium && exec "$@"', str(home / "etc")]
 
 
 class Ui:
@@ -168,7 +188,7 @@ def page_paths(member: Daemon, instance: str, volume: str) -> list[str]:
     image, certificate = (member.get(f"/1.0/{kind}")[0].removeprefix("/1.0") for kind in ("images", "certificates"))
     tabs = ("", "/terminal", "/console", "/logs", "/snapshots", "/backups", "/devices", "/configuration", "/history")
     return [
-        *("/cluster", f"/cluster/{member.name}", "/instances", "/launch"),
+        *("/cluster", f"/cluster/{member.name}", "/risks", "/instances", "/launch"),
         *(f"/instances/{instance}{tab}" for tab in tabs),
         *("/images", image, "/profiles", "/profiles/default", "/profiles/default/used-by"),
         *("/networks", "/networks/lxdbr0", "/pools", "/pools/default"),

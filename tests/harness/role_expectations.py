@@ -66,6 +66,9 @@ ROLES: dict[str, set[str]] = {
     **{f"project-{name}": abilities | {"view project"} for name, abilities in _ON_PROJECT.items()},
     **{f"instance-{name}": abilities | {"view project"} for name, abilities in _ON_INSTANCE.items()},
 }
+ROLES |= {
+    role: able | {"download images"} for role, able in ROLES.items() if able & _can("create", "images", "instances")
+}
 
 
 def _collection(path: str, kind: str, listing: str = "view project") -> list[tuple[str, str]]:
@@ -94,8 +97,10 @@ _RULES = [
     (r"GET auth/grants", "view groups"),
     (r"POST auth/grants.*", "create groups, edit identities, edit identity_provider_groups"),
     (r"GET auth/explain", "view identities, view groups"),
-    (r"GET (resources|cluster/(members/x/state|failover|addresses))", "view resources"),
-    (r"GET warnings.*", "view warnings"),
+    (r"GET (resources|cluster/(members/x/(state|usage-history)|failover|addresses))", "view resources"),
+    (r"GET (warnings.*|health-checks)", "view warnings"),
+    (r"GET instance-states", "view project"),
+    (r"POST remote-images", "download images"),
     (r"GET metrics", "view metrics"),
     *_collection("projects", "project", ANYONE),
     (r"GET (operations|events|trash|backup-status|offsite-backups|network-allocations|registries)", "view project"),

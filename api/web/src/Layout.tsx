@@ -14,8 +14,10 @@ import { Cluster, MemberSettings } from "./pages/Cluster";
 import { History } from "./pages/History";
 import { ImageDetail, Images } from "./pages/Images";
 import { Instance } from "./pages/Instance";
-import { Instances, Launch } from "./pages/Instances";
+import { Instances } from "./pages/Instances";
+import { Launch } from "./pages/Launch";
 import { Operations, isRunning } from "./pages/Operations";
+import { Risks } from "./pages/Risks";
 import { Trash } from "./pages/Trash";
 import { AccessPage, accessTabs } from "./pages/access";
 import { BackupTargetDetail, BackupTargets } from "./pages/backupTargets";
@@ -42,6 +44,7 @@ import { type Rights, rightsOf } from "./rights";
 const ROUTES: Record<string, ReactNode> = {
   cluster: <Cluster />,
   "cluster/:name": <MemberSettings />,
+  risks: <Risks />,
   instances: <Instances />,
   "instances/:name/*": <Instance />,
   launch: <Launch />,
@@ -99,6 +102,7 @@ const OF_PROJECT = [
 ];
 const OF_SERVER = [
   "Cluster",
+  "Risks",
   "Pools",
   "Backup targets",
   "Projects",
@@ -114,6 +118,7 @@ const seesData = ({ may }: Rights) => may("view", "instances") || may("view", "s
 /** Who may open the pages, by the first segment of their paths. */
 const AUDIENCE: Record<string, (rights: Rights) => boolean> = {
   cluster: ({ onServer }) => onServer("can_view_resources") || onServer("can_view_warnings"),
+  risks: ({ onServer }) => onServer("can_view_warnings"),
   instances: seesProject,
   launch: ({ may }) => may("create", "instances"),
   images: ({ may }) => may("view", "images"),

@@ -7,6 +7,8 @@ export function bytes(count: number): string {
   return `${value.toFixed(power && value < 100 ? 1 : 0)} ${units[power]}`;
 }
 
+export const percent = (fraction: number) => `${(100 * fraction).toFixed(fraction < 0.1 ? 1 : 0)} %`;
+
 const DATE = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
 
 /** Format a time of the API, in which the years 1 and 1970 mean "never". */

@@ -17,6 +17,8 @@ const FEATURES = {
 export type Kind = keyof typeof FEATURES;
 export type Rights = ReturnType<typeof rightsOf>;
 
+export const isTrue = (value = "") => /^(true|1|yes|on)$/i.test(value);
+
 /** Look up a name that a user chose, which may be "constructor". */
 function own<T>(map: Record<string, T> | undefined, name: string): T | undefined {
   return map && Object.hasOwn(map, name) ? map[name] : undefined;
@@ -34,7 +36,7 @@ export function rightsOf(access: Access, projects: Named[], selected: string) {
     return has(own(instances, name) ?? own(instances, "*"), entitlement);
   };
 
-  const isOn = (key: string, project: string) => /^(true|1|yes|on)$/i.test(setting(key, project));
+  const isOn = (key: string, project: string) => isTrue(setting(key, project));
   const setting = (key: string, project: string) => projects.find((one) => one.name === project)?.config[key] ?? "";
   const ownerOf = (kind: Kind, project = selected) =>
     !FEATURES[kind] || isOn(`features.${FEATURES[kind]}`, project) ? project : "default";

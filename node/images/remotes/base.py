@@ -5,6 +5,8 @@ import re
 from dataclasses import dataclass
 from typing import Protocol
 
+import msgspec
+
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
@@ -37,6 +39,16 @@ class FoundImage:
     image: Image | None = None
     size: int = 0
     files: tuple[RemoteFile, ...] = ()
+
+
+class OfferedImage(msgspec.Struct):
+    """An entry in the list of a server's images. `type` is an instance type, and `size` is in bytes."""
+
+    fingerprint: str
+    type: str
+    aliases: list[str]
+    description: str
+    size: int
 
 
 class ImageServer(Protocol):

@@ -6,6 +6,9 @@ from urllib.parse import quote
 
 import msgspec
 
+from lxdnode.drivers.cpu_work import compute
+from lxdnode.drivers.images.architectures import host_architectures
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
@@ -13,10 +16,11 @@ from lxdnode.node.http.connection import HttpResponse
 from lxdnode.node.images import http_bodies
 from lxdnode.node.images.http_bodies import Write
 from lxdnode.node.images.records import Image, Remote
-from lxdnode.node.images.remotes.base import FoundImage, validate_fingerprint
+from lxdnode.node.images.remotes.base import FoundImage, OfferedImage, validate_fingerprint
 
 _MAX_RESPONSE_SIZE = 256 << 10
-"""Maximum size in bytes of a response other than an image download."""
+"""Maximum size in bytes of a response other than an image download or the list of images."""
+_MAX_LIST_SIZE = 2 << 20
 _Timestamp = Annotated[datetime, msgspec.Meta(tz=True)]
 
 
@@ -30,6 +34,19 @@ class _ApiImage(msgspec.Struct):
     expires_at: _Timestamp
     filename: str = ""
     properties: dict[str, str] | None = None
+
+
+class _Alias(msgspec.Struct):
+    name: str
+
+
+class _ListedImage(_ApiImage):
+    type: str = CONTAINER
+    aliases: list[_Alias] | None = None
+
+
+class _ImageList(msgspec.Struct):
+    metadata: list[_ListedImage]
 
 
 class LxdServer:
@@ -51,6 +68,13 @@ class LxdServer:
             raise NodeError(f"{self._url}/{name} returned an invalid image object: {error}") from None
         return FoundImage(validate_fingerprint(image.fingerprint, self._url), _record(image), image.size)
 
+    async def offered(self) -> list[OfferedImage]:
+        """Return the public images for the host's architecture."""
+        response = await http_client.fetch(f"{self._url}?recursion=1", self._connect_options, limit=_MAX_LIST_SIZE)
+        if response.status != 200:
+            raise NodeError(f"Unable to fetch {self._url}: {response.status}")
+        return await compute(_offered, response)
+
     async def _resolve_alias(self, name: str) -> str:
         """Resolve an alias to its fingerprint, or return the name unchanged if it is not an alias."""
         response = await self._get(f"aliases/{quote(name, safe='')}")
@@ -69,6 +93,20 @@ class LxdServer:
             if exchange.status != 200:
                 raise NodeError(f"Unable to fetch {url}: {exchange.status}")
             await http_bodies.receive(exchange.headers.get("content-type", ""), exchange.chunks(), write)
+
+
+def _offered(response: HttpResponse) -> list[OfferedImage]:
+    return [
+        OfferedImage(
+            image.fingerprint,
+            image.type,
+            [alias.name for alias in image.aliases or ()],
+            (image.properties or {}).get("description", ""),
+            image.size,
+        )
+        for image in response.decode(_ImageList).metadata
+        if image.architecture == host_architectures()[0]
+    ]
 
 
 def _record(image: _ApiImage) -> Image:

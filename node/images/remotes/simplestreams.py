@@ -24,7 +24,7 @@ from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.images.files import PARTS
 from lxdnode.node.images.http_bodies import Write
 from lxdnode.node.images.records import Image, Remote
-from lxdnode.node.images.remotes.base import FoundImage, RemoteFile, fetch, is_fingerprint
+from lxdnode.node.images.remotes.base import FoundImage, OfferedImage, RemoteFile, fetch, is_fingerprint
 
 _MEMORY_BUDGET, _OBJECT_COST, _COMMA_COST = 64 << 20, 400, 100
 """Memory budget in bytes for all lists of one server, and the estimated decoded cost of each JSON object and each
@@ -119,6 +119,17 @@ class Listing:
         if len(matching) > 1:
             raise NodeError("Provided partial image fingerprint matches more than one image")
         return matching[0]
+
+    def offered(self) -> list[OfferedImage]:
+        """Return the images for the host's architecture that have an alias, which are the newest of each product."""
+        offered: dict[str, OfferedImage] = {}
+        for kind, aliases in ((CONTAINER, self.aliases), (VIRTUAL_MACHINE, self.vm_aliases)):
+            for alias, fingerprint in aliases.items():
+                found = self.images[fingerprint]
+                if found.image and found.image.architecture == host_architectures()[0]:
+                    entry = OfferedImage(fingerprint, kind, [], found.image.properties["description"], found.size)
+                    offered.setdefault(fingerprint, entry).aliases.append(alias)
+        return list(offered.values())
 
 
 def listing(server: str, products: Sequence[Products]) -> Listing:

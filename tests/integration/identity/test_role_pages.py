@@ -7,13 +7,13 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from tests.harness.browser import Ui, chromium, page_paths
-from tests.harness.daemons import Cluster, Daemon
+from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.projects import create, delete_containers
 from tests.harness.restricted import Client
 
 pytestmark = pytest.mark.slow
 
-SEEMS_OFFLINE = r"status of 503.*/state"
+SEEMS_OFFLINE = r"status of 503.*/(state|usage-history)"
 """On an overloaded host, a member may seem offline."""
 OF_PROJECT = [
     "Instances",
@@ -106,7 +106,9 @@ def test_one_form_grants_a_terminal_until_it_is_revoked(member: Daemon, alice: C
     ("role", "menu", "buttons"),
     [
         pytest.param({}, [], {"Check again"}, id="nobody"),
-        pytest.param({"role": "viewer"}, [*OF_PROJECT, "Cluster", "Pools", "Projects", "Access"], set(), id="viewer"),
+        pytest.param(
+            {"role": "viewer"}, [*OF_PROJECT, "Cluster", "Risks", "Pools", "Projects", "Access"], set(), id="viewer"
+        ),
         pytest.param(
             {"role": "viewer", "project": "default"}, [*OF_PROJECT, "Pools", "Projects"], set(), id="project-viewer"
         ),
@@ -130,7 +132,7 @@ def test_no_page_offers_or_requests_what_is_forbidden(
     for path in page_paths(member, "web", "data"):
         ui.go(path)
         offered = set(controls.evaluate_all("(all) => all.map((one) => one.ariaLabel ?? one.innerText)"))
-        assert offered - {"Explain access"} <= buttons, path
+        assert offered - {"Explain access", "Check now"} <= buttons, path
     assert [error for error in ui.take_errors() if "status of 403" in error or "uncaught" in error] == []
 
 
@@ -183,3 +185,12 @@ def test_groups_mappings_and_identities(member: Daemon, alice: Client, admin: Ui
     admin.confirm("Remove can_view on instance other in project default")
     assert status() == 403
     admin.confirm("Delete group team")
+
+
+def test_past_operation_is_shown_with_requestor_and_error(member: Daemon, tmp_path: Path, admin: Ui) -> None:
+    client = Client.generate(tmp_path / "bob").trust([member], ["default"])
+    id = client.call(member, "POST", "/1.0/images", {"source": {"type": "url"}}, wait=False)["id"]
+    member.delete(client.url)
+    within(60, "only the journal has it", lambda: id not in str(member.get("/1.0/operations")))
+    admin.load("/operations")
+    expect(admin.page.get_by_role("row", name="Missing URL")).to_contain_text("bob")

@@ -37,7 +37,7 @@ def ui(browser: Browser, cluster: Cluster, cluster_fingerprint: str) -> Iterator
     try:
         tab.log_in(cluster[1].command("ui").stdout.decode().split()[0].removeprefix(tab.origin))
         yield tab
-        assert tab.take_errors(r"status of 503.*/state") == []  # On an overloaded host, a member may seem offline.
+        assert tab.take_errors(r"status of 503.*/(state|usage-history)") == []  # A busy member may seem offline.
     finally:
         tab.page.close()
         delete_containers(cluster[1], "default")

@@ -1,7 +1,7 @@
 /** Cached API reads, and the event stream that keeps them current. Nothing here polls. */
 
 import { type Query, QueryCache, QueryClient, useQuery } from "@tanstack/react-query";
-import { useEffect, useSyncExternalStore } from "react";
+import { useEffect, useState, useSyncExternalStore } from "react";
 import { ApiError, get, query, socket } from "./client";
 import type { Access, Health, Operation } from "./types";
 import * as urls from "./urls";
@@ -25,7 +25,21 @@ export function useApi<T>(url: string | null, every?: number) {
     enabled: url !== null,
     refetchInterval: every && every * 1000,
   });
-  return { data: result.data?.data, etag: result.data?.etag, error: result.error, reload: result.refetch };
+  const at = result.dataUpdatedAt / 1000;
+  return { data: result.data?.data, at, etag: result.data?.etag, error: result.error, reload: result.refetch };
+}
+
+/** The result of a read, and its Unix time in seconds. */
+export interface Reading<T> {
+  at: number;
+  data: T;
+}
+
+/** Return the last `count` results of `useApi`, oldest first. They are at least a second apart, to give sound rates. */
+export function useReadings<T>({ at, data }: Reading<T | undefined>, count: number): Reading<T>[] {
+  const [readings, setReadings] = useState<Reading<T>[]>([]);
+  if (data && Math.abs(at - (readings.at(-1)?.at ?? 0)) >= 1) setReadings([...readings, { at, data }].slice(-count));
+  return readings;
 }
 
 export interface Loaded<T> {
@@ -39,7 +53,13 @@ const AUTH = "/1.0/auth/";
 const WITH_USERS = [urls.profiles.all, urls.projects.all, urls.placementGroups.all, "/1.0/network", "/1.0/storage-"];
 /** The URL prefixes to read again after a lifecycle event, by the start of its action. */
 const AFFECTED: Record<string, string[]> = {
-  "instance-": [urls.instances.all, urls.offsiteBackups.status, urls.server.failover, ...WITH_USERS],
+  "instance-": [
+    urls.instances.all,
+    urls.instances.states,
+    urls.offsiteBackups.status,
+    urls.server.failover,
+    ...WITH_USERS,
+  ],
   "image-": [urls.images.all],
   "profile-": [urls.instances.all, ...WITH_USERS],
   "project-": [urls.projects.all, AUTH],

@@ -137,6 +137,15 @@ export interface InstanceState {
   update_error?: string;
 }
 
+export type UsageSample = Record<"time" | "cpu" | "memory" | "received" | "sent", number>;
+
+export interface UsageHistory {
+  start: number;
+  end: number;
+  step: number;
+  samples: UsageSample[];
+}
+
 export interface Snapshot {
   name: string;
   created_at: string;
@@ -178,6 +187,19 @@ export interface Warning {
   location: string;
   last_message: string;
 }
+
+export interface Finding {
+  check: string;
+  type: string;
+  severity: string;
+  subject: string;
+  message: string;
+  remedy: string;
+  cluster_wide: boolean;
+}
+
+/** By member. One that does not respond has no report. */
+export type HealthReports = Record<string, { findings: Finding[] } | null>;
 
 export interface TrashEntry {
   id: string;
@@ -221,6 +243,14 @@ export interface Image {
   size: number;
   public: boolean;
   uploaded_at: string;
+}
+
+export interface OfferedImage {
+  type: Instance["type"];
+  fingerprint: string;
+  aliases: string[];
+  description: string;
+  size: number;
 }
 
 export interface Named {

@@ -14,12 +14,14 @@ export const server = {
   events: "/1.0/events",
   configurationKeys: "/1.0/metadata/configuration",
   failover: "/1.0/cluster/failover",
+  healthChecks: "/1.0/health-checks",
 };
 export const instances = {
-  ...collection("/1.0/instances", "failover", "state", "update"),
+  ...collection("/1.0/instances", "failover", "state", "update", "usage-history"),
+  states: "/1.0/instance-states",
   session: (name: string, kind: string) => path`/1.0/instances/${name}/${kind}`,
 };
-export const images = collection("/1.0/images");
+export const images = { ...collection("/1.0/images"), remote: "/1.0/remote-images" };
 export const imageAliases = collection("/1.0/images/aliases");
 export const profiles = collection("/1.0/profiles");
 export const projects = collection("/1.0/projects", "state");
@@ -42,7 +44,7 @@ export const groups = collection("/1.0/auth/groups");
 export const providerGroups = collection("/1.0/auth/identity-provider-groups");
 export const grants = { all: "/1.0/auth/grants", revoke: "/1.0/auth/grants/revoke", roles: "/1.0/auth/roles" };
 export const oidc = { login: "/oidc/login", callback: "/oidc/callback" };
-export const members = collection("/1.0/cluster/members", "state", "evacuation");
+export const members = collection("/1.0/cluster/members", "state", "evacuation", "usage-history");
 export const operations = collection("/1.0/operations", "websocket");
 export const trash = collection("/1.0/trash");
 export const warnings = collection("/1.0/warnings");

@@ -1,4 +1,4 @@
-import { useEffect, useRef } from "react";
+import { useEffect, useRef, useState } from "react";
 import UPlot from "uplot";
 import "uplot/dist/uPlot.min.css";
 
@@ -6,7 +6,9 @@ interface Props {
   title: string;
   /** Unix times in seconds. */
   times: number[];
-  series: Record<string, number[]>;
+  start: number;
+  end: number;
+  series: Record<string, (number | null)[]>;
   /** Must not change between renders. */
   format: (value: number) => string;
   /** The lowest top of the scale, so that noise looks flat. */
@@ -18,12 +20,18 @@ interface Props {
 const COLORS = ["#3b76f0", "#d9730d"];
 const POWERS_OF_TWO = Array.from({ length: 50 }, (_, power) => 2 ** power);
 const HEIGHT = 150;
-const WINDOW_SECONDS = 120;
 
-/** A line chart of the last two minutes. */
-export default function Chart({ title, times, series, format, minTop, isBytes }: Props) {
+function tickText(time: number, step: number): string {
+  const style: Intl.DateTimeFormatOptions =
+    step >= 86_400 ? { weekday: "short" } : { timeStyle: step < 60 ? "medium" : "short", hourCycle: "h23" };
+  return new Date(1000 * time).toLocaleString(undefined, style);
+}
+
+/** A line chart over time. Its caption has the values under the pointer, or the latest. */
+export default function Chart({ title, times, start, end, series, format, minTop, isBytes }: Props) {
   const element = useRef<HTMLDivElement>(null);
   const plot = useRef<UPlot>(null);
+  const [pointed, setPointed] = useState<number | null>();
   const names = Object.keys(series);
 
   useEffect(() => {
@@ -38,17 +46,18 @@ export default function Chart({ title, times, series, format, minTop, isBytes }:
         width: parent.clientWidth,
         height: HEIGHT,
         legend: { show: false },
-        cursor: { show: false },
+        cursor: { y: false, drag: { x: false } },
+        hooks: { setCursor: [({ cursor }) => setPointed(cursor.idx)] },
         scales: {
-          x: { time: false, range: [-WINDOW_SECONDS, 0] },
+          x: { range: (_plot, low, high) => [low, high] },
           y: { range: (_plot, _low, high) => [0, Math.max(1.15 * (high ?? 0), minTop)] },
         },
         axes: [
           {
             ...axis,
             size: 28,
-            incrs: [30, 60],
-            values: (_plot, ticks) => ticks.map((tick) => (tick ? `${tick} s` : "now")),
+            space: 60,
+            values: (_plot, ticks, _axis, _space, step) => ticks.map((tick) => tickText(tick, step)),
           },
           { ...axis, size: 78, ...(isBytes && { incrs: POWERS_OF_TWO }), values: (_plot, ticks) => ticks.map(format) },
         ],
@@ -58,11 +67,12 @@ export default function Chart({ title, times, series, format, minTop, isBytes }:
             stroke: color,
             fill: `${color}22`,
             width: 2,
-            points: { show: false },
+            // A single sample makes no line.
+            points: { show: ({ data }: UPlot) => data[0].length === 1 },
           })),
         ],
       },
-      [[]],
+      [[], [], []],
       parent,
     );
     plot.current = created;
@@ -74,10 +84,11 @@ export default function Chart({ title, times, series, format, minTop, isBytes }:
     };
   }, [format, minTop, isBytes, names.length]);
 
-  useEffect(
-    () => plot.current?.setData([times.map((time) => time - times.at(-1)!), ...Object.values(series)]),
-    [times, series],
-  );
+  useEffect(() => {
+    plot.current?.setData([times, ...Object.values(series)], false);
+    plot.current?.setScale("x", { min: start, max: end });
+  }, [times, series, start, end]);
+  const shown = pointed ?? times.length - 1;
 
   return (
     <figure className="card chart">
@@ -85,7 +96,7 @@ export default function Chart({ title, times, series, format, minTop, isBytes }:
         <strong>{title}</strong>
         {names.map((name, index) => (
           <span key={name} className={`series-${index}`}>
-            {name} {series[name].length ? format(series[name].at(-1)!) : "…"}
+            {name} {typeof series[name][shown] === "number" ? format(series[name][shown]) : "…"}
           </span>
         ))}
       </figcaption>

@@ -1,10 +1,10 @@
 import RFB from "@novnc/novnc";
-import { useEffect, useRef, useState } from "react";
+import { useEffect, useRef } from "react";
 import { query, socket, start } from "../api/client";
 import { messageOf } from "../api/live";
 import * as urls from "../api/urls";
 import { useScope } from "../context";
-import { Notice } from "./basics";
+import { ENDED, useConnection } from "./useConnection";
 
 /** The graphical console of a virtual machine. */
 export default function Screen({ name }: { name: string }) {
@@ -12,8 +12,7 @@ export default function Screen({ name }: { name: string }) {
   const element = useRef<HTMLDivElement>(null);
   const leave = useRef<HTMLButtonElement>(null);
   const client = useRef<RFB>(undefined);
-  const [attempt, setAttempt] = useState(0);
-  const [ended, setEnded] = useState("");
+  const { attempt, setEnded, notice } = useConnection();
 
   useEffect(() => {
     let control: WebSocket | undefined;
@@ -36,7 +35,7 @@ export default function Screen({ name }: { name: string }) {
       screen.addEventListener("disconnect", () => {
         if (isOver) return;
         client.current = undefined;
-        setEnded("The session has ended.");
+        setEnded(ENDED);
       });
       client.current = screen;
     };
@@ -48,15 +47,11 @@ export default function Screen({ name }: { name: string }) {
       client.current = undefined;
       control?.close();
     };
-  }, [name, project, attempt]);
+  }, [name, project, attempt, setEnded]);
 
   return (
     <div className="stack">
-      {ended && (
-        <Notice kind="info">
-          {ended} <button onClick={() => setAttempt(attempt + 1)}>Reconnect</button>
-        </Notice>
-      )}
+      {notice}
       <div
         className="terminal-frame"
         onKeyDownCapture={(event) => {

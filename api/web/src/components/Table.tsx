@@ -6,6 +6,8 @@ export interface Column<T> {
   title: string;
   /** The cell's text, by which rows are searched and sorted. */
   text?: (row: T) => string;
+  /** Sorts the rows instead of the text. */
+  number?: (row: T) => number | undefined;
   render?: (row: T) => ReactNode;
   /** Hidden on narrow screens. */
   minor?: boolean;
@@ -18,6 +20,8 @@ interface Props<T> {
   id: (row: T) => string;
   empty: ReactNode;
   searchable?: boolean;
+  /** More text by which a row is found. */
+  keywords?: (row: T) => string;
   actions?: (row: T) => ReactNode;
   /** Makes rows selectable, and renders the buttons for the selected ones. */
   bulk?: (rows: T[]) => ReactNode;
@@ -27,7 +31,7 @@ const PAGE = 100;
 const collator = new Intl.Collator(undefined, { numeric: true });
 
 /** A table with search, sorting, pages and selection. */
-export function Table<T>({ label, rows, columns, id, empty, searchable, actions, bulk }: Props<T>) {
+export function Table<T>({ label, rows, columns, id, empty, searchable, keywords, actions, bulk }: Props<T>) {
   const [linked, setLinked] = useParameter("search");
   // The URL changes later than the input must.
   const [search, setSearch] = useState(searchable ? linked : "");
@@ -37,11 +41,14 @@ export function Table<T>({ label, rows, columns, id, empty, searchable, actions,
   if (!rows.length) return empty;
 
   const words = search.toLowerCase().split(/\s+/).filter(Boolean);
+  const texts = [keywords, ...columns.map((one) => one.text)];
   const shown = rows.filter((row) =>
-    words.every((word) => columns.some((one) => one.text?.(row).toLowerCase().includes(word))),
+    words.every((word) => texts.some((text) => text?.(row).toLowerCase().includes(word))),
   );
   const key = columns[order.column]?.text;
   if (key) shown.sort((a, b) => order.sign * collator.compare(key(a), key(b)));
+  const number = columns[order.column]?.number;
+  if (number) shown.sort((a, b) => order.sign * ((number(a) ?? -1) - (number(b) ?? -1)));
   const pages = Math.ceil(shown.length / PAGE);
   const page = Math.min(wantedPage, Math.max(pages - 1, 0));
   const selected = shown.filter((row) => selection.has(id(row)));
@@ -94,7 +101,7 @@ export function Table<T>({ label, rows, columns, id, empty, searchable, actions,
                     className={column.minor ? "minor" : ""}
                     aria-sort={index === order.column ? (order.sign > 0 ? "ascending" : "descending") : undefined}
                   >
-                    {searchable && column.text ? (
+                    {searchable && (column.text || column.number) ? (
                       <button
                         type="button"
                         onClick={() => setOrder({ column: index, sign: index === order.column ? -order.sign : 1 })}

@@ -1,12 +1,12 @@
 import { FitAddon } from "@xterm/addon-fit";
 import { Terminal as Xterm } from "@xterm/xterm";
 import "@xterm/xterm/css/xterm.css";
-import { useEffect, useRef, useState } from "react";
+import { useEffect, useRef } from "react";
 import { query, send, socket, start } from "../api/client";
 import { messageOf } from "../api/live";
 import * as urls from "../api/urls";
 import { useScope } from "../context";
-import { Notice } from "./basics";
+import { ENDED, useConnection } from "./useConnection";
 
 const SHELL = ["/bin/sh", "-c", "cd; if command -v bash > /dev/null; then exec bash -l; fi; exec sh -l"];
 
@@ -15,8 +15,7 @@ export default function Terminal({ name, kind }: { name: string; kind: "exec" | 
   const { project } = useScope();
   const element = useRef<HTMLDivElement>(null);
   const leave = useRef<HTMLParagraphElement>(null);
-  const [attempt, setAttempt] = useState(0);
-  const [ended, setEnded] = useState("");
+  const { attempt, setEnded, notice } = useConnection();
 
   useEffect(() => {
     const terminal = new Xterm({
@@ -59,7 +58,7 @@ export default function Terminal({ name, kind }: { name: string; kind: "exec" | 
       data.binaryType = "arraybuffer";
       data.onopen = () => (isOver ? sockets.forEach((one) => one.close()) : terminal.focus());
       data.onmessage = (message) => typeof message.data !== "string" && terminal.write(new Uint8Array(message.data));
-      data.onclose = () => isOver || setEnded("The session has ended.");
+      data.onclose = () => isOver || setEnded(ENDED);
       terminal.onData((text) => data.readyState === WebSocket.OPEN && data.send(new TextEncoder().encode(text)));
       terminal.onResize(({ cols, rows }) => {
         const message = { command: "window-resize", args: { width: String(cols), height: String(rows) } };
@@ -74,15 +73,11 @@ export default function Terminal({ name, kind }: { name: string; kind: "exec" | 
       sockets.forEach((one) => one.readyState === WebSocket.OPEN && one.close());
       terminal.dispose();
     };
-  }, [name, kind, project, attempt]);
+  }, [name, kind, project, attempt, setEnded]);
 
   return (
     <div className="stack">
-      {ended && (
-        <Notice kind="info">
-          {ended} <button onClick={() => setAttempt(attempt + 1)}>Reconnect</button>
-        </Notice>
-      )}
+      {notice}
       <div className="terminal-frame">
         <div ref={element} />
       </div>

@@ -135,6 +135,10 @@ const TONES: Record<string, string[]> = {
     "Stops",
     "Unscheduled",
     "Suspect",
+    "Needs attention",
+    "No redundancy",
+    "Not set up",
+    "Incomplete",
   ],
   bad: [
     "Error",
@@ -153,6 +157,7 @@ const TONES: Record<string, string[]> = {
     "Overdue",
     "Missing",
     "Damaged",
+    "At risk",
   ],
 };
 
@@ -161,12 +166,14 @@ export function Badge({ children }: { children: string }) {
   return <span className={`badge ${tone ?? ""}`}>{children}</span>;
 }
 
-export function Meter({ label, fraction, text }: { label: string; fraction: number; text: string }) {
+export function Meter({ label, fraction, text }: { label: string; fraction?: number; text: string }) {
   return (
     <div className="meter">
       <span>{label}</span>
       <span className="muted">{text}</span>
-      <progress className={fraction > 0.85 ? "bad" : ""} value={Math.min(fraction || 0, 1)} aria-label={label} />
+      {fraction !== undefined && (
+        <progress className={fraction > 0.85 ? "bad" : ""} value={Math.min(fraction || 0, 1)} aria-label={label} />
+      )}
     </div>
   );
 }

@@ -6,6 +6,7 @@ import type { FailoverStatus, Member, MemberState, Operation, Warning } from "..
 import * as urls from "../api/urls";
 import { Editor } from "../components/Editor";
 import { Table } from "../components/Table";
+import { UsageCharts } from "../components/UsageCharts";
 import { Action, DialogAction } from "../components/actions";
 import { Badge, Copyable, Empty, Input, ListInput, Load, Meter, Page, Section, Select } from "../components/basics";
 import { useNames, useScope } from "../context";
@@ -46,10 +47,19 @@ export function Cluster() {
           </Load>
         </Section>
       )}
+      {!isClustered && members.data && <MemberCharts name={members.data[0].server_name} />}
       {onServer("can_view_warnings") && <Warnings />}
       {isClustered && onServer("can_view_resources") && <Failover />}
       {isClustered && onServer("can_view_resources") && <ExternalAddresses />}
     </Page>
+  );
+}
+
+function MemberCharts({ name }: { name: string }) {
+  return (
+    useScope().onServer("can_view_resources") && (
+      <UsageCharts title="Usage over time" url={urls.members["usage-history"](name)} />
+    )
   );
 }
 
@@ -278,24 +288,27 @@ export function MemberSettings() {
   const [name] = useNames();
   return (
     <Page title={name} parent={["Cluster", "/cluster"]}>
-      <Editor
-        url={urls.members.one(name)}
-        entity="cluster"
-        readOnly={!useScope().isAdmin}
-        fields={["description", "config", "groups", "failure_domain", "roles"]}
-      >
-        {(value, change) => (
-          <>
-            <ListInput label="Groups" value={value.groups} onChange={(groups) => change({ groups })} />
-            <Input
-              label="Failure domain"
-              help="Voters, images and replicas are spread over the domains"
-              value={String(value.failure_domain ?? "")}
-              onChange={(event) => change({ failure_domain: event.target.value })}
-            />
-          </>
-        )}
-      </Editor>
+      <MemberCharts name={name} />
+      <Section title="Settings">
+        <Editor
+          url={urls.members.one(name)}
+          entity="cluster"
+          readOnly={!useScope().isAdmin}
+          fields={["description", "config", "groups", "failure_domain", "roles"]}
+        >
+          {(value, change) => (
+            <>
+              <ListInput label="Groups" value={value.groups} onChange={(groups) => change({ groups })} />
+              <Input
+                label="Failure domain"
+                help="Voters, images and replicas are spread over the domains"
+                value={String(value.failure_domain ?? "")}
+                onChange={(event) => change({ failure_domain: event.target.value })}
+              />
+            </>
+          )}
+        </Editor>
+      </Section>
     </Page>
   );
 }

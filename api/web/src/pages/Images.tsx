@@ -1,51 +1,25 @@
+import { useState } from "react";
 import { call, path } from "../api/client";
 import { useApi } from "../api/live";
 import type { Config, Image } from "../api/types";
 import * as urls from "../api/urls";
 import { Delete, DialogAction, type Values } from "../components/actions";
-import { Check, Facts, Input, Section, Select } from "../components/basics";
+import { Check, Facts, Input, Section } from "../components/basics";
 import { Table } from "../components/Table";
 import { useNames, useScope } from "../context";
 import * as format from "../format";
 import { LatestProgress } from "./Operations";
 import { ReferenceField, Registries, registrySource } from "./Registries";
+import { RemoteImageFields, remoteSource } from "./remoteImages";
 import { DetailPage, ListPage } from "./resource";
 
 export function imageLabel(image: Image): string {
   return image.aliases[0]?.name ?? image.properties.description ?? image.fingerprint.slice(0, 12);
 }
 
-export function RemoteImageFields() {
-  return (
-    <>
-      <div className="columns">
-        <Input
-          label="Image server"
-          name="server"
-          type="url"
-          required
-          defaultValue="https://images.linuxcontainers.org"
-        />
-        <Select label="Protocol" name="protocol" options={["simplestreams", "lxd"]} />
-      </div>
-      <Input
-        label="Image on that server"
-        name="remote"
-        required
-        placeholder="debian/12/cloud"
-        help="An alias or a fingerprint"
-      />
-    </>
-  );
-}
-
-/** Return the `source` of a request, given the values of `RemoteImageFields`. */
-export function remoteSource(text: (name: string) => string) {
-  return { type: "image", mode: "pull", server: text("server"), protocol: text("protocol"), alias: text("remote") };
-}
-
 export function Images() {
   const { api, may } = useScope();
+  const [isVm, setVm] = useState(false);
   const add = async (body: unknown, { text }: Values) => {
     const { metadata } = await call("POST", api(urls.images.all), body);
     if (text("alias"))
@@ -117,7 +91,7 @@ export function Images() {
               done="Downloaded the image"
               run={(values) => add({ source: remoteSource(values.text), auto_update: values.flag("update") }, values)}
             >
-              <RemoteImageFields />
+              <RemoteImageFields isVm={isVm} setVm={setVm} />
               {alias}
               <Check name="update" label="Keep it up to date" />
               <LatestProgress description="Downloading image" />

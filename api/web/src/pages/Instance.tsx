@@ -1,16 +1,18 @@
 import { useQuery } from "@tanstack/react-query";
-import { Suspense, lazy, useEffect, useState } from "react";
+import { Suspense, lazy, useState } from "react";
 import { Link, Route, Routes, useNavigate } from "react-router-dom";
 import { call, download, path, send } from "../api/client";
-import { useApi } from "../api/live";
+import { useApi, useReadings } from "../api/live";
 import type { Instance as InstanceType, InstanceState } from "../api/types";
 import * as urls from "../api/urls";
 import { Editor } from "../components/Editor";
 import { Table } from "../components/Table";
+import { LIVE_SECONDS, UsageCharts } from "../components/UsageCharts";
 import { DialogAction } from "../components/actions";
 import { Badge, Check, Empty, Facts, Input, ListInput, Load, Page, Section, Select, Tabs } from "../components/basics";
 import { useNames, useParameter, useScope, useTargets } from "../context";
 import * as format from "../format";
+import { addressesOf } from "../usage";
 import { ReplicaAge, lastFailover } from "./Cluster";
 import { HistoryList } from "./History";
 import { PowerActions, isActive, isVm, typeLabel } from "./Instances";
@@ -21,10 +23,8 @@ import { Health, UpdateImage } from "./health";
 
 const Terminal = lazy(() => import("../components/Terminal"));
 const Screen = lazy(() => import("../components/Screen"));
-const Chart = lazy(() => import("../components/Chart"));
 const FIELDS = ["architecture", "description", "ephemeral", "profiles", "config", "devices"];
 const SAMPLE_SECONDS = 2;
-const MAX_SAMPLES = 61;
 
 interface Props {
   instance: InstanceType;
@@ -106,20 +106,15 @@ function WhileRunning({ instance, kind }: { instance: InstanceType; kind: "exec"
   return <Empty title={`${instance.name} is not running`}>It must be started before you can connect.</Empty>;
 }
 
-const percent = (value: number) => `${value.toFixed(value < 10 ? 1 : 0)} %`;
-const byteRate = (value: number) => `${format.bytes(value)}/s`;
-
 function Overview({ instance }: Pick<Props, "instance">) {
   const { api, link, isClustered, may } = useScope();
   // Usage causes no events, so it is sampled while the page is visible.
-  const state = useApi<InstanceState>(
+  const loaded = useApi<InstanceState>(
     instance.status === "Error" ? null : api(urls.instances.state(instance.name)),
     isActive(instance) ? SAMPLE_SECONDS : undefined,
-  ).data;
-  const interfaces = Object.entries(state?.network ?? {}).filter(([name]) => name !== "lo");
-  const addresses = interfaces.flatMap(([, one]) =>
-    one.addresses.filter(({ scope }) => scope === "global").map(({ address }) => address),
   );
+  const state = loaded.data;
+  const readings = useReadings(loaded, LIVE_SECONDS / SAMPLE_SECONDS + 2);
   const [root] = Object.values(state?.disk ?? {});
   const failover = state?.failover;
   return (
@@ -131,7 +126,7 @@ function Overview({ instance }: Pick<Props, "instance">) {
           ["Health", state?.health && <Health health={state.health} />],
           ["Last update", state?.update_error],
           ["Member", isClustered && instance.location],
-          ["Addresses", addresses.join(", ")],
+          ["Addresses", addressesOf(state).join(", ")],
           ["Image", instance.config["image.description"]],
           ["Architecture", instance.architecture],
           ["Created", format.time(instance.created_at)],
@@ -161,59 +156,9 @@ function Overview({ instance }: Pick<Props, "instance">) {
       {instance.status === "Error" && (
         <Empty title={`${instance.location} is offline`}>The state of this instance is not known.</Empty>
       )}
-      {isActive(instance) && state && <Usage state={state} />}
-    </div>
-  );
-}
-
-function Usage({ state }: { state: InstanceState }) {
-  const [samples, setSamples] = useState<{ at: number; state: InstanceState }[]>([]);
-  useEffect(() => {
-    const add = () => setSamples((old) => [...old, { at: performance.now() / 1000, state }].slice(-MAX_SAMPLES));
-    add();
-    // An idle instance has the same state for several readings.
-    const timer = setInterval(add, 1500 * SAMPLE_SECONDS);
-    return () => clearInterval(timer);
-  }, [state]);
-  const later = samples.slice(1);
-  const times = later.map(({ at }) => at);
-  const rate = (read: (state: InstanceState) => number) =>
-    later.map(
-      (sample, index) =>
-        Math.max(read(sample.state) - read(samples[index].state), 0) /
-        Math.max(sample.at - samples[index].at, SAMPLE_SECONDS / 2),
-    );
-  const traffic = (counter: "bytes_received" | "bytes_sent") =>
-    rate((one) =>
-      Object.entries(one.network ?? {}).reduce(
-        (sum, [name, nic]) => sum + (name === "lo" ? 0 : nic.counters[counter]),
-        0,
-      ),
-    );
-  return (
-    <div className="grid">
-      <Chart
-        title="CPU (one core is 100 %)"
-        times={times}
-        series={{ used: rate((one) => one.cpu.usage / 1e7) }}
-        format={percent}
-        minTop={10}
-      />
-      <Chart
-        title="Memory"
-        times={samples.map(({ at }) => at)}
-        series={{ used: samples.map((one) => one.state.memory.usage) }}
-        format={format.bytes}
-        minTop={2 ** 20}
-        isBytes
-      />
-      <Chart
-        title="Network"
-        times={times}
-        series={{ in: traffic("bytes_received"), out: traffic("bytes_sent") }}
-        format={byteRate}
-        minTop={1024}
-        isBytes
+      <UsageCharts
+        url={api(urls.instances["usage-history"](instance.name))}
+        live={isActive(instance) ? readings : undefined}
       />
     </div>
   );

@@ -5,7 +5,7 @@ import { useApi } from "../api/live";
 import type { Named, ProjectState } from "../api/types";
 import * as urls from "../api/urls";
 import { Editor } from "../components/Editor";
-import { Meter, Page, Select } from "../components/basics";
+import { Load, Meter, Page, Select } from "../components/basics";
 import { useNames, useParameter, useScope, useTargets } from "../context";
 import * as format from "../format";
 import { Create, DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
@@ -172,16 +172,31 @@ export function ProjectDetail() {
 /** How much of each limit a project has used. Logs cause no events, so it is sampled while the page is visible. */
 function ProjectUsage({ name }: { name: string }) {
   const state = useApi<ProjectState>(urls.projects.state(name), 30);
-  const limited = Object.entries(state.data?.resources ?? {}).filter(([, { Limit }]) => Limit >= 0);
-  if (!limited.length) return null;
   return (
-    <div className="card stack">
-      {limited.map(([resource, { Limit, Usage }]) => {
-        const show = /^(database|disk|logs|memory)/.test(resource) ? format.bytes : String;
-        const text = `${show(Usage)} of ${show(Limit)}`;
-        return <Meter key={resource} label={`Use of ${resource}`} fraction={Usage / Limit} text={text} />;
-      })}
-    </div>
+    <Load from={state}>
+      {({ resources }) => (
+        <div className="card stack" role="group" aria-label="Usage and limits">
+          <h2>Usage and limits</h2>
+          <div className="grid limits">
+            {Object.entries(resources)
+              .filter(
+                ([resource, { Limit, Usage }]) =>
+                  Limit >= 0 || Usage > 0 || /^(instances|cpu|memory|disk)$/.test(resource),
+              )
+              .sort(([, a], [, b]) => Number(a.Limit < 0) - Number(b.Limit < 0))
+              .map(([resource, { Limit, Usage }]) => {
+                const show = /^(database|disk|logs|memory)/.test(resource) ? format.bytes : String;
+                const share =
+                  Limit < 0
+                    ? { text: `${show(Usage)}, no limit` }
+                    : { text: `${show(Usage)} of ${show(Limit)}`, fraction: Usage / Limit };
+                return <Meter key={resource} label={`Use of ${resource}`} {...share} />;
+              })}
+          </div>
+          <small>CPU, memory and disk are the sums of the limits of instances and volumes, not their load.</small>
+        </div>
+      )}
+    </Load>
   );
 }
 
