@@ -59,8 +59,8 @@ _KINDS = {
         _Kind(PLACEMENT_GROUPS, "placement group", "placement-groups", _COMMON),
         _Kind(PROJECTS, "project", "projects", _COMMON),
         _Kind(IMAGES, "image", "images", ("properties", "public", "auto_update", "expires_at")),
-        _Kind(CERTIFICATES, "certificate", "certificates", ("name", "restricted", "projects")),
-        _Kind(METRICS_CERTIFICATES, "certificate", "certificates", ("name", "restricted", "projects")),
+        _Kind(CERTIFICATES, "certificate", "certificates", ("name", "description", "restricted", "projects")),
+        _Kind(METRICS_CERTIFICATES, "certificate", "certificates", ("name", "description", "restricted", "projects")),
         _Kind(MEMBER_SETTINGS, "cluster member", "cluster/members", (*_COMMON, "groups", "failure_domain", "roles")),
         _Kind(SETTINGS, "server configuration", "", ("value",)),
     )

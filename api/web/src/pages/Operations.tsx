@@ -63,7 +63,9 @@ export function subjectOf(operation: Operation): string {
 /** Return the operations of a project, or with null of all. `hasHistory` adds last week's long and failed ones. */
 export function useKnownOperations(project: string | null, hasHistory = false) {
   const scope = project === null ? { "all-projects": "true" } : { project };
-  const listed = useApi<Record<string, Operation[]>>(query(urls.operations.expanded, { ...scope, history: String(hasHistory) }));
+  const listed = useApi<Record<string, Operation[]>>(
+    query(urls.operations.expanded, { ...scope, history: String(hasHistory) }),
+  );
   const seen = [...useLive((live) => live.operations).values()].filter(
     (one) => project === null || one.project === project,
   );
@@ -98,7 +100,11 @@ export function OperationTable({ operations }: { operations: Operation[] }) {
           title: "Progress",
           render: (row) => (isRunning(row) && row.class === "task" ? <Progress operation={row} /> : errorText(row)),
         },
-        { title: "Requested by", text: (row) => row.requestor?.name ?? format.shorten(row.requestor?.username ?? ""), minor: true },
+        {
+          title: "Requested by",
+          text: (row) => row.requestor?.name ?? format.shorten(row.requestor?.username ?? ""),
+          minor: true,
+        },
         ...(isClustered
           ? [{ title: "Member", text: (row: Operation) => row.location.replace(/^none$/, ""), minor: true }]
           : []),
