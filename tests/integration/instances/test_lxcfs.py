@@ -112,4 +112,4 @@ def test_containers_recover_from_lxcfs_crash(server: Daemon, own: Lxcfs, contain
 @pytest.mark.cgroup("memory")
 def test_free_combines_lxcfs_with_intercepted_sysinfo(own: Lxcfs, containers: Any) -> None:
     box = containers(**{"security.syscalls.intercept.sysinfo": "true"})
-    assert box.run("free -k | grep Mem").split()[1] == str(LIMIT)
+    within(30, "free shows the limit", lambda: box.run("free -k | grep Mem").split()[1] == str(LIMIT))

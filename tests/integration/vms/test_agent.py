@@ -27,8 +27,9 @@ def members(request: pytest.FixtureRequest, directory: Path) -> Iterator[Cluster
     """Two members, of which the first runs v1. The last tests restart the daemon, end the agent and stop v1."""
     cluster = Cluster(directory / request.param, 2, PREFIX + "a")
     if request.param == "lxd-agent":
-        (directory / "incus-agent").symlink_to(str(shutil.which("lxd-agent")))
-        cluster[1].extra["PATH"] = f"{directory}:{os.environ['PATH']}"
+        (directory / "bin").mkdir()
+        (directory / "bin/incus-agent").symlink_to(str(shutil.which("lxd-agent")))
+        cluster[1].extra["PATH"] = f"{directory}/bin:{os.environ['PATH']}"
     config = {"agent.nic_config": "true", "environment.COLOR": "red", "cloud-init.user-data": "#seed"}
     devices = {
         "eth0": PROFILE["devices"]["eth0"] | {"name": "lan", "mtu": "1400"},
