@@ -12,6 +12,7 @@ import msgspec
 import structlog
 import trio
 
+from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
@@ -31,7 +32,6 @@ from lxdnode.node.instances.records import (
     expand,
     local_containers,
 )
-from lxdnode.node.instances.root_volume import root_quota
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volatile import EXIT_STATUS
 from lxdnode.node.state import Node
@@ -114,8 +114,10 @@ async def _disk(runner: Runner, instance: Expanded) -> dict[str, Any]:
     used = await runner.disk_usage(instance)
     if used is None:
         return {}
-    total = vm_disks.disk_size(instance) if instance.type == VIRTUAL_MACHINE else root_quota(instance)
-    return {root_disk(instance.devices)[0]: {"usage": used, "total": total}}
+    name, device = root_disk(instance.devices)
+    quota = parse_size(device.get("size", "")) or parse_size(instance.container.volume.get("size", ""))
+    total = vm_disks.disk_size(instance) if instance.type == VIRTUAL_MACHINE else quota
+    return {name: {"usage": used, "total": total}}
 
 
 def _interface(interface: Interface, host_interfaces: dict[int, str]) -> dict[str, Any]:
