@@ -3,6 +3,7 @@
 import base64
 import hmac
 import json
+import re
 import subprocess
 import time
 from collections.abc import Iterator
@@ -105,8 +106,8 @@ def test_history_and_log_name_the_user(cluster: Cluster, provider: Provider) -> 
     assert outsider.request(cluster[2], "GET", "/1.0/history")[0] == 403
     assert "ask an administrator for a role" in outsider.request(cluster[2], "GET", "/1.0/instances")[1]
     assert status(cluster[2], provider.token("zoe", aud="other")) == 401
-    denials = [line for line in cluster[2].output().splitlines() if "request denied" in line]
-    assert any("name=yan@example.org" in line for line in denials) and "status=401" in denials[-1]
+    for field in ("name=yan@example.org", "status=401"):
+        within(60, field, lambda field=field: re.search(f"request denied.*{field}", cluster[2].output()))
 
 
 @pytest.mark.extension("oidc_device_client_id")
@@ -345,8 +346,8 @@ def test_chromium_logs_in_renews_and_is_locked_out(cluster: Cluster, provider: P
         with provider.changed(lifetime=2):
             ui.page.goto(f"{ui.origin}/oidc/login", wait_until="commit")  # The provider remembers the user.
             within(60, "the first token is over", lambda: provider.refreshes("mia") >= 2)
+            id = ui.page.evaluate("localStorage['lxd-node.session']").partition(".")[0]
             provider.set_user("mia", None)
-        id = ui.page.evaluate("localStorage['lxd-node.session']").partition(".")[0]
         within(60, "the session is deleted", lambda: f"/1.0/logins/{id}" not in cluster[2].get("/1.0/logins"))
         ui.see("Your login has expired or was revoked")
 
