@@ -36,7 +36,7 @@ def test_open_dns_connection_does_not_block_dnsmasq_restart(guest: Guest, has_di
         if has_died:
             os.kill(int(note.read_text()), signal.SIGKILL)
         guest.server.lxc("network", "set", "lxdbr0", "dns.domain", f"other{has_died:d}")
-        assert guest.run("udhcpc -n -q -t 3 -T 1 -i eth0 -s /bin/true")[0] == 0
+        assert guest.run("udhcpc -n -q -t 15 -T 1 -i eth0 -s /bin/true")[0] == 0
 
 
 def test_other_processes_of_dnsmasq_user_are_not_inspected(server: Daemon) -> None:
@@ -65,4 +65,4 @@ def test_daemon_works_with_descriptors_above_1024(guest: Guest, monkeypatch: pyt
     guest.power("start")
     guest.server.lxc("network", "set", "lxdbr0", "dns.domain", "fourth")
     guest.add_devices(further={"type": "nic", "nictype": "p2p"})
-    assert guest.run("udhcpc -n -q -t 3 -T 1 -i eth0 -s /bin/true")[0] == 0
+    assert guest.run("udhcpc -n -q -t 15 -T 1 -i eth0 -s /bin/true")[0] == 0

@@ -82,7 +82,7 @@ def test_container_that_blocks_its_start_can_be_stopped(server: Daemon, guest: G
     if action == "start":
         guest.power("stop")
     if action == "reboot":
-        guest.run("reboot -f")
+        guest.run("reboot -n -f")
     else:
         server.request("PUT", f"{guest.url}/state", {"action": action, "force": True})
     try:
@@ -101,7 +101,7 @@ def test_blocked_start_is_aborted_after_daemon_restart(server: Daemon, guest: Gu
     guest.add_devices(lent={"type": "nic", "nictype": "physical", "parent": "outlasts", "name": "lent"})
     server.patch(guest.url, {"config": {"boot.autostart": "false"}})
     guest.power("start")
-    guest.run("umount -l /sys && rmdir /sys && mkfifo /sys && reboot -f")
+    guest.run("umount -l /sys && rmdir /sys && mkfifo /sys && reboot -n -f")
     try:
         within(20, "the start blocks on the FIFO", lambda: waits_at_pipe(guest))
         server.signal(signal.SIGTERM)

@@ -93,6 +93,7 @@ def test_host_ignores_icmp_redirects_from_container(
 ) -> None:
     wanted = {"eth0": {"type": "nic", "name": "eth0", **nic}}
     guest.add_devices(**(wanted if moment == "from the start" else {"eth0": {"type": "none"}}))
+    guest.ignore_dhcp()
     guest.power("start")
     guest.add_devices(**wanted)
     up = "ip link set eth0 up && ip address add 203.0.113.2/24 dev eth0 && ip route add 192.0.2.1 dev eth0"

@@ -32,7 +32,7 @@ def test_failed_nic_cleanup_does_not_delete_disk_contents(guest: Guest, outside:
     guest.server.patch(guest.url, {"ephemeral": True, "devices": {"own": lent, "mac": macvlan, "data": disk(outside)}})
     guest.power("start")
     assert guest.run("rm /mnt/secret")[0] == 1
-    guest.run("ip link del mac0 && ip link set lo down && ip link set lo name mac0 && poweroff -f")
+    guest.run("ip link del mac0 && ip link set lo down && ip link set lo name mac0 && poweroff -n -f")
     within(30, "the container is deleted", lambda: guest.url not in guest.server.get("/1.0/containers"))
     assert outside.is_untouched()
     assert "own0" in run(*host_of(guest.server).enter, "ip", "link")

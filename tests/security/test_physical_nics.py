@@ -191,7 +191,7 @@ def test_liblxc_configures_nic_at_every_start(guest: Guest, before: dict[str, An
     guest.server.patch(guest.url, {"config": {"raw.lxc": "lxc.net.0.ipv4.address = 192.0.2.7/24"}, "devices": devices})
     guest.power("start")
     first = _init(guest)
-    guest.run("reboot -f")
+    guest.run("reboot -n -f")
     within(20, "the start is complete", lambda: "container has rebooted" in guest.server.output())
     within(20, "the container has rebooted", lambda: _init(guest) not in (0, -1, first))
     info = _inside(guest, "ip address show up dev phys0")

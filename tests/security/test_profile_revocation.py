@@ -1,6 +1,7 @@
 """Container root tries to keep devices that a profile update removes."""
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import pytest
 from tests.harness.attacks.devices import liblxc_blocked, node, profile
 from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.attacks.hung_mounts import hung_fuse_mount, mount_namespace
-from tests.harness.daemons import within
+from tests.harness.daemons import scaled_timeout, within
 
 __all__ = ["node", "profile"]
 pytestmark = pytest.mark.slow
@@ -17,16 +18,24 @@ DOOR = {"type": "proxy", "bind": "container", "listen": "tcp:127.0.0.1:8080", "c
 LISTENS = "grep -q ':1F90 00000000:0000 0A' /proc/net/tcp"
 
 
+def reboot_until(guest: Guest, is_at_step: Callable[[], bool]) -> None:
+    """Reboot a container from inside, and return at a brief step of its start. Reboot again if the step is missed."""
+    deadline = time.monotonic() + scaled_timeout(30)
+    seen = None
+    while not is_at_step():
+        assert time.monotonic() < deadline, "no start was seen at the step"
+        if (reboots := guest.server.output().count("container has rebooted")) != seen:
+            seen = reboots
+            assert guest.server.request("POST", f"{guest.url}/exec", {"command": ["reboot", "-n", "-f"]})[0] == 202
+        time.sleep(0.001)
+
+
 def test_disk_removed_during_reboot_is_detached(guest: Guest, profile: str, outside: Outside) -> None:
     """The start has already read the configuration, and the update finds no running container."""
     starting = guest.server.directory / "devices" / guest.name / "starting"
     guest.power("start")
     assert guest.run("cat /srv/shared/files/secret") == (0, outside.secret)
-    guest.run("(sleep 1; reboot -f) >/dev/null 2>&1 &")
-    deadline = time.monotonic() + 20
-    while not starting.exists():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
+    reboot_until(guest, starting.exists)
     guest.server.put(f"/1.0/profiles/{profile}", {"devices": {}})
     within(20, "the container has rebooted", lambda: not starting.exists())
     within(10, "the disk is detached", lambda: guest.run("test ! -e /srv/shared/files/secret") == (0, ""))
@@ -61,11 +70,8 @@ def test_proxy_removed_during_reboot_is_stopped(guest: Guest, profile: str) -> N
     guest.server.put(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR}})
     guest.power("start")
     assert guest.run(LISTENS) == (0, "")
-    guest.run("(sleep 1; reboot -f) >/dev/null 2>&1 &")
-    starting, deadline = guest.server.directory / "devices" / guest.name / "starting", time.monotonic() + 20
-    while not (starting.exists() and starts_a_proxy(guest)):
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
+    starting = guest.server.directory / "devices" / guest.name / "starting"
+    reboot_until(guest, lambda: starting.exists() and starts_a_proxy(guest))
     guest.server.put(f"/1.0/profiles/{profile}", {"devices": {}})
     within(20, "the container has rebooted", lambda: not starting.exists())
     within(5, "the proxy is stopped", lambda: guest.run(LISTENS) == (1, ""))

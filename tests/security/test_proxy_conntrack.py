@@ -29,6 +29,7 @@ def networked(guest: Guest) -> Iterator[Guest]:
     guest.server.lxc("network", "set", "flows", "ipv6.dhcp.stateful=true")
     addresses = {"ipv4.address": "10.244.44.9", "ipv6.address": "fd42:44::9"}
     guest.add_devices(eth0={"type": "nic", "nictype": "bridged", "parent": "flows", "name": "eth0", **addresses})
+    guest.ignore_dhcp()
     guest.power("start")
     guest.run("echo 0 >/proc/sys/net/ipv6/conf/eth0/accept_dad; ip link set eth0 up")
     guest.run("ip address add 10.244.44.9/24 dev eth0; ip address add fd42:44::9/64 dev eth0")

@@ -137,7 +137,11 @@ def test_backup_cannot_take_most_of_the_free_space(server: Daemon, tenant: Clien
 @pytest.mark.cgroup("memory")
 def test_stalled_download_frees_a_tmpfs_file_at_the_stop(server: Daemon, tenant: Client, fingerprint: str) -> None:
     def is_open() -> bool:
-        return any("pinned" in os.path.realpath(link) for link in Path(f"/proc/{pid_of(server)}/fd").iterdir())
+        for link in Path(f"/proc/{pid_of(server)}/fd").iterdir():
+            with suppress(FileNotFoundError):
+                if "pinned" in str(link.readlink()):
+                    return True
+        return False
 
     server.patch("/1.0/projects/p", {"config": SHARED_IMAGES})
     create(server, "p", "c", fingerprint, config={"limits.memory": "64MiB"}, start=True)

@@ -32,6 +32,10 @@ class Guest:
     def add_devices(self, **devices: dict[str, str]) -> None:
         self.server.patch(self.url, {"devices": devices})
 
+    def ignore_dhcp(self) -> None:
+        """Keep the DHCP client from flushing the addresses and routes that a test adds. Call this before the start."""
+        (self.rootfs / "usr/share/udhcpc/default.script").write_text("#!/bin/sh\n")
+
     def run(self, script: str) -> tuple[int, str]:
         """Run a shell script in the container and return its exit status and combined output."""
         done = self.server.lxc("exec", "-T", self.name, "--", "sh", "-c", f"exec 2>&1; {script}", check=False)

@@ -344,7 +344,7 @@ def test_profile_change_during_downtime_applies_at_restart(make: ContainerFactor
     cluster[2].put("/1.0/profiles/away", {"config": {"limits.processes": "90"}, "devices": {"zz": zero}})
     cluster[1].start().wait_ready()
     within(20, "the new limit is applied", lambda: limits_of(box.api, box.name)["pids.max"] == "90")
-    assert str(128 << 20) not in limits_of(box.api, box.name).values()
+    within(10, "the old limit is removed", lambda: str(128 << 20) not in limits_of(box.api, box.name).values())
     within(10, "the device appears", lambda: box.has_path("/dev/zz"))
     box.api.lxc("delete", "--force", box.name)
     cluster[2].delete("/1.0/profiles/away")

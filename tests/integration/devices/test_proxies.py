@@ -193,6 +193,7 @@ def test_proxy_survives_descriptor_exhaustion(box: Box) -> None:
                 10, "the proxy is out of descriptors", lambda: len(list(Path("/proc", limit[-1], "fd").iterdir())) > 120
             )
             clients.communicate(b"")
+        within(10, "the sessions are closed", lambda: len(list(Path("/proc", limit[-1], "fd").iterdir())) < 20)
         assert talk(box.outside, "tcp:127.0.0.1:8080", "after") == "tcp:127.0.0.1:80 after"
 
 
@@ -206,8 +207,9 @@ def test_dead_proxy_is_restarted_and_logged(box: Box, cluster: Cluster, tmp_path
     with serve(box.inside, "tcp:127.0.0.1:80"):
         assert reached()
         for _ in range(2):
-            os.kill(int(note.read_text().split()[0]), signal.SIGKILL)
-            within(10, "the proxy is restarted", reached)
+            old = note.read_text()
+            os.kill(int(old.split()[0]), signal.SIGKILL)  # Its child may answer for a moment longer.
+            within(10, "the proxy is restarted", lambda old=old: note.read_text() != old and reached())
         cluster[1].kill()
         os.kill(int(note.read_text().split()[0]), signal.SIGKILL)
         cluster[1].start().wait_ready()

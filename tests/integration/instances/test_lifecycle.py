@@ -174,8 +174,8 @@ def test_reboot_and_poweroff_from_inside(server: Daemon, name: str) -> None:
     assert len(server.get(f"/1.0/containers/{name}/snapshots")) == 1  # Only the client's start takes one.
     run(server, name, "poweroff", "-n", "-f")
     within(10, "stopped", lambda: server.get(f"/1.0/containers/{name}")["status"] == "Stopped")
-    power = server.get(f"/1.0/containers/{name}")["config"]["volatile.last_state.power"]
-    assert power == "STOPPED"
+    power = "volatile.last_state.power"
+    within(10, "the stop is committed", lambda: server.get(f"/1.0/containers/{name}")["config"][power] == "STOPPED")
 
 
 def test_ephemeral_container_is_deleted_on_stop_but_not_restart(server: Daemon, name: str) -> None:

@@ -174,7 +174,9 @@ def test_invalid_snapshot_request_fails_with_lxd_error_message(server: Daemon, n
 def test_delete_protection_does_not_cover_snapshots(server: Daemon, name: str) -> None:
     server.patch(f"/1.0/containers/{name}", {"config": {"security.protection.delete": "true"}})
     server.post(f"/1.0/containers/{name}/snapshots", {"name": "before"})
-    assert server.request("DELETE", f"/1.0/containers/{name}")[0] == 202
+    status, headers, _ = server.request("DELETE", f"/1.0/containers/{name}")
+    assert status == 202
+    server.get(f"{headers['location']}/wait")  # Until then, the container is busy.
     with pytest.raises(ApiError, match="^Container is protected"):
         server.delete(f"/1.0/containers/{name}")
     server.delete(f"/1.0/containers/{name}/snapshots/before")
