@@ -38,7 +38,7 @@ def tarball(metadata: bytes | None) -> bytes:
 
 @pytest.fixture(scope="module")
 def names(server: Daemon, image: bytes) -> dict[str, str]:
-    """Create the images, aliases, containers, profiles and operations that the error cases refer to."""
+    """Create the images, aliases, containers and profiles that the error cases refer to."""
     fingerprint = server.call("POST", I, image)["metadata"]["fingerprint"]
     for alias in ("a", "b"):
         server.post(A, {"name": alias, "target": fingerprint})
@@ -50,7 +50,13 @@ def names(server: Daemon, image: bytes) -> dict[str, str]:
     server.post(f"{C}/off/snapshots", {"name": "s0"})
     published = server.post(I, {"source": {"type": "snapshot", "name": "off/s0"}, "properties": {"os": "p"}})
     server.put(f"{C}/run/state", {"action": "start"})
-    result = {"image": fingerprint, "published": published["metadata"]["fingerprint"]}
+    return {"image": fingerprint, "published": published["metadata"]["fingerprint"]}
+
+
+@pytest.fixture
+def operations(server: Daemon, names: dict[str, str]) -> dict[str, str]:
+    """The IDs of two operations. They are new for each test, because `socket` waits only ten seconds for a client."""
+    result = {}
     for name, command, waits in (("task", "sleep", False), ("socket", "true", True)):
         asked = {"command": [command, "1000"], "wait-for-websocket": waits}
         result[name] = server.request("POST", f"{C}/run/exec", asked)[1]["location"].rpartition("/")[2]
@@ -223,5 +229,5 @@ def test_profile_errors(server: Daemon, names: dict[str, str], row: ErrorCase) -
     ErrorCase("GET", f"{O}/nobody/websocket", None, 400, "missing secret", UPGRADE),
     ErrorCase("GET", f"{O}/nobody/websocket?secret=x", None, 404, "not found", UPGRADE),
 )
-def test_operation_errors(server: Daemon, names: dict[str, str], row: ErrorCase) -> None:
-    row.check(server, names)
+def test_operation_errors(server: Daemon, operations: dict[str, str], row: ErrorCase) -> None:
+    row.check(server, operations)

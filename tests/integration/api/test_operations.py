@@ -60,12 +60,13 @@ def begin(through: Daemon, *command: str) -> str:
 
 
 def test_operation_id_names_its_member_and_resolves_everywhere(cluster: Cluster) -> None:
-    url = begin(cluster[1], "sleep", "3")
+    url = begin(cluster[1], "sh", "-c", "until [ -e /done ]; do sleep 1; done")
     number, _incarnation = parse_id(url.rpartition("/")[2]) or (0, 0)
     assert number == 3
     for member in cluster.members:
         assert member.get(url)["description"] == "Executing command"
         assert url in member.get("/1.0/operations")["running"]
+    cluster[3].post("/1.0/containers/worker/files?path=/done", b"")
     assert cluster[2].get(f"{url}/wait")["metadata"]["return"] == 0
 
 

@@ -37,6 +37,8 @@ def debugged(server: Daemon) -> Iterator[Daemon]:
 
 @pytest.mark.extension("pprof_http")
 def test_cpu_profile_shows_busy_handler(debugged: Daemon, tmp_path: Path) -> None:
+    for number in range(100):  # With a short list, all samples may miss the handler.
+        debugged.post("/1.0/profiles", {"name": f"p{number}"})
     with ThreadPoolExecutor(1) as pool:
         profile = pool.submit(fetch, debugged, "profile?seconds=2")
         while not profile.done():

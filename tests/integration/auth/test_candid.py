@@ -105,6 +105,7 @@ def test_client_certificates_still_work(cluster: Cluster, candid: FakeCandid, tm
     cluster[1].post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
     info = ["--cert", str(tmp_path / "client.crt"), "--key", str(tmp_path / "client.key")]
     for member in cluster.members:
+        within(30, "the certificate", lambda member=member: member.get(f"/1.0/certificates/{pair.fingerprint}"))
         arguments = [*host_of(member).enter, "curl", "-sk", *info, f"https://{member.address}/1.0"]
         assert json.loads(run(*arguments))["metadata"]["auth"] == "trusted"
         assert json.loads(run(*arguments, "-H", "Bakery-Protocol-Version: 3"))["metadata"]["auth"] == "untrusted"

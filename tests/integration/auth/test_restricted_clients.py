@@ -23,6 +23,7 @@ from lxdnode.drivers.linux.netlink import network_namespace
 from scripts.lib import busybox
 from tests.harness.daemons import ApiError, Cluster, Daemon
 from tests.harness.namespaces import run
+from tests.harness.oidc import catch_up
 from tests.harness.projects import INHERITS_ALL, create, temporary_project
 from tests.harness.restricted import WEBSOCKET, Client
 from tests.harness.servers import PROFILE, host_of
@@ -271,10 +272,12 @@ def test_access_follows_a_project_not_its_name(cluster: Cluster, newcomer: Clien
     newcomer.trust(cluster.members, ["first"])
     admin.post("/1.0/projects/first", {"name": "second"})
     with temporary_project(admin, "first"):
+        catch_up(cluster)  # A member closes the connection if the client loses access during a request.
         refusal(newcomer, member, "GET", "/1.0/profiles?project=first")
         assert newcomer.call(member, "GET", "/1.0/profiles?project=second")
     admin.delete("/1.0/projects/second")
     with temporary_project(admin, "second"):
+        catch_up(cluster)
         refusal(newcomer, member, "GET", "/1.0/profiles?project=second")
         assert admin.get(newcomer.url)["projects"] == []
 

@@ -1,6 +1,7 @@
 """Listing containers and monitoring events with the real `lxc` client."""
 
 from collections.abc import Iterator
+from datetime import datetime
 
 import pytest
 
@@ -72,7 +73,9 @@ def test_lifecycle_events_reach_every_member_once(cluster: Cluster, containers: 
             cluster[1].patch("/1.0/containers/off-m3", {"config": {"user.poke": value}})
 
     def events(monitor: Monitor) -> list[dict[str, str]]:
-        return [one for one in monitor.events() if one["source"] != "/1.0/instances/off-m3"]
+        # lxc prints each event from its own goroutine, so close events may be swapped.
+        messages = sorted(monitor.messages(), key=lambda message: datetime.fromisoformat(message["timestamp"]))
+        return [one["metadata"] for one in messages if one["metadata"]["source"] != "/1.0/instances/off-m3"]
 
     with Monitor(cluster[1], "lifecycle", poke) as first, Monitor(cluster[3], "lifecycle", poke) as third:
         cluster[2].put("/1.0/containers/on-m2/state", {"action": "freeze"})

@@ -272,7 +272,8 @@ def test_image_server_crash_during_download_leaves_nothing(other: Daemon, member
     link = [*host_of(other).enter, "tc", "qdisc"]
     run(*link, "replace", "dev", "eth0", "root", "tbf", "rate", "40mbit", "burst", "64kb", "latency", "400ms")
     try:
-        operation = start_operation(member, CONTAINERS, {"name": "fallen", "source": source(other, alias="big")})
+        url = f"{CONTAINERS}?target={member.name}"  # Earlier failed launches affect placement until they expire.
+        operation = start_operation(member, url, {"name": "fallen", "source": source(other, alias="big")})
         within(10, "the download has begun", lambda: list((member.directory / "images").glob(".incoming-*")))
         other.kill()
     finally:

@@ -135,7 +135,8 @@ def test_forced_deletion_removes_everything_or_refuses_first(cluster: Cluster, c
     member.patch(url, {"config": {"trash.retention": "0d"}})
     member.call("DELETE", f"{url}?force=1", timeout=scaled_timeout(120))
     assert member.request("DELETE", f"{url}?force=1")[0] == 404
-    assert not list((cluster[3].mounted / "storage-pools/default").glob("*/doomed_*"))
+    pool = cluster[3].mounted / "storage-pools/default"
+    within(30, "the volumes and their descriptions are deleted", lambda: not list(pool.glob("*/doomed_*")))
 
 
 def test_forced_deletion_stops_instances_and_spares_shared_objects(
