@@ -14,6 +14,7 @@ import trio
 from trio_websocket import wrap_client_stream
 
 from lxdnode.node.tls.keypair import generate
+from lxdnode.raft import recovery
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
 
 
@@ -167,6 +168,8 @@ def test_history_is_complete_after_all_members_crash(cluster: Cluster) -> None:
     cluster[1].post("/1.0/profiles", {"name": "before-the-kill"})
     for number in range(20):
         cluster[1].put("/1.0/profiles/before-the-kill", {"description": str(number)})
+    last = newest(cluster[1])  # The other two members can commit without the disk of m1.
+    within(10, "the log is on disk", lambda: recovery.read(cluster[1].directory / "raft").position.index >= last)
     for member in cluster.members:
         member.kill()
     alone = history_of_files(cluster[1], "--object", "/1.0/profiles/before-the-kill", "--since", "0")

@@ -198,8 +198,9 @@ def test_leader_crash_under_load_loses_no_acknowledged_write(cluster: Cluster) -
         within(10, "writes are acknowledged", lambda: len(writer.acknowledged) > 5)
         leader.kill()
         killed, before = time.monotonic(), len(writer.acknowledged)
-        within(2, "a write through another member succeeds", lambda: len(writer.acknowledged) > before + 1)
-        assert time.monotonic() - killed < scaled_timeout(2)
+        # A split vote doubles the election timeout of up to 1.2 seconds.
+        within(4, "a write through another member succeeds", lambda: len(writer.acknowledged) > before + 1)
+        assert time.monotonic() - killed < scaled_timeout(4)
         within(10, "writes continue", lambda: len(writer.acknowledged) > before + 20)
     leader.start().wait_ready()
     within(10, "the killed member has caught up", lambda: set(writer.acknowledged) <= profiles(leader))
@@ -246,7 +247,7 @@ def test_without_quorum_reads_are_stale_and_writes_fail_fast(cluster: Cluster) -
     for member in others:
         member.kill()
     try:
-        started = time.monotonic()
+        within(10, "the member has lost quorum", lambda: first.get("/internal/cluster/status")["missing"])
         status, headers, body = within(10, "reads are stale", lambda: stale(first))
         assert status == 200 and json.loads(body)["stale"] == int(headers["x-lxd-node-stale"])
         started = time.monotonic()

@@ -139,7 +139,8 @@ def test_data_of_unfinished_move_from_lost_member_is_kept(directory: Path, tmp_p
 def test_recovery_is_rejected_with_quorum(five: Cluster) -> None:
     refused = five[2].command("cluster", "recover", "--yes", check=False)
     assert refused.returncode == 1
-    assert "The cluster has a majority and m1 is the leader: nothing to recover" in refused.stderr.decode()
+    leader = five.leader().name
+    assert f"The cluster has a majority and {leader} is the leader: nothing to recover" in refused.stderr.decode()
 
 
 def _halted(five: Cluster) -> tuple[Daemon, Daemon]:

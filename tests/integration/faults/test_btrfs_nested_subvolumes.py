@@ -8,6 +8,7 @@ from lxdnode.drivers.storage.btrfs import subvolumes
 from tests.harness.btrfs_subvolumes import NESTED, create_nested_subvolumes, subvolume_layout
 from tests.harness.daemons import Daemon, within
 from tests.harness.namespaces import run
+from tests.harness.programs import faults, patched_daemon
 
 pytestmark = pytest.mark.slow
 MANY = 150
@@ -28,6 +29,9 @@ def test_crash_during_copy_leaks_no_subvolumes(server: Daemon, fingerprint: str,
     def count() -> int:
         return len(run("btrfs", "subvolume", "list", str(top()), check=False).splitlines())
 
+    server.terminate()
+    server.program = patched_daemon(faults.hold_transactions)
+    server.start().wait_ready()
     server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
     server.lxc("init", fingerprint, "c1", "--storage", "fast")
     create_nested_subvolumes(top() / "containers/c1")
@@ -35,9 +39,12 @@ def test_crash_during_copy_leaks_no_subvolumes(server: Daemon, fingerprint: str,
         subvolumes.create(top() / f"containers/c1/rootfs/root/{number}")
     server.lxc("snapshot", "c1", "old")
     before = count()
+    hold = Path(f"{server.directory}.hold")
+    hold.write_text("create container\ncreate container")  # A copy cannot commit, however late the kill is.
     assert server.request(*REQUESTS[work])[0] == 202
     within(20, "some subvolumes are copied", lambda: count() > before + 5)
     server.kill()
+    hold.unlink()
     server.start().wait_ready()
     assert count() == before
     assert subvolume_layout(top() / "containers/c1") == NESTED

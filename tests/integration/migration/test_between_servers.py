@@ -239,7 +239,7 @@ def test_container_waiting_for_push_can_be_deleted(pair: tuple[Daemon, Daemon]) 
     other.delete("/1.0/containers/waits")
     assert other.get("/1.0/containers") == []
     assert (
-        other.get(f"/1.0/operations/{operation}")["err"]
+        other.get(f"/1.0/operations/{operation}/wait")["err"]
         == "The container was deleted while its data was being received"
     )
 

@@ -93,7 +93,8 @@ def add(api: Daemon, server: TargetServer, key_file: Path, *options: str, fails:
 
 def command_lines() -> str:
     lines = []
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
+    for process in Path("/proc").glob("[0-9]*"):
+        path = process / "cmdline"
         with suppress(OSError):
             if path.stat().st_uid == 0:
                 lines.append(path.read_text(errors="replace"))

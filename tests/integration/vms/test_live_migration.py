@@ -62,7 +62,8 @@ def sides(cluster: Cluster) -> tuple[Daemon, Daemon]:
 
 def qemu_processes() -> set[int]:
     pids = set()
-    for file in Path("/proc").glob("[0-9]*/comm"):
+    for process in Path("/proc").glob("[0-9]*"):
+        file = process / "comm"
         with suppress(OSError):
             if file.read_text().startswith("qemu") and NAME in file.with_name("cmdline").read_text().split("\0"):
                 pids.add(int(file.parent.name))

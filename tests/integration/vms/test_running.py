@@ -4,7 +4,7 @@ import os
 import socket
 import struct
 import subprocess
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -47,6 +47,15 @@ def until(api: Daemon, condition: str) -> None:
 
 def qemu(api: Daemon) -> Path:
     return Path(f"/proc/{api.get(f'{URL}/state')['pid']}")
+
+
+def open_files(process: Path) -> dict[str, str]:
+    """Return the paths that a process has open, by file descriptor."""
+    paths = {}
+    for link in (process / "fd").iterdir():
+        with suppress(FileNotFoundError):
+            paths[link.name] = str(link.readlink())
+    return paths
 
 
 @pytest.mark.extension("virtual-machines")
@@ -116,7 +125,7 @@ def test_hotplugged_volume_keeps_its_data_on_each_bus_and_is_throttled(api: Daem
             assert float(end) - float(start) > 1.5
         api.lxc("config", "device", "remove", "v1", "data")
         until(api, f"! test -e {node}")
-    assert not [link for link in (qemu(api) / "fd").iterdir() if "/custom/" in os.path.realpath(link)]
+    assert not [path for path in open_files(qemu(api)).values() if "/custom/" in path]
 
 
 @pytest.mark.extension("disk_io_cache")
@@ -126,8 +135,8 @@ def test_cache_mode_decides_on_direct_io(api: Daemon, tmp_path: Path, cache: str
     device = subprocess.check_output(["losetup", "--find", "--show", image], text=True).strip()
     try:
         api.lxc("config", "device", "add", "v1", "loop", "disk", f"source={device}", f"io.cache={cache}")
-        (link,) = (link for link in (qemu(api) / "fd").iterdir() if os.path.realpath(link) == device)
-        flags = int((qemu(api) / "fdinfo" / link.name).read_text().split()[3], 8)
+        (descriptor,) = (number for number, path in open_files(qemu(api)).items() if path == device)
+        flags = int((qemu(api) / "fdinfo" / descriptor).read_text().split()[3], 8)
         assert bool(flags & os.O_DIRECT) == (cache == "none")
         api.lxc("config", "device", "remove", "v1", "loop")
     finally:
