@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import Daemon, within
-from tests.harness.lxd import Lxd
+from tests.harness.lxd import Lxd, importable_path
 from tests.harness.requirements import require_zfs
 
 pytestmark = pytest.mark.slow
@@ -38,7 +38,7 @@ def test_backup_is_imported_by_the_other_server(
     if "security.privileged" in CONFIGS[kind] and target == "lxd-node":
         assert b"backups.trusted" in other.lxc("import", f"{tmp_path}/backup", check=False).stderr
         other.lxc("config", "set", "backups.trusted", "true")
-    other.lxc("import", _importable_path(other, tmp_path / "backup"))
+    other.lxc("import", importable_path(other, tmp_path / "backup"))
     assert CONFIGS[kind].items() <= other.get(_url(other, name))["config"].items()
     assert _mark(other, name) == (b"second", "1000", "5")
     other.lxc("restore", name, "before")
@@ -47,21 +47,8 @@ def test_backup_is_imported_by_the_other_server(
     other.lxc("export", name, f"{tmp_path}/back")
     other.lxc("delete", name)
     if source == "lxd":  # LXD uses a timestamp in the year 1 for containers that were never used.
-        one.lxc("import", _importable_path(one, tmp_path / "back"))
+        one.lxc("import", importable_path(one, tmp_path / "back"))
         one.lxc("delete", name)
-
-
-def _importable_path(reader: Daemon, backup: Path) -> str:
-    """Return the path of the backup to import on a server, decompressed for LXD.
-
-    LXD 5.0.2 reads a compressed backup several times through one descriptor and rewinds while the previous decompressor
-    is still reading. The next one sometimes misses bytes, and LXD hangs.
-    """
-    if not isinstance(reader, Lxd):
-        return str(backup)
-    plain = backup.with_suffix(".tar")
-    subprocess.run(["zstd", "--decompress", "--quiet", backup, "-o", plain], check=True)  # zstd also reads gzip.
-    return str(plain)
 
 
 def _create_marked_snapshots(server: Daemon, name: str, mark: Path) -> None:
@@ -137,7 +124,7 @@ def test_optimized_backup_is_imported_by_both_servers(
         streams = [name for name in tarball.getnames() if name.endswith(".bin")]
         assert streams == ["backup/snapshots/s0.bin", "backup/snapshots/s1.bin", "backup/container.bin"]
 
-    other.lxc("import", _importable_path(other, tmp_path / "backup"))
+    other.lxc("import", importable_path(other, tmp_path / "backup"))
     assert _mark(other, "sent") == (b"2", "1000", "5")
     for moment in (0, 1):
         other.lxc("restore", "sent", f"s{moment}")
@@ -170,7 +157,7 @@ def test_optimized_zfs_backup_round_trips_with_lxd(peers: dict[str, Daemon], tan
     server.lxc("stop", "--force", "sent")
     with tarfile.open(tmp_path / "ours") as tarball:
         assert tarball.getmember("backup/container.bin").size < tarball.getmember("backup/snapshots/s0.bin").size / 2
-    lxd.lxc("import", _importable_path(lxd, tmp_path / "ours"))
+    lxd.lxc("import", importable_path(lxd, tmp_path / "ours"))
     for one in (server, lxd):
         assert _mark(one, "sent") == (b"2", "1000", "5")
         for moment in (1, 0):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import Daemon
-from tests.harness.lxd import InteropPair
+from tests.harness.lxd import InteropPair, importable_path
 from tests.harness.refresh import read, snapshots, write
 from tests.harness.requirements import require_zfs
 
@@ -43,6 +43,8 @@ def test_volume_backup_is_imported(
     create_volume(peers[source], "default", "data")
     peers[source].lxc("storage", "volume", "export", "default", "data", file, "--compression", compression)
     peers[source].lxc("storage", "volume", "delete", "default", "data")
+    if compression == "gzip":
+        file = importable_path(peers[target], Path(file))
     peers[target].lxc("storage", "volume", "import", "default", file)
     assert peers[target].lxc("storage", "volume", "get", "default", "data", "user.note").stdout == b"volume\n"
     check_volume(peers[target], "default", "data")

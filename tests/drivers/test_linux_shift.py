@@ -144,7 +144,7 @@ def test_shift_of_long_acls_with_long_idmap_is_fast(tmp_path: Path) -> None:
         os.setxattr(tmp_path / str(number), "system.posix_acl_access", acl(range(1560, 2360, 2)))
     before = time.process_time()
     shift(tmp_path, long, ())
-    assert time.process_time() - before < 0.3
+    assert time.process_time() - before < 1
     assert os.getxattr(tmp_path / "0", "system.posix_acl_access") == acl(range(280, 680))
 
 

@@ -147,7 +147,7 @@ async def test_reboot_is_detected_and_uses_new_configuration(
     with trio.fail_after(10):
         assert await running.wait_stopped() == "reboot"
     running = await runtime.start(replace(configuration, environment={"GREETING": "hello"}))
-    assert "GREETING=hello" in environment_of(running.init.pid)
+    await within(10, lambda: "GREETING=hello" in environment_of(running.init.pid))  # It is empty during an exec.
 
 
 async def test_freeze_and_thaw(runtime: RuntimeHost) -> None:

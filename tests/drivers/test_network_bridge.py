@@ -89,7 +89,10 @@ def lab() -> Iterator[Lab]:
 
 
 def is_alive(pid: int) -> bool:
-    return Path(f"/proc/{pid}").exists() and "Z" not in Path(f"/proc/{pid}/stat").read_text().split()[2]
+    try:
+        return "Z" not in Path(f"/proc/{pid}/stat").read_text().split()[2]
+    except (FileNotFoundError, ProcessLookupError):
+        return False
 
 
 def within(seconds: float, condition: Callable[[], bool]) -> None:
@@ -289,7 +292,7 @@ def test_nat_and_routing_follow_config(lab: Lab, outside: str) -> None:
     subnet = {"ipv4__address": "10.99.1.1/24"}
     lab.start(lab.network(**subnet, ipv4__nat="true"))
     lab.attach()
-    assert reaches(lab, outside)
+    within(20, lambda: reaches(lab, outside))  # The kernel activates a new link asynchronously.
     lab.start(lab.network(**subnet, ipv4__nat="true", ipv4__nat__order="after"))
     assert reaches(lab, outside)
     lab.start(lab.network(**subnet, ipv4__nat="true", ipv4__firewall="false"))

@@ -65,8 +65,11 @@ class Files(MountingDriver):
         self.file(volume).rename(self.file(renamed))
 
     async def _destroy(self, volume: Volume) -> None:
-        if await run("losetup", "--associated", self.file(volume)):
-            raise DriverError(f"{volume} is in use")
+        deadline = trio.current_time() + 10  # Any process that lists loop devices delays their release.
+        while await run("losetup", "--associated", self.file(volume)):
+            if trio.current_time() > deadline:
+                raise DriverError(f"{volume} is in use")
+            await trio.sleep(0.05)
         self.file(volume).unlink(missing_ok=True)
 
     async def resources(self) -> Resources:

@@ -4,6 +4,7 @@ They have no container, image, network or storage services. Use `Daemon` for a c
 """
 
 import itertools
+import os
 import random
 import socket
 import ssl
@@ -164,7 +165,9 @@ def client_context(directory: Path, pair: KeyPair | None = None) -> Any:
     return context
 
 
-_PORTS = itertools.count(random.randrange(20_000))
+_WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+_PORTS = itertools.count(random.randrange(0, 20_000, 8) + _WORKER, 8)
+"""Up to eight workers get disjoint ports, because a port stays unbound for a while after it is chosen."""
 
 
 def free_port() -> int:

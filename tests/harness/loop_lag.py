@@ -2,24 +2,11 @@
 
 import gc
 import time
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import trio
 import trio.lowlevel
-
-
-@contextmanager
-def frozen_gc() -> Iterator[None]:
-    """Exclude existing objects from garbage collection, as the daemon does.
-
-    Otherwise the time to scan pytest's heap would be measured too.
-    """
-    gc.freeze()
-    try:
-        yield
-    finally:
-        gc.unfreeze()
 
 
 @asynccontextmanager
@@ -37,11 +24,11 @@ async def assert_loop_responsive(held: float = 0.5) -> AsyncIterator[None]:
             await trio.sleep(0.001)
             worst = max(worst, time.process_time() - before)
 
-    with frozen_gc():
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(tick)
-            await trio.lowlevel.checkpoint()
-            yield
-            await trio.sleep(0.002)
-            nursery.cancel_scope.cancel()
+    gc.freeze()  # As the daemon does. Unfreezing would expose later tests to scans of pytest's heap.
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(tick)
+        await trio.lowlevel.checkpoint()
+        yield
+        await trio.sleep(0.002)
+        nursery.cancel_scope.cancel()
     assert worst < held, f"the event loop was blocked for {worst:.2f} s"

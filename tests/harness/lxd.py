@@ -74,6 +74,19 @@ class Lxd(Daemon):
         self.clean_up()
 
 
+def importable_path(reader: Daemon, backup: Path) -> str:
+    """Return the path of the backup to import on a server, decompressed for LXD.
+
+    LXD 5.0.2 reads a compressed backup several times through one descriptor and rewinds while the previous decompressor
+    is still reading. The next one sometimes misses bytes, and LXD hangs.
+    """
+    if not isinstance(reader, Lxd):
+        return str(backup)
+    plain = backup.with_suffix(".tar")
+    subprocess.run(["zstd", "--decompress", "--quiet", backup, "-o", plain], check=True)  # zstd also reads gzip.
+    return str(plain)
+
+
 class InteropPair:
     """LXD and lxd-node on one switch, each with a pool and a root disk in the default profile."""
 

@@ -1,13 +1,12 @@
 """Measure the longest trio task step, and provide websocket input for flooding a server."""
 
+import gc
 import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import trio
-
-from tests.harness.loop_lag import frozen_gc
 
 UPGRADE_REQUEST = (
     b"GET /1.0/events HTTP/1.1\r\nHost: l\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -36,8 +35,8 @@ def measure_steps() -> Iterator[StepTimer]:
     """Measure task steps during the block."""
     steps = StepTimer()
     trio.lowlevel.add_instrument(steps)
+    gc.freeze()  # As the daemon does. Unfreezing would expose later tests to scans of pytest's heap.
     try:
-        with frozen_gc():
-            yield steps
+        yield steps
     finally:
         trio.lowlevel.remove_instrument(steps)

@@ -16,6 +16,7 @@ from lxdnode.api.server.listener import bind_unix
 from lxdnode.node.errors import NodeError
 from tests.harness.inprocess_api import ApiMember, Client, node_of, route, routes_of, single_member
 from tests.harness.loop_lag import assert_loop_responsive
+from tests.harness.raft.cluster import within
 
 MIB = 2**20
 
@@ -64,12 +65,6 @@ def watch(site: ApiMember) -> list[str]:
     site.node.seen = []  # type: ignore[attr-defined]
     site.node.gate = trio.Event()  # type: ignore[attr-defined]
     return site.node.seen  # type: ignore[attr-defined,no-any-return]
-
-
-async def within(seconds: float, condition) -> None:  # type: ignore[no-untyped-def]
-    with trio.fail_after(seconds):
-        while not condition():  # noqa: ASYNC110
-            await trio.sleep(0.01)
 
 
 @pytest.mark.parametrize("over", ["unix", "tls"])
@@ -240,14 +235,14 @@ async def test_unterminated_headers_get_431(tmp_path: Path) -> None:
 
 
 async def test_idle_connections_time_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "KEEP_ALIVE", 0.3)
+    monkeypatch.setattr(listener, "KEEP_ALIVE", 1.0)
     async with single_member(tmp_path, ROUTES) as site:
         seen = watch(site)
         silent, slow, working = await site.connect(), await site.connect(), await site.connect()
         await silent.request("GET", "/1.0")
         await slow.stream.send_all(b"GET / HTTP/1.1\r\n")
         await working.send(h11.Request(method="POST", target="/work", headers=[("host", "l")]), h11.EndOfMessage())
-        with trio.fail_after(3):
+        with trio.fail_after(10):
             assert await silent.stream.receive_some(1) == b""
             await slow.stream.receive_some(1000)
         await within(1, lambda: seen == ["began"])

@@ -335,7 +335,7 @@ async def _raise_incarnation(site: ApiMember, number: int) -> None:
 
 
 async def test_feeds_linger_after_last_listener(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_forwarding, "LINGER", 0.2)
+    monkeypatch.setattr(event_forwarding, "LINGER", 1.0)
     async with cluster(tmp_path, 2) as (a, b):
         async with listening(a):
             await a.parts.event_forwarder.wait_until_ready(2)

@@ -18,6 +18,7 @@ from lxdnode.node.http.operation_websockets import OperationWebsockets, receive_
 from lxdnode.node.members import peers
 from lxdnode.node.operations.operations import Operation, operation_id
 from tests.harness.inprocess_api import ApiMember, Client, cluster, node_of, route, routes_of
+from tests.harness.raft.cluster import within
 
 MIB = 2**20
 
@@ -312,9 +313,11 @@ async def test_untrusted_clients_cause_limited_peer_connections(
         monkeypatch.setattr(a.node.peers, "connect", connect)
         for client in [await a.connect_tls() for _ in range(5)]:
             nursery.start_soon(client.upgrade, url)
+        await within(5, lambda: len(dials) >= 2)
         await trio.sleep(0.5)
         assert len(dials) == 2
         nursery.start_soon((await a.connect()).upgrade, url)  # Trusted clients do not queue behind them.
+        await within(5, lambda: len(dials) >= 3)
         await trio.sleep(0.5)
         assert len(dials) == 3
         nursery.cancel_scope.cancel()

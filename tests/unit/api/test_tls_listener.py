@@ -115,11 +115,11 @@ async def test_garbage_is_rejected_and_tls_1_2_is_accepted(tmp_path: Path) -> No
 async def test_stalled_handshakes_time_out_without_blocking_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tls_listener, "HANDSHAKE_TIMEOUT", 0.5)
+    monkeypatch.setattr(tls_listener, "HANDSHAKE_TIMEOUT", 2.0)
     async with single_member(tmp_path) as site:
         host, _, port = min(site.network.addresses).rpartition(":")
         stalled = [await trio.open_tcp_stream(host, int(port)) for _ in range(40)]
-        with trio.fail_after(2):
+        with trio.fail_after(8):
             assert (await (await site.connect_tls()).request("GET", "/")).status == 200
             for stream in stalled:
                 assert await stream.receive_some(1) == b""

@@ -34,6 +34,7 @@ from lxdnode.node.operations.operations import Operation
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.stream import TLSStream
 from tests.harness.certificates import expensive_chain
+from tests.harness.daemons import scaled_timeout
 from tests.harness.inprocess_api import ApiMember, Client, route, routes_of, single_member
 from tests.harness.loop_lag import assert_loop_responsive
 from tests.harness.tls_key_updates import KeyUpdates
@@ -369,7 +370,7 @@ async def test_unread_download_uses_little_memory(tmp_path: Path) -> None:
         tracemalloc.start()
         for client in clients:
             await client.send(h11.Request(method="GET", target="/export", headers=[("host", "l")]), h11.EndOfMessage())
-        with trio.fail_after(5):
+        with trio.fail_after(scaled_timeout(10)):
             while not all(one._sending.locked() for one in site.server._connections):  # noqa: ASYNC110 - no event
                 await trio.sleep(0.1)
         held = tracemalloc.get_traced_memory()[0]

@@ -35,7 +35,8 @@ from tests.harness.tls_key_updates import KeyUpdates
     ],
 )
 async def test_invalid_response_is_an_error(answer: str, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_client, "_READ_TIMEOUT", 0.2)
+    if not answer:
+        monkeypatch.setattr(http_client, "_READ_TIMEOUT", 0.2)
     async with answering(answer) as url:
         with pytest.raises(NodeError, match=message):
             await http_client.fetch(f"{url}/path", limit=10)

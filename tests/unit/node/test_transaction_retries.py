@@ -109,10 +109,10 @@ async def test_retry_of_pending_transaction_reports_unknown_outcome(
         await _increment(store, id)
 
 
-async def _work(store: Store) -> list[str]:
+async def _work(store: Store, shutdown: trio.CancelScope | None = None) -> list[str]:
     """Commit a transaction with an associated rollback step, and return the steps that were rolled back."""
     taken_back: list[str] = []
-    with trio.move_on_after(1):  # Simulates a daemon shutdown.
+    with shutdown or trio.CancelScope():
         async with Rollback() as undo:
             undo.add("the work", taken_back.append, "work")
             await _increment(store, undo=undo)
@@ -123,17 +123,19 @@ async def _work(store: Store) -> list[str]:
 async def test_host_work_is_not_rolled_back_when_outcome_is_unknown(
     store: Store, monkeypatch: pytest.MonkeyPatch, ends: bool
 ) -> None:
+    shutdown = trio.CancelScope()
     commit = store.log.commit
 
     async def lost_once(transaction: Transaction, timeout: float = 5.0) -> Outcome:
         await commit(transaction, timeout)
         monkeypatch.setattr(store.log, "commit", commit)
         if ends:
+            shutdown.cancel()
             await trio.sleep_forever()
         raise OutcomeUnknown(transaction.id)
 
     monkeypatch.setattr(store.log, "commit", lost_once)
-    assert await _work(store) == []
+    assert await _work(store, shutdown) == []
     assert _count(store.view().get(PROFILES, "counter")) == 1
 
 
@@ -142,6 +144,7 @@ async def test_host_work_is_not_rolled_back_when_result_is_unavailable(
     store: Store, monkeypatch: pytest.MonkeyPatch, meanwhile: str
 ) -> None:
     """The result has left the deduplication window, or the server is no longer in the cluster."""
+    shutdown = trio.CancelScope()
     commit = store.log.commit
 
     async def lost_once(transaction: Transaction, timeout: float = 5.0) -> Outcome:
@@ -151,10 +154,11 @@ async def test_host_work_is_not_rolled_back_when_result_is_unavailable(
             await store.transact(lambda draft: draft.event("a", "b"), requestor="test", request="others")
         if meanwhile == "superseded":
             store.log._driver.halt.mark_superseded()
+        shutdown.deadline = trio.current_time() + 1
         raise OutcomeUnknown(transaction.id)
 
     monkeypatch.setattr(store.log, "commit", lost_once)
-    assert await _work(store) == []
+    assert await _work(store, shutdown) == []
     assert _count(store.view().get(PROFILES, "counter")) == 1
 
 

@@ -176,7 +176,8 @@ async def test_leadership_transfer(cluster: Cluster) -> None:
     await cluster.bootstrap(3)
     leader = cluster.leader
     assert leader is not None
-    with trio.fail_after(0.5):
+    await leader.commit(change(leader))  # Until then, the disks are busy with the election.
+    with trio.fail_after(scaled_timeout(1)):
         assert await leader.transfer_leadership()
     await leader.commit(change(leader, put("a")))
 
@@ -298,7 +299,7 @@ async def test_outdated_member_rejects_writes_and_reads_stale(
     monkeypatch.setattr("lxdnode.raft.consensus.proposals.SCHEMA_VERSION", SCHEMA_VERSION + 1)
     with pytest.raises(OutcomeUnknown):  # The daemon is older than its own log, as after a downgrade.
         await log.commit(change(log, level=SCHEMA_VERSION + 1), timeout=1)
-    assert log.status().needs_level == SCHEMA_VERSION + 1
+    await within(5, lambda: log.status().needs_level == SCHEMA_VERSION + 1)
     with pytest.raises(Outdated, match=f"schema version {SCHEMA_VERSION + 1}"):
         await log.commit(change(log, put("a")))
     with pytest.raises(Stale):

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 
 from lxdnode.raft import recovery
 from lxdnode.raft.errors import NotProposed, OutcomeUnknown, Superseded
@@ -167,7 +168,7 @@ async def _recover_cut_off(cluster: Cluster, number: int) -> None:
     """Recover a partitioned member into a new epoch, then heal the partition."""
     cluster.cut(number)
     cluster.stop(number)
-    await trio.sleep(0.1)
+    await trio.testing.wait_all_tasks_blocked()
     contents = recovery.read(cluster.directory / str(number))
     recovery.start_new_epoch(cluster.directory / "renewed", contents, 2, put(contents.state, "renewed", b"yes"))
     await cluster.add(RaftNode.open(cluster.directory / "renewed"))
@@ -201,7 +202,7 @@ async def test_mistaken_recovery_is_undone_by_restarting_other_members(tmp_path:
     await within(10, lambda: cluster.logs[1].status().superseded and cluster.logs[2].status().superseded)
     for number in 1, 2, 3:
         cluster.stop(number)
-    await trio.sleep(0.1)
+    await trio.testing.wait_all_tasks_blocked()
     for number in 1, 2:
         await cluster.start(number)
     await within(10, lambda: cluster.leader is not None)
