@@ -6,7 +6,7 @@ or the main API's connection code.
 
 import socket
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, cast
 from urllib.parse import unquote
 
@@ -222,7 +222,8 @@ class _Connection:
         if path == "/1.0/devices":
             return _json(_devices(container))
         if path.startswith("/1.0/config") and ssh_keys.configured(config):
-            config = await compute(ssh_keys.merge, config, queue=f"cloud-init data of {container.project}")
+            with suppress(DriverError):  # The next start reports it. The other keys must stay readable.
+                config = await compute(ssh_keys.merge, config, queue=f"cloud-init data of {container.project}")
         if path == "/1.0/config":
             return _json([f"/1.0/config/{key}" for key in sorted(config) if key.startswith(_READABLE)])
         if path.startswith("/1.0/config/"):

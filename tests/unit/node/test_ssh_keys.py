@@ -4,6 +4,7 @@ import pytest
 import yaml
 
 from lxdnode.drivers.config import InvalidKey
+from lxdnode.drivers.errors import DriverError
 from lxdnode.node.profiles.instance_keys import validate_config
 from lxdnode.node.profiles.ssh_keys import PREFIX, merge
 
@@ -49,3 +50,38 @@ def test_existing_users_and_values_are_kept(key: str) -> None:
 def test_unusable_key_is_refused(config: dict[str, str], message: str) -> None:
     with pytest.raises(InvalidKey, match=message):
         validate_config(config)
+
+
+@pytest.mark.parametrize("key", [USER_DATA, VENDOR_DATA])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "## template: jinja\n#cloud-config\nusers: [eve]",
+        "Content-Type: text/cloud-config\n\nusers: [eve]",
+        "Content-Type: text/cloud-config\nContent-Transfer-Encoding: base64\n\ndXNlcnM6IFtldmVd",
+        "#include\nhttps://example.org/data",
+        "#cloud-config\nx: &all [eve]\nusers: *all",
+    ],
+    ids=["jinja", "mime", "base64", "include", "alias"],
+)
+def test_keys_are_refused_if_uneditable_data_may_define_users(key: str, text: str) -> None:
+    validate_config({key: text})
+    with pytest.raises(InvalidKey, match=f"{key} may define users"):
+        validate_config(CONFIG | {key: text})
+    with pytest.raises(DriverError, match=f"{key} may define users"):
+        merge(CONFIG | {key: text})
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["users: {eve: true}", "<<: {users: [eve]}", "users:\n" + "- " * 90 + "a " * 20_000],
+    ids=["mapping", "merge-key", "amplified"],
+)
+def test_obstacle_that_needs_parsing_is_refused_by_the_merge(text: str) -> None:
+    with pytest.raises(DriverError, match="Put the SSH keys there"):
+        merge(CONFIG | {USER_DATA: f"#cloud-config\n{text}"})
+
+
+def test_user_data_takes_the_keys_if_it_disables_the_vendor_data() -> None:
+    merged = merge(CONFIG | {USER_DATA: "#cloud-config\nvendor_data: {enabled: false}"})
+    assert yaml.safe_load(merged[USER_DATA])["users"] == ["default", BOB]
