@@ -14,6 +14,7 @@ _NATIVE = struct.Struct("@l3L6LH2LI8x")
 """`struct sysinfo`: uptime, loads, six sizes, processes, two sizes of high memory, and the unit of all sizes."""
 _LAYOUT_64 = struct.Struct("=q3Q6QH6x2QI4x")
 _LAYOUT_32 = struct.Struct("=i3I6IH2x2II8x")
+_CGROUPS = Path("/sys/fs/cgroup")
 _libc = ctypes.CDLL(None)
 
 
@@ -67,7 +68,8 @@ def _directories(cgroup: str, monitor: int) -> set[Path]:
     for descriptor in Path(f"/proc/{monitor}/fd").iterdir():
         with suppress(FileNotFoundError):
             opened.add(descriptor.readlink())
-    return {path for path in opened if path.name == cgroup}
+    # The monitor also has the container's devpts open, which container root can move to any path.
+    return {path for path in opened if path.name == cgroup and path.is_relative_to(_CGROUPS)}
 
 
 def _number(file: Path, default: int) -> int:

@@ -177,6 +177,20 @@ def test_sysinfo_describes_the_container(guest: Daemon, fingerprint: str, shared
     assert 0 < uptime < time.clock_gettime(time.CLOCK_BOOTTIME) - before + 2
 
 
+@pytest.mark.cgroup("memory", "pids")
+def test_container_cannot_make_sysinfo_read_host_files(guest: Daemon, tmp_path: Path) -> None:
+    """The monitor has the container's devpts open, and /proc shows the path at which the container has put it."""
+    cgroup = Path(f"/proc/{helper_pid(guest)}/cmdline").read_text().split("\0")[-2]
+    bait = tmp_path / cgroup
+    bait.mkdir()
+    (bait / "memory.stat").write_text("shmem 0")
+    (bait / "memory.max").write_text("4242")
+    if error := shell(guest, f"mkdir -p {bait} && mount --make-rprivate / && mount --move /dev/pts {bait}"):
+        pytest.skip(f"the container may not move its devpts: {error}")
+    output = shell(guest, f"/mnt/probe sysinfo; mount --move {bait} /dev/pts")
+    assert int(output.split()[0]) > 4242
+
+
 def test_commands_start_reliably(guest: Daemon) -> None:
     """Attaching with a seccomp listener is racy in liblxc. A failed attempt must neither run nor print anything."""
     for _ in range(30):

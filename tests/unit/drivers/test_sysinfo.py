@@ -9,7 +9,10 @@ import pytest
 from lxdnode.drivers.lxc.interception import sysinfo
 
 
-def test_cgroup_v2_figures_fit_both_abis(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_cgroup_v2_figures_fit_both_abis(
+    tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sysinfo, "_CGROUPS", tmp_path.parent)
     descriptor = os.open(tmp_path, os.O_PATH)  # This process stands in for the monitor.
     request.addfinalizer(lambda: os.close(descriptor))
     for name, text in {"stat": "shmem 7", "max": "9000", "current": "1000", "swap.max": "0"}.items():
