@@ -242,6 +242,8 @@ async def pull_volume(request: ApiRequest, member: int, url: str, target: volume
         await request.services.storage.migrations.receive(target, sockets, report)
 
     body = {"name": target.volume.name, "migration": True, "volume_only": target.volume_only}
+    if target.replaces:
+        url += "&moving=true"  # The URL has a `target` already.
     dial = await _start_member_source(request, member, url, body)
     return _pull(request, "Moving storage volume" if target.replaces else "Copying storage volume", None, work, dial)
 

@@ -1,6 +1,7 @@
 """The /1.0/storage-pools/POOL/volumes endpoints (API extension `storage`)."""
 
 from collections.abc import Collection
+from dataclasses import replace
 from functools import partial
 from urllib.parse import quote
 
@@ -398,6 +399,7 @@ async def rename_volume(request: ApiRequest) -> Response:
             raise Invalid(with_remedy("No name provided", 'Set "name" in the request body'))
         name = find(request, view).name
         source = request.services.storage.copies.source(pool, project, name, body.volume_only)
+        source = replace(source, is_moving=request.caller.member is not None and "moving" in request.query)
         return await send_volume(request, pool, name, source, body.target)
     new_project = request.project_for(VOLUMES_FEATURE, get_project(view, body.project or request.project).name)
     if (body.pool or pool, new_project) != (pool, project):

@@ -44,11 +44,13 @@ class CopySource:
         id: ID of the volume.
         snapshot: Name of a snapshot to copy instead of the volume itself.
         volume_only: Copy the volume without its snapshots.
+        is_moving: Another member's copy will replace the volume, so nothing may write to it meanwhile.
     """
 
     id: str
     snapshot: str = ""
     volume_only: bool = False
+    is_moving: bool = False
 
     def volume(self, view: View) -> HostVolume:
         """Return the storage driver's volume object for the custom volume or snapshot to copy from.

@@ -34,7 +34,7 @@ from lxdnode.node.migration.session import (
 )
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.state import Node
-from lxdnode.node.storage import snapshots_db
+from lxdnode.node.storage import snapshots_db, volumes_db
 from lxdnode.node.storage.records import POOLS, Volume, VolumeSnapshot, to_driver_snapshot, to_driver_volume
 from lxdnode.node.storage.transfer import Receiver, size_of, updates_in_place
 from lxdnode.node.storage.volume_copies import CopySource, CopyTarget, VolumeContent, VolumeCopies
@@ -54,10 +54,13 @@ class VolumeMigrations:
         self._copies = copies
 
     async def send(self, source: CopySource, sockets: MigrationSockets, report: ProgressCallback) -> None:
-        """Send a custom volume to the migration sink connected to `sockets`, even if the volume is in use."""
+        """Send a custom volume to the migration sink connected to `sockets`. Unless it moves, it may be in use."""
         await wait_connected(sockets)
-        async with self._snapshots.locked(source.id, Action.MIGRATE) as (driver, volume), AsyncExitStack() as stack:
+        action = Action.MOVE_TO_POOL if source.is_moving else Action.MIGRATE
+        async with self._snapshots.locked(source.id, action) as (driver, volume), AsyncExitStack() as stack:
             view = self._node.store.view()
+            if source.is_moving:
+                volumes_db.check_renamable(view, driver.pool, volume)
             snapshots = source.snapshots(view)
             sent = {f"{volume.name}/{snapshot.name}": to_driver_snapshot(id) for id, snapshot in snapshots.items()}
             sent[volume.name] = source.volume(view)

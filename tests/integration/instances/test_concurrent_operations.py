@@ -493,3 +493,18 @@ def interrupt(member: Daemon, client: subprocess.Popen[str]) -> str:
     within(scaled_timeout(20), "lxc is idle", is_idle)
     client.send_signal(signal.SIGINT)
     return client.communicate(timeout=scaled_timeout(20))[1]
+
+
+def test_volume_cannot_be_written_while_it_moves_to_another_member(member: Daemon, servers: Cluster) -> None:
+    """If it were detached again in time, the writes would be lost with the original."""
+    url = "/1.0/storage-pools/default/volumes/custom"
+    member.post(f"{url}?target=m1", {"name": "moved", "config": {"security.unmapped": "true"}})
+    create(member, "default", running=True)
+    disk = {"type": "disk", "pool": "default", "source": "moved", "path": "/data"}
+    with (
+        held(member, SENDING, "POST", f"{url}/moved?target=m2", {"source": {"location": "m1"}}) as operation,
+        pytest.raises(ApiError, match="is being moved"),
+    ):
+        member.patch(URL, {"devices": {"data": disk}})
+    assert error_of(member, operation) == ""
+    servers[2].delete(f"{url}/moved?target=m2")
