@@ -32,7 +32,7 @@ from lxdnode.node.operations.operations import (
     lost_operation,
     parse_id,
 )
-from lxdnode.node.operations.visibility import redact_operation, shows_operation
+from lxdnode.node.operations.visibility import redact_operation, shows_operation, shows_past_operation
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 from lxdnode.node.trio_util import Sliced
 
@@ -73,6 +73,7 @@ async def list_operations(request: ApiRequest) -> Response:
             redact_operation(item, project, author, request.caller)
             async for project, author, item in Sliced(listed)
             if request.includes(project) and shows_operation(item, project, author, request.caller, None)
+            if not query or item["status_code"] < SUCCESS or shows_past_operation(item, project, author, request.caller)
         ]
     else:
         share = _EXCHANGE_SIZE // (len(rendered) or 1)
@@ -226,7 +227,7 @@ async def _foreign_operation_response(request: ApiRequest) -> Response | None:
         return forward(request, number)
     if (entry := await operations.recorded(id)) is None:
         return _lost(request, RESTARTED) if operations.is_from_previous_run(id) else None
-    is_shown = shows_operation(entry.operation, entry.project, entry.author, request.caller, None)
+    is_shown = shows_past_operation(entry.operation, entry.project, entry.author, request.caller)
     if request.method == "DELETE" or not is_shown:
         raise not_found("Operation", id)
     return sync(redact_operation(entry.operation, entry.project, entry.author, request.caller))

@@ -41,6 +41,11 @@ def shows_operation(operation: dict[str, Any], project: str, author: str, caller
     return len(urls) == 1 and grants.shows(urls[0], view)
 
 
+def shows_past_operation(operation: dict[str, Any], project: str, author: str, caller: Caller) -> bool:
+    """Like `shows_operation`, but access to its instance does not count: the name may since have passed to another."""
+    return shows_operation(operation | {"resources": None}, project, author, caller, None)
+
+
 def redact_operation(operation: dict[str, Any], project: str, author: str, caller: Caller) -> dict[str, Any]:
     """Return a rendered operation as `caller` may see it: only its `author` and administrators get its secrets.
 

@@ -263,3 +263,17 @@ def test_permissions_survive_a_killed_daemon(cluster: Cluster, user: User) -> No
     cluster[2].kill()
     cluster[2].start().wait_ready()
     within(60, "the instance", lambda: user.call("GET", INSTANCES) == [url("db")])
+
+
+def test_user_of_an_instance_sees_no_history_of_its_namesake(cluster: Cluster, user: User) -> None:
+    admin = cluster[1]
+    history = "/1.0/operations?recursion=1&project=shop&history=true"
+    create(admin, "shop", "namesake", target="m1")
+    with pytest.raises(ApiError, match="already stopped"):
+        admin.put(url("namesake", "/state"), {"action": "stop"})
+    admin.delete(url("namesake"))
+    create(admin, "shop", "namesake", target="m1")
+    user.allow("user namesake")
+    within(30, "the failure is listed", lambda: "already stopped" in str(admin.get(history)))
+    assert "already stopped" not in str(user.call("GET", history))
+    admin.delete(url("namesake"))
