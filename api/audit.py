@@ -12,6 +12,7 @@ import trio
 from lxdnode.api.request import ApiRequest
 from lxdnode.node import budgets
 from lxdnode.node.certificates.records import CERTIFICATES
+from lxdnode.node.errors import Invalid
 from lxdnode.node.store.lifecycle_events import person_of
 
 logger = structlog.get_logger(__name__)
@@ -84,7 +85,7 @@ class DenialLog:
                 "request denied",
                 **client_fields(request),
                 request=f"{request.method} {path}"[:_MAX_LENGTH],
-                project=_printable(request.project[:_MAX_LENGTH]),
+                project=_project(request),
                 status=status,
                 reason=_printable(request.error),
             )
@@ -97,6 +98,14 @@ class DenialLog:
         if self._count == ANONYMOUS_DENIALS + 1:
             logger.info("too many denied requests of untrusted clients; omitting them for up to a minute")
         return self._count <= ANONYMOUS_DENIALS
+
+
+def _project(request: ApiRequest) -> str:
+    """Return the project that a request names. A malformed query must not keep its denial out of the log."""
+    try:
+        return _printable(request.project[:_MAX_LENGTH])
+    except Invalid:
+        return ""
 
 
 def _printable(text: str) -> str:
