@@ -259,6 +259,7 @@ class Tenant:
         bases: dict[str, dict[str, Any]] = {
             "AliasesPost": {"name": name, "target": self._image},
             "AliasPut": {"target": self._image},
+            "InstancePost": {"migration": True, "project": PROJECT},
             "InstancePut": {"profiles": ["default"]},
             "InstancesPost": {"name": name, "source": {"type": "none"}},
             "ExecPost": {"command": ["true"]},
