@@ -184,7 +184,7 @@ def test_outcomes_survive_a_killed_daemon(cluster: Cluster, client: Client, tmp_
     member = cluster[1]
     owner = cluster[3]
     client.trust(cluster.members, ["heir"])
-    colleague, stranger = (Client.generate(tmp_path / name).trust(cluster.members, [name]) for name in ("heir", "blue"))
+    colleague, outsider = (Client.generate(tmp_path / name).trust(cluster.members, [name]) for name in ("heir", "blue"))
 
     def execute(command: str, wait: bool) -> Any:
         body = {"command": ["sh", "-c", command]}
@@ -208,6 +208,6 @@ def test_outcomes_survive_a_killed_daemon(cluster: Cluster, client: Client, tmp_
     assert (lost["requestor"]["name"], lost["requestor"]["username"]) == ("alice", client.fingerprint)
     assert owner.get(f"/1.0/operations/{running}/wait") == lost
     assert "requestor" not in within(30, "it is listed", lambda: history(colleague).get(running))
-    assert running not in history(stranger)
-    assert stranger.request(owner, "GET", f"/1.0/operations/{running}")[0] == 404
+    assert running not in history(outsider)
+    assert outsider.request(owner, "GET", f"/1.0/operations/{running}")[0] == 404
     assert running not in str(member.get("/1.0/operations?project=heir"))
