@@ -29,7 +29,7 @@ from lxdnode.api.server.listener import DRAIN_SECONDS, Connection
 from lxdnode.api.server.sendfile import sendfile
 from lxdnode.node import budgets
 from lxdnode.node.auth.identity import Caller
-from lxdnode.node.errors import Invalid, OverBudget, first_exception
+from lxdnode.node.errors import Invalid, OverBudget, error_message, first_exception, is_internal_error
 from lxdnode.node.http import h11_limits
 
 logger = structlog.get_logger(__name__)
@@ -64,7 +64,10 @@ async def serve(connection: Connection, app: App) -> None:
     try:
         await Protocol(connection, app).run()
     except Exception as error:
-        if not isinstance(first_exception(error), trio.BrokenResourceError | trio.ClosedResourceError):
+        cause = first_exception(error)
+        if not is_internal_error(cause):  # A streamed body has failed after its status was sent.
+            logger.warning("response aborted", address=connection.peer.address, error=error_message(cause))
+        elif not isinstance(cause, trio.BrokenResourceError | trio.ClosedResourceError):
             logger.exception("connection failed", address=connection.peer.address)
     finally:
         await connection.close()

@@ -2,16 +2,19 @@
 
 import os
 import random
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import h11
 import pytest
 import trio
 from quart.wrappers import Response
+from structlog.testing import capture_logs
 
-from lxdnode.api import image_transfer
+from lxdnode.api import image_transfer, responses
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.route import ApiBlueprint
+from lxdnode.node.errors import NodeError
 from tests.harness.inprocess_api import route, routes_of, single_member
 
 DATA = random.Random(0).randbytes(1 << 20) * 12
@@ -50,3 +53,23 @@ async def test_truncated_file_ends_the_connection(tmp_path: Path) -> None:
         with pytest.raises(h11.RemoteProtocolError, match="without sending complete message body"):
             while True:
                 await client.next()
+
+
+@pytest.mark.parametrize(("error", "level"), [(NodeError("Aborted"), "warning"), (KeyError("bug"), "error")])
+async def test_failed_stream_ends_the_connection_and_only_a_bug_logs_a_traceback(
+    tmp_path: Path, error: Exception, level: str
+) -> None:
+    async def blocks() -> AsyncIterator[bytes]:
+        yield b"first"
+        raise error
+
+    async def export(_request: ApiRequest) -> Response:
+        return responses.raw(blocks())
+
+    async with single_member(tmp_path, list(routes_of(export=route("GET", "/export")(export)))) as member:
+        client = await member.connect()
+        with capture_logs() as logs, pytest.raises(h11.RemoteProtocolError):
+            await client.request("GET", "/export")
+    assert [(entry["log_level"], "exc_info" in entry) for entry in logs if "address" in entry] == [
+        (level, level == "error")
+    ]
