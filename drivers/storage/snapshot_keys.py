@@ -119,6 +119,8 @@ async def find_next_due(schedule: str, seed: str, after: float) -> float:
 
     An expression that is never due takes 15 ms, and a schedule can list dozens.
     """
+    if not schedule or is_never(schedule):  # Callers pass the current time for these, which would flood the cache.
+        return float("inf")
     if len(_entries(schedule)) <= 1:
         return next_due(schedule, seed, after)
     return await compute(next_due, schedule, seed, after, queue="schedules")
