@@ -2,7 +2,7 @@
 
 Each cycle takes one container through its whole life, with a move and sometimes a backup. Each member also has a
 container that runs throughout, because a leak per command or snapshot may end with its container. For the same reason,
-the first member is never killed.
+the first member is never killed. Its bounded buffers are made smaller, because filling them would look like a leak.
 """
 
 import argparse
@@ -28,6 +28,8 @@ from tests.bench.api.measure import Results, log
 from tests.bench.api.server import ROOT_DISK, image_fingerprint
 from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of, within
 from tests.harness.offsite import BACKUPS, add_target, backup, backups_of, read_file
+from tests.harness.programs import patched_daemon
+from tests.harness.programs.small_buffers import shrink_buffers
 
 Sample = dict[str, float]
 """Resource use between two cycles, and the `minute` at which it was measured.
@@ -37,7 +39,7 @@ Memory, descriptors and threads are those of the member that is never killed. Th
 
 TOLERANCE = {
     "memory_MiB": 3.0,
-    "descriptors": 0,
+    "descriptors": 4,
     "threads": 0,
     "processes": 0,
     "mounts": 0,
@@ -46,7 +48,7 @@ TOLERANCE = {
     "files": 0,
     "disk_MiB": 0.5,
 }
-"""Growth that is not reported as a leak. Memory follows the Raft log, which is compacted every few MiB."""
+"""Growth that is not reported as a leak. There may or may not be an idle connection to and from each other member."""
 WARM_UP = 0.25
 """Fraction of the run in which memory may grow."""
 _HISTORY = ("raft/*", "backup-cache/*", "health*", "logs/*", "operations.jsonl", "usage*")
@@ -55,7 +57,6 @@ _HISTORY = ("raft/*", "backup-cache/*", "health*", "logs/*", "operations.jsonl",
 _CYCLES_PER_BACKUP = 2
 _CYCLES_PER_KILL = 5
 _FAILURES = (ApiError, AssertionError, OSError, HTTPException)
-_CACHED_OPERATIONS = 3_500  # More than a member keeps the results of.
 _PRESEED = {
     "storage_pools": [{"name": "default", "driver": "dir"}],
     "networks": [{"name": "lxdbr0", "config": {"ipv4.address": "10.95.0.1/24", "ipv6.address": "none"}}],
@@ -192,16 +193,6 @@ def _kill_during(work: Callable[[], None], cluster: Cluster, delay: float) -> No
         within(30, "the members reach each other", partial(via.lxc, "exec", f"{_PREFIX}-{host.name}", "true"))
 
 
-def _fill_caches(member: Daemon) -> None:
-    """Fill the bounded cache of operation results and the Raft log in memory, which the cycles would take hours to."""
-    name = f"warm-up-{member.name}"
-    member.post(f"/1.0/instances?target={member.name}", {"name": name, "source": {"type": "none"}})
-    instance = member.get(f"/1.0/instances/{name}")
-    for number in range(_CACHED_OPERATIONS):
-        member.put(f"/1.0/instances/{name}", instance | {"description": str(number)})
-    member.delete(f"/1.0/instances/{name}")
-
-
 def _prepare(cluster: Cluster) -> str:
     """Use every feature once on every member, which sets the starting levels. Return the image's fingerprint."""
     image = unified(assemble(find_busybox()))
@@ -213,7 +204,6 @@ def _prepare(cluster: Cluster) -> str:
     for number in range(len(cluster.members) * _CYCLES_PER_BACKUP):
         _work(cluster, number, fingerprint)
         within(60, "the cycle has left nothing", partial(_remove_remains, cluster[1], number))
-    _fill_caches(cluster[1])
     return fingerprint
 
 
@@ -267,6 +257,7 @@ def main() -> int:
         directory = Path(name)
         directory.chmod(0o711)
         cluster = Cluster(directory, 3, f"ls{directory.name[-4:]}", "10.92.0")
+        cluster[1].program = patched_daemon(shrink_buffers)
         try:
             passed = _soak(cluster.start().form(**_PRESEED), options.minutes, options.interval, results)
         finally:
