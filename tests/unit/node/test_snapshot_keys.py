@@ -101,3 +101,10 @@ def test_invalid_value_is_rejected(key: str, value: str, message: str) -> None:
 )
 def test_pattern_gives_unused_name(pattern: str, existing: list[str], name: str) -> None:
     assert snapshot_name(pattern, MONDAY, existing) == name
+
+
+@pytest.mark.parametrize("schedule", ["", "@never"])
+async def test_disabled_schedule_is_never_due_and_is_not_cached(schedule: str) -> None:
+    next_due.cache_clear()
+    assert await snapshot_keys.find_next_due(schedule, "c1", MONDAY.timestamp()) == math.inf
+    assert next_due.cache_info().currsize == 0
