@@ -4,6 +4,7 @@ import ipaddress
 import os
 import shutil
 import socket
+import sys
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
@@ -48,7 +49,8 @@ def ask(client: Client) -> Preseed:
             config |= _ask_https()
         if not click.confirm("Would you like stale cached images to be updated automatically?", default=True):
             config["images.auto_update_interval"] = "0"
-        config |= _ask_trash()
+        if sys.stdin.isatty():  # A script has the answers for `lxd init`, which lacks this question.
+            config |= _ask_trash()
     if click.confirm("Would you like a YAML preseed to be printed?", default=False):
         click.echo(yaml.safe_dump(preseed, sort_keys=False))
     return preseed

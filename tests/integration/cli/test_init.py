@@ -1,5 +1,7 @@
 """`lxd-node init`: its options, its questions, preseeds and dumps."""
 
+import os
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,7 +12,7 @@ from click.testing import CliRunner
 from lxdnode.node.cli import installed_lxd
 from lxdnode.node.cli.init import init
 from tests.harness.block import loop_device
-from tests.harness.daemons import PASSWORD, Cluster, Daemon
+from tests.harness.daemons import LXD_NODE, PASSWORD, Cluster, Daemon
 from tests.harness.namespaces import run
 from tests.harness.servers import PREFIX
 
@@ -112,7 +114,7 @@ def test_questions_set_up_storage_network_and_https(fresh: Daemon) -> None:
     storage = ("yes", "fast", "btrfs", "yes", "no", "big", "1")
     network = ("yes", "eth0", "br7", "10.93.7.1", "10.93.7.1/24", "no", "none")
     https = ("yes", "all", "18444", PASSWORD, PASSWORD)
-    output = _answer(fresh, "no", *storage, "no", *network, *https, "no", "yes", "3", "yes")
+    output = _answer(fresh, "no", *storage, "no", *network, *https, "no", "yes")
     for complaint in ("Enter a whole number of GiB", 'name "eth0" is already in use', "with its prefix length"):
         assert complaint in output
     assert _stored_in(fresh, "fast")[0] == "btrfs"
@@ -121,15 +123,23 @@ def test_questions_set_up_storage_network_and_https(fresh: Daemon) -> None:
     assert fresh.get("/1.0/networks/br7")["config"] == bridge
     assert fresh.get("/1.0/profiles/default")["devices"]["eth0"]["network"] == "br7"
     config = {"core.https_address": "[::]:18444", "core.trust_password": True, "images.auto_update_interval": "0"}
-    assert fresh.get("/1.0")["config"] == config | {"trash.retention": "3d"}
+    assert fresh.get("/1.0")["config"] == config
     assert yaml.safe_load(output[output.index("\nconfig:") :])["networks"][0]["config"] == bridge
 
 
 def test_questions_offer_macvlan_on_an_existing_interface(fresh: Daemon) -> None:
-    _answer(fresh, "no", "no", "no", "no", "yes", "missing", "eth0", "no", "yes", "no", "no")
+    _answer(fresh, "no", "no", "no", "no", "yes", "missing", "eth0", "no", "yes", "no")
     nic = {"type": "nic", "nictype": "macvlan", "parent": "eth0", "name": "eth0"}
     assert fresh.get("/1.0/profiles/default")["devices"] == {"eth0": nic}
     assert fresh.get("/1.0/storage-pools") == []
+
+
+def test_questions_on_a_terminal_offer_the_trash(fresh: Daemon) -> None:
+    primary, secondary = os.openpty()
+    with open(primary, "wb", buffering=0) as keyboard, open(secondary, "rb") as terminal:
+        keyboard.write(b"no\n" * 7 + b"yes\n3\nno\n")
+        subprocess.run([LXD_NODE, "init"], env=fresh.environment, stdin=terminal, check=True)
+    assert fresh.get("/1.0")["config"]["trash.retention"] == "3d"
 
 
 def test_bridge_name_of_a_stopped_lxd_is_avoided(

@@ -29,12 +29,10 @@ def out(member: Daemon, *argv: str, stdin: str = "") -> str:
 
 def test_interactive_init_then_join_and_remove_member(servers: Cluster) -> None:
     first, second = servers.members
-    answers = ["y", first.address, "n", "alpha", "y", PASSWORD, PASSWORD, "y", "default", "dir", *[""] * 5]
-    answers += ["y", "3", ""]
+    answers = ["y", first.address, "n", "alpha", "y", PASSWORD, PASSWORD, "y", "default", "dir", *[""] * 6]
     out(first, "init", stdin="\n".join(answers) + "\n")
     assert json.loads(out(first, "cluster", "list", "--format", "json"))[0]["name"] == "alpha"
     assert first.get("/1.0/networks/overlay0")["managed"]
-    assert first.get("/1.0")["config"]["trash.retention"] == "3d"
 
     fingerprint = first.get("/1.0")["environment"]["certificate_fingerprint"]
     join = ["cluster", "join", first.address, "--name", "beta", "--address", second.address, "--password", PASSWORD]
