@@ -116,9 +116,10 @@ def names_preventing_move(view: View, instance: str) -> list[str]:
 
 
 def _is_temporary(backup: Backup) -> bool:
-    """Return whether a backup has the generated name and the expiry time of one that `lxc export` has requested."""
+    """Return whether a backup has the name and the expiry time of one that `lxc export` or the web UI requests."""
     lifetime = backup.expires_at - backup.created_at
-    return bool(re.fullmatch(r"backup\d+", backup.name)) and abs(lifetime - _EXPORT_LIFETIME) < _CLOCK_TOLERANCE
+    is_generated = bool(re.fullmatch(r"backup\d+|export-\d{13}", backup.name))
+    return is_generated and abs(lifetime - _EXPORT_LIFETIME) < _CLOCK_TOLERANCE
 
 
 def _get_instance(view: View, id: str) -> Instance:

@@ -131,6 +131,7 @@ def test_leftover_of_an_export_does_not_prevent_a_move(cluster: Cluster, members
     for name in ("backup1", "named"):
         members.api.call("DELETE", f"{backups}/{name}")
     [file] = set(cluster[1].mounted.glob("backups/*")) - others
+    store("export-1798739143000", 1)  # The request of the web UI.
     members.change("evacuate")
     within(30, "the move ends", lambda: members.states() == {"exported": (False, "Stopped")} and not file.exists())
     assert members.api.get(backups) == []
