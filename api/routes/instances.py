@@ -510,7 +510,7 @@ async def _move_in_steps(
     move_to_member = _plan_member_move(request, moved, name, body.live) if changes_member else None
 
     async def move(operation: Operation) -> None:
-        step = CombinedMove(request.node, own.lifecycle, own.move_source, id, operation.id, requestor).step
+        step = CombinedMove(request.node, own.lifecycle, own.move_source, moved, operation.id, requestor).step
         if changes_pool:
             async with step():
                 await own.move_source.change_pool(id, pool, operation.id, requestor, container_only=instance_only)

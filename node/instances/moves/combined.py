@@ -1,22 +1,24 @@
 """Undo a move that changes several of an instance's pool, project, name, settings and member, if a step fails."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
 from lxdnode.drivers.config import without_empty
+from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, error_message
 from lxdnode.node.instances import cloud_init, db, snapshot_db
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves.source import MoveSource
-from lxdnode.node.instances.records import STATUS, Expanded, expand
+from lxdnode.node.instances.records import STATUS, Devices, Expanded, expand
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 
+T = TypeVar("T")
 _FIRST_BOOT_KEYS = (cloud_init.INSTANCE_ID, "volatile.apply_template")
 """A rename sets these keys, which make the guest configure itself again."""
 
@@ -25,16 +27,18 @@ class CombinedMove:
     """Remembers an instance as it was before the first step of a move, in order to return it to that state."""
 
     def __init__(
-        self, node: Node, lifecycle: Lifecycle, source: MoveSource, id: str, operation: str, requestor: str
+        self, node: Node, lifecycle: Lifecycle, source: MoveSource, planned: Expanded, operation: str, requestor: str
     ) -> None:
+        """Begin a move, after which the instance would have the settings of `planned`."""
         self._node = node
         self._lifecycle = lifecycle
         self._source = source
-        self._id = id
+        self._id = planned.id
+        self._planned = planned
         self._operation = operation
         self._requestor = requestor
         self._old = self._current()
-        self._snapshots = lifecycle.root_volumes.snapshot_names(id)
+        self._snapshots = lifecycle.root_volumes.snapshot_names(planned.id)
         self._has_changed = False
 
     @asynccontextmanager
@@ -74,11 +78,18 @@ class CombinedMove:
         )
 
     def _old_settings(self, now: Expanded) -> dict[str, Any]:
+        """Return the settings without the move's changes. Other requests may have made edits between its steps."""
         old = self._old
+        planned = self._planned
+        pool = now.container.pool
+        devices = _revert(*(_in_pool(instance.container.devices, pool) for instance in (old, planned, now)))
+        for name, device in _in_pool(old.devices, pool).items():
+            if is_root(device) and name not in old.container.devices and devices.get(name) == device:
+                del devices[name]  # The change of the pool has copied it from a profile.
         return {
-            "config": old.local | now.status.volatile,
-            "devices": snapshot_db.with_root_pool(old.container.devices, old.devices, now.container.pool),
-            "profiles": old.profiles,
+            "config": _revert(old.local, planned.local, now.local) | now.status.volatile,
+            "devices": snapshot_db.with_root_pool(devices, old.devices | devices, pool),
+            "profiles": old.profiles if now.profiles == planned.profiles else now.profiles,
         }
 
     def _restore_settings(self, tx: Tx) -> None:
@@ -96,7 +107,7 @@ class CombinedMove:
         text = f'instance "{now.name}" is in project "{now.project}" and pool "{now.container.pool}"'
         if is_clustered(view):
             text += f" on {name_of(view, now.container.member)}"
-        if _settings(now) != _settings(self._old):
+        if self._old_settings(now) != {"config": now.local, "devices": now.container.devices, "profiles": now.profiles}:
             text += ", with the new settings"
         if self._snapshots and not self._lifecycle.root_volumes.snapshot_names(self._id):
             text += ". Its snapshots were deleted as requested"
@@ -106,5 +117,11 @@ class CombinedMove:
         return expand(self._node.store.view(), self._id)
 
 
-def _settings(instance: Expanded) -> tuple[object, ...]:
-    return instance.container.config, instance.container.devices, instance.profiles
+def _revert(old: Mapping[str, T], planned: Mapping[str, T], now: Mapping[str, T]) -> dict[str, T]:
+    """Return `now` with the old value of each key that has its planned value."""
+    sources = {key: old if now.get(key) == planned.get(key) else now for key in {**old, **now}}
+    return {key: source[key] for key, source in sources.items() if key in source}
+
+
+def _in_pool(devices: Devices, pool: str) -> Devices:
+    return {name: device | {"pool": pool} if is_root(device) else device for name, device in devices.items()}

@@ -25,6 +25,7 @@ from lxdnode.node.images.images import Images
 from lxdnode.node.instances import idmap_shift, snapshot_db
 from lxdnode.node.instances.failover.planned_moves import PlannedMoves
 from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.moves.combined import CombinedMove
 from lxdnode.node.instances.moves.target import MoveTarget
 from lxdnode.node.instances.records import STOPPED, expand
 from lxdnode.node.instances.root_volume import RootVolumes
@@ -93,7 +94,11 @@ def hold_volume_restores() -> None:
 
 
 def hold_moves() -> None:
-    """Provide flags for `paused_steps.at` on the target of a move: in a pass, and before and after its commit."""
+    """Provide flags for `paused_steps.at` on the target of a move: in a pass, and before and after its commit.
+
+    On the source, `undo` holds a combined move whose step has failed.
+    """
+    CombinedMove._undo = held_once(CombinedMove._undo, "undo")
     MoveTarget._fetch_custom_volumes = held_once(MoveTarget._fetch_custom_volumes, "copy")
     MoveTarget._commit_move = held_once(MoveTarget._commit_move, "commit")
     PlannedMoves.arrived = held_once(PlannedMoves.arrived, "arrived")

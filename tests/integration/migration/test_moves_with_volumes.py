@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -94,6 +95,24 @@ def test_volumes_move_along_and_return_incrementally(cluster: Cluster, api: Daem
     api.lxc("config", "set", "cluster.move_cache_expiry", "0")
     wait_until_gone(cluster, "storage-pools/*/images/.replica-*")
     api.lxc("config", "unset", "cluster.move_cache_expiry")
+
+
+def test_undone_move_keeps_an_edit_between_its_steps(cluster: Cluster, api: Daemon) -> None:
+    url = "/1.0/instances/edited"
+    api.post("/1.0/instances?target=m1", {"name": "edited", "source": {"type": "none"}})
+    before = api.get(url)
+    orphan = cluster[2].mounted / "storage-pools/plain/containers/edited"
+    orphan.mkdir(parents=True)
+    body = MOVE | {"pool": "plain", "config": {"user.moved": "move", "user.both": "move"}}
+    edit: dict[str, Any] = {"config": {"user.edited": "edit", "user.both": "edit"}, "devices": {"d": {"type": "none"}}}
+    with ThreadPoolExecutor() as pool, at(cluster[1], "undo") as flag:
+        move = pool.submit(api.post, f"{url}?target=m2", body)
+        within(60, "the last step fails", flag.read_text)
+        api.patch(url, edit)
+    orphan.rmdir()
+    assert str(move.exception()).endswith('undone: instance "edited" is in project "default" and pool "default" on m1')
+    for field, values in edit.items():
+        assert api.get(url)[field] == before[field] | values
 
 
 def test_guest_that_cannot_be_checkpointed_is_evacuated_with_streams(cluster: Cluster, api: Daemon) -> None:
