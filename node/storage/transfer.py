@@ -120,9 +120,13 @@ class Receiver:
             await replace(self, source=changes).run_pass(stage, snapshot)
 
     async def _set_quota(self, volume: Volume, snapshot: str) -> None:
-        if (size := self.sizes.get(snapshot)) is not None:
-            used = await self.driver.usage(volume) or 0  # The previous snapshot may be much larger than `size`.
-            await self.driver.set_quota(volume, size and max(TRANSFER_QUOTA_FACTOR * size, used + size))
+        if (size := self.sizes.get(snapshot)) is None:
+            return
+        used = await self.driver.usage(volume)  # The previous snapshot may be much larger than `size`.
+        # If it had no quota, btrfs may not have begun its accounting. `exceeds` starts that and waits for it.
+        if used is None and size and 0 in self.sizes.values() and await self.driver.exceeds(volume, size):
+            used = await self.driver.usage(volume)
+        await self.driver.set_quota(volume, size and max(TRANSFER_QUOTA_FACTOR * size, (used or 0) + size))
 
 
 class _EmptyStage(Stage):

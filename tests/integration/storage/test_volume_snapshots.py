@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, scaled_timeout, within
+from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
 
@@ -343,8 +344,8 @@ def test_refresh_replaces_file_that_fills_most_of_quota(pool: Pool) -> None:
 
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
 @pytest.mark.parametrize("before", ["", "100MiB"])
-@pytest.mark.ci_cases("100MiB-btrfs")
 def test_copy_includes_snapshot_larger_than_current_quota(pool: Pool, before: str) -> None:
+    run("btrfs", "quota", "disable", str(pool.path("w", 3).parents[1]))  # As in a pool that has never had a limit.
     pool.do("set", "v", f"size={before}")
     (pool.path() / "large").write_bytes(os.urandom(LARGE) * 4)
     pool.keep("large")
