@@ -58,6 +58,7 @@ async def wait_until_persisted(request: ApiRequest) -> Response:
     """Wait until this member has persisted all committed changes, so that it would apply them after a crash."""
     with trio.move_on_after(_PERSIST_TIMEOUT):
         await request.node.log.wait_until_caught_up(known=True)
+        await request.services.endpoints.reconcile_certificate()  # The cluster's key pair is also kept in files.
         return empty()
     raise Unavailable("Nothing was changed: a member has not yet written the latest changes to disk. Try again later")
 

@@ -111,7 +111,7 @@ class Endpoints:
 
     # Certificates
 
-    async def reconcile_certificate(self, _id: str) -> None:
+    async def reconcile_certificate(self, _id: str = "") -> None:
         """Save and present the cluster key pair from the database if it has changed."""
         node = self._node
         pair = member_db.cluster_keypair(node.store.view())
@@ -128,14 +128,26 @@ class Endpoints:
         self._listener.set_domain_certificates(pairs)
 
     async def replace_cluster_keypair(self, pair: KeyPair, requestor: str, request: str) -> None:
-        """Replace the cluster certificate. This member switches at once, and the others when they apply the change."""
+        """Replace the cluster certificate. Online members switch at once, and the others when they return."""
 
         def rule(tx: Tx) -> None:
             member_db.check_not_member_key(tx, pair)
             member_db.set_cluster_keypair(tx, pair)
 
-        await self._node.store.transact(rule, requestor=requestor, request=request)
-        await self.reconcile_certificate(CLUSTERS.name)
+        async def wait_for(other: Member) -> None:
+            try:
+                await self._confirm_persisted(other)
+            except NodeError:
+                logger.warning("member did not confirm the new cluster certificate", member=other.name)
+
+        node = self._node
+        await node.store.transact(rule, requestor=requestor, request=request)
+        await self.reconcile_certificate()
+        reachable = node.members.reachable() - {node.member}
+        async with trio.open_nursery() as nursery:
+            for other in member_db.members(node.store.view()):
+                if other.number in reachable:
+                    nursery.start_soon(wait_for, other)
 
     async def replace_member_keypair(self, pair: KeyPair, requestor: str, request: str) -> None:
         """Rotate this member's own key pair.

@@ -105,6 +105,13 @@ def test_cluster_certificate_is_replaced_while_leader_is_offline(three: Cluster,
     all_write(three, "after-lxc")
 
 
+def test_online_members_have_the_certificate_when_the_request_returns(three: Cluster) -> None:
+    for _ in range(5):
+        pair = generate()
+        three.leader().put("/1.0/cluster/certificate", body(pair))
+        assert {(member.directory / "cluster.crt").read_text() for member in three.members} == {pair.certificate}
+
+
 def test_member_with_lost_database_rejoins_after_replacement(three: Cluster, tmp_path: Path) -> None:
     lost = three[3] if three.leader() is not three[3] else three[2]
     lost.kill()
