@@ -210,6 +210,7 @@ def _prepare(cluster: Cluster) -> str:
 def _soak(cluster: Cluster, minutes: int, interval: float, results: Results) -> bool:
     """Run the cycles, record the results, and return whether there was neither a leak nor an error."""
     fingerprint = _prepare(cluster)
+    time.sleep(1)  # As after each cycle.
     samples = [{"minute": 0.0, **_sample(cluster)}]
     files, _ = _files(cluster)
     errors: list[str] = []
