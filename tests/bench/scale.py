@@ -275,6 +275,12 @@ def _growing_cluster(directory: Path, members: int) -> Iterator[_GrowingCluster]
     try:
         cluster.switch.up(members)
         yield _GrowingCluster(cluster)
+    except Exception:
+        for member in cluster.members:  # Their directories are about to be deleted.
+            if member.process is not None:
+                problems = [line for line in member.output().splitlines() if "[info " not in line]
+                log("\n".join([f"{member.name}, exit status {member.process.poll()}:", *problems[-10:]]))
+        raise
     finally:
         for member in cluster.members:
             if member.process is not None:

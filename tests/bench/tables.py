@@ -89,9 +89,11 @@ def _runs() -> str:
     files = {mode: sorted((RESULTS / mode).glob("node-*.json")) for mode in MODES}
     files |= {mode: sorted(RESULTS.glob(f"{mode}.json")) for mode in ("store", "scale", "soak", "services", "backup")}
     rows = (
-        [f"`{mode}`", (run := load(str(paths[0])))["date"], run["commit"]] for mode, paths in files.items() if paths
+        [f"`{mode}`", (run := load(str(paths[0])))["date"], run["commit"], run["machine"]["processor"]]
+        for mode, paths in files.items()
+        if paths
     )
-    return format_table(["Benchmark", "Date", "Commit"], rows, text_columns=3)
+    return format_table(["Benchmark", "Date", "Commit", "Processor"], rows, text_columns=4)
 
 
 def _targets() -> str:
