@@ -39,7 +39,7 @@ Memory, descriptors and threads are those of the member that is never killed. Th
 
 TOLERANCE = {
     "memory_MiB": 3.0,
-    "descriptors": 4,
+    "descriptors": 0,
     "threads": 0,
     "processes": 0,
     "mounts": 0,
@@ -48,7 +48,7 @@ TOLERANCE = {
     "files": 0,
     "disk_MiB": 0.5,
 }
-"""Growth that is not reported as a leak. There may or may not be an idle connection to and from each other member."""
+"""Growth that is not reported as a leak."""
 WARM_UP = 0.25
 """Fraction of the run in which memory may grow."""
 _HISTORY = ("raft/*", "backup-cache/*", "health*", "logs/*", "operations.jsonl", "usage*")
