@@ -26,9 +26,12 @@ CPUS = os.environ.get("LAB_CPUS", "2")
 DISK_SIZES = os.environ.get("LAB_DISKS", "8G 8G 8G").split()
 ACCELERATOR = os.environ.get("LAB_ACCEL", "tcg")
 BOOT_TIMEOUT = 1200
+# QEMU emulates the "fast" string instructions byte by byte.
+CPU_MODEL = "max,la57=off,erms=off,fsrm=off"
+# Without address randomization, QEMU can reuse its translation of a program.
 KERNEL_ARGUMENTS = (
     "root=LABEL=labroot rw console=ttyS0 quiet loglevel=4 net.ifnames=0 mitigations=off "
-    "nokaslr no5lvl tsc=reliable panic=5 no_timer_check init_on_alloc=0 systemd.show_status=0"
+    "nokaslr norandmaps no5lvl tsc=reliable panic=5 no_timer_check init_on_alloc=0 systemd.show_status=0"
 )
 GUEST = "root@127.0.0.1"
 
@@ -62,7 +65,7 @@ def _qemu_pid() -> int | None:
 def _machine_arguments() -> list[str]:
     """Return the QEMU arguments that the guest can observe. A saved state is valid only for exactly these."""
     arguments = [
-        "-M", "q35", "-cpu", "max,la57=off", "-m", MEMORY_MIB, "-smp", CPUS,
+        "-M", "q35", "-cpu", CPU_MODEL, "-m", MEMORY_MIB, "-smp", CPUS,
         "-accel", "tcg,thread=multi,tb-size=512" if ACCELERATOR == "tcg" else ACCELERATOR,
         "-nodefaults", "-no-user-config", "-display", "none",
         "-kernel", f"{IMAGE}/vmlinux", "-initrd", f"{IMAGE}/initrd", "-append", KERNEL_ARGUMENTS,
