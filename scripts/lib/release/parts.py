@@ -56,7 +56,7 @@ PARTS = {
     "quotas": Part(
         "copies on `dir` pools with project quotas",
         "lab",
-        r"test_round_trip.*\[prjquota",
+        r"round_trip.*\[prjquota",
         _UML,
         covers=_without_drivers("zfs", "lvm", "ceph"),
     ),
