@@ -175,7 +175,7 @@ _LIKE_BWRAP_PROFILE = b"""
 profile bwrap /usr/bin/bwrap flags=(attach_disconnected) {
   capability, mount, umount, pivot_root, network, signal, unix, ptrace,
   /{,**} rwlkm,
-  /** px -> &unpriv_bwrap,
+  /** px -> bwrap//&unpriv_bwrap,
 }
 profile unpriv_bwrap flags=(attach_disconnected) { file, signal, unix, deny capability, }
 """
