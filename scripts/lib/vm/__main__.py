@@ -62,11 +62,19 @@ def _qemu_pid() -> int | None:
     return pid if os.fsencode(f"{RUN}/qmp") in command else None
 
 
+def _accelerator_arguments() -> list[str]:
+    if ACCELERATOR != "tcg":
+        return ["-accel", ACCELERATOR]
+    if CPUS != "1":
+        return ["-accel", "tcg,thread=multi,tb-size=512"]
+    # The guest's clock advances by 1 ns per instruction, so slow emulation does not make the daemons time out.
+    return ["-accel", "tcg,tb-size=512", "-icount", "shift=0"]
+
+
 def _machine_arguments() -> list[str]:
     """Return the QEMU arguments that the guest can observe. A saved state is valid only for exactly these."""
     arguments = [
-        "-M", "q35", "-cpu", CPU_MODEL, "-m", MEMORY_MIB, "-smp", CPUS,
-        "-accel", "tcg,thread=multi,tb-size=512" if ACCELERATOR == "tcg" else ACCELERATOR,
+        "-M", "q35", "-cpu", CPU_MODEL, "-m", MEMORY_MIB, "-smp", CPUS, *_accelerator_arguments(),
         "-nodefaults", "-no-user-config", "-display", "none",
         "-kernel", f"{IMAGE}/vmlinux", "-initrd", f"{IMAGE}/initrd", "-append", KERNEL_ARGUMENTS,
         "-device", "virtio-blk-pci,drive=root,serial=root",
