@@ -27,9 +27,10 @@ HOST_MOUNTS = (
     "/sys/kernel/security",
 )
 """Host paths that are mounted into every container if they exist, as in LXD."""
-_FUSE_CONNECTIONS = "/sys/fs/fuse/connections"
-"""The owner of a FUSE mount can abort it here, and containers share UIDs, so they could abort each other's mounts. An
-empty tmpfs is mounted instead, because systemd expects a mount.
+_MASKED_MOUNTS = ("/sys/fs/fuse/connections", "/sys/kernel/config")
+"""Paths that get an empty tmpfs, because systemd boots `degraded` without a mount there. LXD mounts the host's.
+
+With the first, containers that share UIDs could abort each other's FUSE mounts. The second can hold iSCSI passwords.
 """
 _PRIVILEGED_DROPS = "sys_time sys_module sys_rawio"
 _POLICY_DROPS = "mac_admin mac_override"
@@ -249,8 +250,9 @@ def _rootfs(configuration: Configuration) -> Iterable[str]:
         if Path(path).exists():
             kind = "dir" if Path(path).is_dir() else "file"
             yield f"lxc.mount.entry = {path} {path[1:]} none rbind,create={kind},optional 0 0"
-    if Path(_FUSE_CONNECTIONS).exists():
-        yield f"lxc.mount.entry = none {_FUSE_CONNECTIONS[1:]} tmpfs ro,optional 0 0"
+    for path in _MASKED_MOUNTS:
+        if Path(path).exists():
+            yield f"lxc.mount.entry = none {path[1:]} tmpfs ro,optional 0 0"
 
 
 def _security(configuration: Configuration, layout: Layout) -> Iterable[str]:
