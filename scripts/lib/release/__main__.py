@@ -56,10 +56,14 @@ class Runner:
 
     def _run_tests(self, part: Part, record: Record, tests: Sequence[str]) -> int:
         command = [*part.runner, "--quiet", "--tb=short", "--no-skips", "--results=-", *tests]
+        started = time.monotonic()
         with self._start(command, subprocess.PIPE) as process:
             for line in process.stdout or ():
                 if line.startswith(STDOUT_PREFIX):
-                    self._record(record, msgspec.json.decode(line.removeprefix(STDOUT_PREFIX), type=Result))
+                    result = msgspec.json.decode(line.removeprefix(STDOUT_PREFIX), type=Result)
+                    result.seconds = time.monotonic() - started  # The lab's own clock is slower.
+                    started += result.seconds
+                    self._record(record, result)
                 elif line.strip(".sFE\n"):  # Pytest's progress.
                     print(line, end="", flush=True)
         return process.returncode
