@@ -14,10 +14,10 @@ from tests.harness.block import mounted_with_project_quotas
 from tests.harness.ceph import Ceph
 from tests.harness.daemons import PASSWORD, Cluster, Daemon, within
 from tests.harness.guest_files import Description
+from tests.harness.hidden_programs import without_programs
 from tests.harness.offsite import TARGETS, add_target
 from tests.harness.requirements import require_ceph, require_thin_pools, require_zfs
 from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
-from tests.harness.workloads.criu_counter import without_criu
 
 SIZE_MIB = 32
 POOLS = "/1.0/storage-pools"
@@ -153,7 +153,7 @@ def running_site(driver: str, directory: Path, image: bytes) -> Iterator[Site]:
     near, second, far = hosts.members
     ceph = Ceph(directory / "osd", hosts.switch.host(4)) if driver == "ceph" else None
     for host in hosts.members:
-        host.extra |= without_criu() | (ceph.environment if ceph else {})
+        host.extra |= without_programs("criu", directory) | (ceph.environment if ceph else {})
         if driver == "dir":  # Shift the owners on disk, as on ZFS 2.1, so that every host tests both methods.
             host.extra["LXD_IDMAPPED_MOUNTS_DISABLE"] = "true"
     with ExitStack() as stack:

@@ -11,8 +11,8 @@ import pytest
 
 from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import PASSWORD, Cluster, Daemon
+from tests.harness.hidden_programs import without_programs
 from tests.harness.namespaces import Host
-from tests.harness.workloads.criu_counter import without_criu
 
 PREFIX = f"lt{os.getpid():x}"
 """Prefix of the network namespace names. The PID keeps concurrent test runs apart."""
@@ -126,7 +126,7 @@ def server_pair(directory: Path, image: bytes, environment: dict[str, str]) -> I
 @pytest.fixture(scope="module")
 def pair(directory: Path, image: bytes) -> Iterator[tuple[Daemon, Daemon]]:
     """Two servers without CRIU."""
-    with server_pair(directory, image, without_criu()) as created:
+    with server_pair(directory, image, without_programs("criu", directory)) as created:
         yield created
 
 

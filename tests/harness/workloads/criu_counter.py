@@ -1,8 +1,6 @@
 """A counting container that shows whether CRIU preserved its processes."""
 
-import os
 import subprocess
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,12 +14,6 @@ def can_checkpoint(*feature: str) -> bool:
         return subprocess.run(["criu", "check", *feature], capture_output=True, timeout=60).returncode == 0
     except FileNotFoundError:
         return False
-
-
-def without_criu() -> dict[str, str]:
-    """Return environment variables that hide CRIU from a daemon."""
-    directories = os.environ["PATH"].split(":")
-    return {"PATH": ":".join(directory for directory in directories if not Path(directory, "criu").exists())}
 
 
 HAS_CRIU = can_checkpoint()
