@@ -26,6 +26,27 @@ from lxdnode.drivers.linux import bulk_pipes
 from lxdnode.drivers.linux.process import Process, pids, read_strings, start_time
 
 T = TypeVar("T")
+_PACKAGES = {
+    "apparmor": "apparmor_parser",
+    "btrfs-progs": r"btrfs|mkfs\.btrfs",
+    "bubblewrap": "bwrap",
+    "ceph-common": "ceph|rados|rbd",
+    "dnsmasq-base": "dnsmasq",
+    "e2fsprogs": r"e2fsck|mkfs\.ext4|resize2fs",
+    "iproute2": "bridge|ip|tc",
+    "kmod": "modprobe",
+    "lvm2": r"(lv|pv|vg)\w+",
+    "nftables": "nft",
+    "qemu-utils": "qemu-img",
+    "squashfs-tools": "unsquashfs",
+    "util-linux": "blkid|choom|nsenter|prlimit|unshare|wipefs",
+    "xfsprogs": r"mkfs\.xfs|xfs_\w+",
+    "xz-utils": "lzma|xz",
+    "zfsutils-linux": "zfs|zpool",
+    "zstd": "p?zstd",
+    **{name: name for name in ("bzip2", "conntrack", "criu", "dmsetup", "gzip", "pigz", "rsync", "tar")},
+}
+"""Debian packages, each with a regular expression for the names of its programs."""
 _BUSY_TIMEOUT = 10.0
 """Seconds to keep retrying while a resource is busy."""
 _MAX_ERROR_LENGTH = 2000
@@ -116,10 +137,18 @@ async def retry_while_busy(
         await trio.sleep(0.2)
 
 
+def install_advice(program: str) -> str:
+    """Return a sentence that says how to install a program."""
+    for package, programs in _PACKAGES.items():
+        if re.fullmatch(programs, program):
+            return f"Run: apt install {package}"
+    return "Install it, or add its directory to PATH"
+
+
 def require(executable: str | Path) -> None:
     """Raise `DriverError` if a command is not installed on this host."""
     if shutil.which(executable) is None:
-        raise DriverError(f"{executable} is not installed on this host")
+        raise DriverError(f"{executable} is not installed on this host. {install_advice(Path(executable).name)}")
 
 
 @asynccontextmanager

@@ -19,6 +19,7 @@ import trio
 import zlib_ng
 
 from lxdnode.drivers import sandbox
+from lxdnode.drivers.command import install_advice
 from lxdnode.drivers.errors import DriverError
 
 Transform = Callable[[IO[bytes]], Iterable[bytes]]
@@ -63,7 +64,7 @@ def check(name: str) -> None:
     if program not in ("none", *PROGRAMS) or not _are_options(program, options):
         raise ValueError(f'Invalid compression algorithm "{name}"')
     if program != "none" and shutil.which(program, path=sandbox.PATH) is None:
-        raise ValueError(f'exec: "{program}": executable file not found in $PATH')
+        raise ValueError(f'exec: "{program}": executable file not found in $PATH. {install_advice(program)}')
 
 
 def is_cheap(name: str) -> bool:

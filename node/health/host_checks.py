@@ -7,22 +7,15 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+from lxdnode.drivers.command import install_advice
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.hardware.sysfs import number, text
 from lxdnode.drivers.linux import cgroup, idmap, lxcfs
 from lxdnode.node.health.findings import Context, Finding
 from lxdnode.node.instances.records import CONTAINERS, STATUS, STOPPED
 
-_PROGRAMS = {
-    "nft": "nftables",
-    "dnsmasq": "dnsmasq-base",
-    "bwrap": "bubblewrap",
-    "rsync": "rsync",
-    "tar": "tar",
-    "xz": "xz-utils",
-    "unsquashfs": "squashfs-tools",
-}
-"""The programs that launching and copying containers need, each with its Debian package."""
+_PROGRAMS = ("nft", "dnsmasq", "bwrap", "rsync", "tar", "xz", "unsquashfs")
+"""The programs that launching and copying containers need."""
 _APPARMOR_ENABLED = Path("/sys/module/apparmor/parameters/enabled")
 _NAMESPACES = {"user": "user", "mnt": "mount", "pid": "pid", "net": "net", "ipc": "ipc", "uts": "uts"}
 """The namespaces of a container, as the kernel and unshare(1) name them."""
@@ -80,11 +73,11 @@ def check_subordinate_ids(context: Context) -> Iterator[Finding]:
 
 def check_programs(_context: Context) -> Iterator[Finding]:
     """Check that the required programs are installed."""
-    apparmor = {"apparmor_parser": "apparmor"} if text(_APPARMOR_ENABLED) == "Y" else {}
-    for program, package in (_PROGRAMS | apparmor).items():
+    apparmor = ["apparmor_parser"] if text(_APPARMOR_ENABLED) == "Y" else []
+    for program in (*_PROGRAMS, *apparmor):
         if shutil.which(program) is None:
             message = f"{program} is not installed, or not in PATH"
-            yield Finding("Missing program", "high", message, f"Run: apt install {package}", program)
+            yield Finding("Missing program", "high", message, install_advice(program), program)
 
 
 def check_kernel(_context: Context) -> Iterator[Finding]:

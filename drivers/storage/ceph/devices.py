@@ -15,6 +15,7 @@ from pathlib import Path
 
 import trio
 
+from lxdnode.drivers import command
 from lxdnode.drivers.command import retry_while_busy, run
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.ceph.cli import CLIENT_TIMEOUT, NO_IMAGE, CephCli
@@ -28,7 +29,8 @@ _AN_HOUR, _A_YEAR = "3600", str(365 * 24 * 3600)
 
 
 async def require() -> None:
-    """Load the `rbd` kernel module if necessary, or raise `DriverError`."""
+    """Load the `rbd` kernel module if necessary. Raise `DriverError` if it or Ceph's client is missing."""
+    command.require("rbd")
     if not _has_rbd_module():
         try:
             await run("modprobe", "rbd")

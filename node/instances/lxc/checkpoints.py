@@ -66,7 +66,7 @@ class Checkpoints(CheckpointStore):
     def require(self, message: str) -> None:
         """Raise NodeError if CRIU is not installed. The message starts with `message`."""
         if not self.is_available():
-            raise NodeError(f"{message} CRIU isn't installed.")
+            raise NodeError(f"{message} CRIU isn't installed. Run: apt install criu")
 
     async def can_predump(self, config: Mapping[str, str]) -> bool:
         """Return whether `migration.incremental.memory` is enabled and the kernel can track dirty pages."""

@@ -62,7 +62,7 @@ _NO_POOL = "Can't find a storage pool for the container to use"
 NO_LIVE_VM = "A virtual machine moves live only within its cluster. Use --stateless, or stop it first"
 _NO_CRIU = (
     "Unable to perform container live migration. CRIU isn't installed on the {} server. "
-    "Copy it with --stateless, or stop it first"
+    "Install the package criu, copy the container with --stateless, or stop it first"
 )
 
 
