@@ -332,6 +332,7 @@ def test_disk_io_limits_apply_at_start_and_live(make: ContainerFactory) -> None:
 
 
 @pytest.mark.cgroup("memory", "pids")
+@pytest.mark.slow
 def test_profile_change_during_downtime_applies_at_restart(make: ContainerFactory, cluster: Cluster) -> None:
     first = {"config": {"limits.processes": "80", "limits.memory": "128MiB"}}
     cluster[1].post("/1.0/profiles", {"name": "away"} | first)
@@ -350,6 +351,7 @@ def test_profile_change_during_downtime_applies_at_restart(make: ContainerFactor
     cluster[2].delete("/1.0/profiles/away")
 
 
+@pytest.mark.slow
 def test_hotplugged_devices_can_be_detached_after_restart(
     make: ContainerFactory, cluster: Cluster, shared: Path
 ) -> None:

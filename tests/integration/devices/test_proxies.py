@@ -197,6 +197,7 @@ def test_proxy_survives_descriptor_exhaustion(box: Box) -> None:
         assert talk(box.outside, "tcp:127.0.0.1:8080", "after") == "tcp:127.0.0.1:80 after"
 
 
+@pytest.mark.slow
 def test_dead_proxy_is_restarted_and_logged(box: Box, cluster: Cluster, tmp_path: Path) -> None:
     box.plug(f"unix:{tmp_path}/s", "tcp:127.0.0.1:80")
     (note,) = (box.directory / "devices" / box.name).glob("proxy.*")

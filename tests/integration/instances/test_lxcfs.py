@@ -93,6 +93,7 @@ def test_container_sees_its_own_memory_cpus_and_uptime(own: Lxcfs, containers: A
 
 
 @pytest.mark.cgroup("memory")
+@pytest.mark.slow
 def test_containers_recover_from_lxcfs_crash(server: Daemon, own: Lxcfs, containers: Any) -> None:
     """The lxcfs files are bind mounts in the container, which would fail forever after a crash."""
     old = containers()

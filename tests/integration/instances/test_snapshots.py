@@ -262,6 +262,7 @@ def test_interrupted_restore_is_completed(server: Daemon, large: str) -> None:
     server.put(f"/1.0/containers/{large}/state", {"action": "stop", "force": True})
 
 
+@pytest.mark.slow
 def test_exec_works_while_snapshots_are_taken(server: Daemon, name: str) -> None:
     """Each snapshot freezes the container briefly, which clients must not notice."""
     server.lxc("start", name)

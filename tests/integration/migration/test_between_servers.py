@@ -139,6 +139,7 @@ def fast(pair: tuple[Daemon, Daemon]) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("fast")
+@pytest.mark.slow
 def test_snapshots_share_extents_between_btrfs_pools(pair: tuple[Daemon, Daemon]) -> None:
     one, other = pair
     path, large = "/1.0/containers/shares/files?path=/root", os.urandom(20 << 20)
@@ -162,6 +163,7 @@ def test_snapshots_share_extents_between_btrfs_pools(pair: tuple[Daemon, Daemon]
 
 
 @pytest.mark.usefixtures("fast")
+@pytest.mark.slow
 def test_btrfs_to_dir_falls_back_to_rsync(pair: tuple[Daemon, Daemon]) -> None:
     """`rsync.bwlimit` applies in that case."""
     one, other = pair

@@ -390,6 +390,7 @@ def test_failover_list_names_the_addresses_that_would_stay(site: Site) -> None:
 
 
 @pytest.mark.parametrize("threshold", [0, failover.PATIENT])
+@pytest.mark.slow
 def test_evacuation_ends_when_the_addresses_have_left(site: Site, threshold: int) -> None:
     site.hold_on_m3(threshold)
     planned = site.api.get("/1.0/cluster/members/m3/evacuation")["addresses"]

@@ -124,6 +124,7 @@ def test_profile_root_size_applies_to_existing_container(pool: Daemon) -> None:
     pool.delete("/1.0/profiles/sized")
 
 
+@pytest.mark.slow
 def test_optimized_export_of_container_at_quota(pool: Daemon, tmp_path: Path) -> None:
     path, large = "/1.0/containers/{}/files?path=/root/large", os.urandom(8 << 20)
     pool.lxc("init", "busybox", "c1", "--storage", "fast")
@@ -163,6 +164,7 @@ def test_nearly_full_pool_is_reported_in_log_and_status(pool: Daemon) -> None:
     assert scrape(pool).value("lxd_node_storage_pool_usage_ratio", pool="fast") == pytest.approx(0.93, abs=0.02)
 
 
+@pytest.mark.slow
 def test_pool_is_remounted_after_reboot(pool: Daemon) -> None:
     pool.lxc("launch", "busybox", "c1", "--storage", "fast")
     pool.lxc("stop", "--force", "c1")

@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, cast
 
 import psutil
+import pytest
 import trio
 
 from lxdnode.api.debug import server
@@ -47,5 +48,6 @@ async def test_connection_count_is_limited() -> None:
             assert b"goroutine" in (await Client(stream).request("GET", "/debug/pprof/")).body
 
 
+@pytest.mark.slow
 def test_stopping_memory_profile_during_decompression_does_not_crash() -> None:
     assert subprocess.run(python_call(isolated.profile_while_decompressing), timeout=scaled_timeout(60)).returncode == 0

@@ -3,6 +3,7 @@
 import tracemalloc
 import uuid
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -45,6 +46,7 @@ def test_old_results_are_evicted() -> None:
     assert len([row for row in responses.rows(30_000, 39_999) if row is not None]) == 10_000
 
 
+@pytest.mark.slow
 def test_result_uses_under_80_bytes() -> None:
     tracemalloc.start()
     responses = ResultTable()
