@@ -63,7 +63,10 @@ VOLUME_WAYS = {
     "move-from-driver": Way("copy main/original foreign/interim; move foreign/interim main/copy"),
     "move-to-project": Way(f"{_INTERIM}; move main/interim main/copy --target-project tenant", project="tenant"),
     "move-to-member": Way(f"{_INTERIM}; move main/interim second/copy {_TO_M2}", host="m2", pool="second"),
-    "move-with-instance": Way(f"{_CARRIER}; lxc move carrier --target m2; lxc delete carrier", host="m2"),
+    # A volume on shared storage is mounted on the target only when it is used there.
+    "move-with-instance": Way(
+        f"{_CARRIER}; lxc move carrier --target m2; lxc start carrier; lxc delete -f carrier", host="m2"
+    ),
     "move-running-and-return": Way(
         f"{_CARRIER}; lxc start carrier; lxc move carrier --target m2; lxc move carrier --target m1; "
         "lxc delete -f carrier"
