@@ -34,6 +34,7 @@ _TIMEOUT = 600
 _CLIENTS = 8
 """Number of clients that list at once."""
 _FILL_CLIENTS = 48
+_HANDOVER_CLIENTS = 4
 _NEWCOMER_SHARE = 10
 """Containers that each joining member takes over. An equal share would take longer than the rest of the benchmark."""
 _QUIET = 0.1
@@ -123,18 +124,19 @@ class _GrowingCluster:
         within(60, "the voters are chosen", lambda: len(voters(self.members[0])) >= 3)
         total = len(self._containers)
         shares = min(_NEWCOMER_SHARE * len(new), total // 2)
-        _in_parallel([partial(self._delete, self._containers.pop(0)) for _ in range(shares)], _FILL_CLIENTS)
-        self.add_containers(total, new)
+        # A burst would starve the many daemons that share this machine's cores.
+        _in_parallel([partial(self._delete, self._containers.pop(0)) for _ in range(shares)], _HANDOVER_CLIENTS)
+        self.add_containers(total, new, _HANDOVER_CLIENTS)
 
     def _join(self, member: Daemon) -> None:
         member.call("PUT", "/1.0/cluster", self._cluster.join_request(member), timeout=_TIMEOUT)
         self.members.append(member)
 
-    def add_containers(self, count: int, members: list[Daemon]) -> None:
+    def add_containers(self, count: int, members: list[Daemon], clients: int) -> None:
         """Create containers on `members` in turn until the cluster has `count`."""
         new = list(itertools.islice(self._names, count - len(self._containers)))
         pairs = zip(itertools.cycle(members), new)
-        _in_parallel((partial(_create, member, name, member.name) for member, name in pairs), _FILL_CLIENTS)
+        _in_parallel((partial(_create, member, name, member.name) for member, name in pairs), clients)
         self._containers += new
 
     def _delete(self, name: str) -> None:
@@ -300,7 +302,7 @@ def _run(options: argparse.Namespace, directory: Path, points: list[Row], loads:
     with _growing_cluster(directory / "full", sizes[-1]) as cluster:
         cluster.add_members(sizes[0])
         for count in filter(None, counts):
-            cluster.add_containers(count, cluster.members)
+            cluster.add_containers(count, cluster.members, _FILL_CLIENTS)
             points.append(cluster.measure(options.idle))
         for size in sizes[1:]:
             cluster.add_members(size)
