@@ -44,9 +44,9 @@ def host(cluster: Cluster) -> Iterator[str]:
 def host_state(member: Daemon) -> list[str]:
     """Return the routes, neighbour proxy entries and nftables tables that NICs have on a host."""
     script = "for v in 4 6; do ip -$v route show table all proto 108; done; ip neigh show proxy; nft list tables"
-    return [
-        line for line in inside(member, "sh", "-c", script).splitlines() if "table inet" not in line or "-nic-" in line
-    ]
+    # The kernel clears this flag up to a second after a bridge gets its first port.
+    lines = inside(member, "sh", "-c", script).replace("linkdown ", "").splitlines()
+    return [line for line in lines if "table inet" not in line or "-nic-" in line]
 
 
 def on_lan(make: ContainerFactory, number: int, **keys: str) -> tuple[RunningContainer, str]:
