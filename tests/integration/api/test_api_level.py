@@ -9,6 +9,8 @@ import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 
+pytestmark = pytest.mark.slow
+
 NEW, OLD = "/1.0/instances/c1", "/1.0/containers/c1"
 VOLUMES = "/1.0/storage-pools/default/volumes"
 
@@ -170,7 +172,6 @@ def test_bulk_state_change_reaches_all_members(api: Daemon, cluster_fingerprint:
     api.delete("/1.0/instances/c2")
 
 
-@pytest.mark.slow
 def test_shutdown_waits_for_operations_unless_forced_or_timed_out(server: Daemon) -> None:
     def start_operation() -> str:
         """Start a migration, which waits for a peer that never connects."""

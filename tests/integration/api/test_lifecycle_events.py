@@ -16,6 +16,8 @@ from tests.harness.monitor import Monitor
 from tests.harness.servers import host_of
 from tests.harness.tls_clients import curl
 
+pytestmark = pytest.mark.slow
+
 ROOT = {"username": "root", "protocol": "unix", "address": "@"}
 Message = dict[str, Any]
 Recorder = Callable[[], Any]

@@ -8,6 +8,8 @@ import pytest
 from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.projects import create, temporary_project
 
+pytestmark = pytest.mark.slow
+
 INSTANCES = "/1.0/instances"
 
 

@@ -8,6 +8,8 @@ import pytest
 from tests.harness.daemons import Cluster, scaled_timeout, within
 from tests.harness.monitor import Monitor
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.extension("warnings")
 def test_warning_of_an_orphaned_volume_from_new_to_deleted(cluster: Cluster) -> None:

@@ -174,6 +174,7 @@ def test_every_route_confines_restricted_client(cluster: Cluster, tenant: Client
 @pytest.mark.parametrize(
     "query", ["", "recursion=1", "recursion=2&all-projects=true", "all-projects=true&filter=name+ne+x"]
 )
+@pytest.mark.slow
 def test_no_response_reveals_foreign_objects_or_configuration(cluster: Cluster, tenant: Client, query: str) -> None:
     for route in ROUTES:
         if route.method == "GET" and not route.websocket and not route.path.startswith("/internal"):
@@ -512,6 +513,7 @@ def test_operation_of_the_cluster_opens_no_other_destination(cluster: Cluster, t
 
 
 @pytest.mark.parametrize("number", [1, 2], ids=["direct", "through-member"])
+@pytest.mark.slow
 def test_operation_secrets_are_shown_to_creator_and_administrators(
     cluster: Cluster, tenant: Client, newcomer: Client, cluster_fingerprint: str, number: int
 ) -> None:
@@ -574,6 +576,7 @@ def test_events_show_only_objects_of_own_projects(cluster: Cluster, newcomer: Cl
 
 
 @pytest.mark.parametrize("kind", ["client", "metrics"])
+@pytest.mark.slow
 def test_metrics_are_limited_to_projects(cluster: Cluster, newcomer: Client, kind: str) -> None:
     newcomer.trust(cluster.members, ["ours"], kind)
     for member in (cluster[1], cluster[2]):

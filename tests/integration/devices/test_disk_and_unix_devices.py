@@ -135,6 +135,7 @@ def test_volume_on_another_member_is_rejected_with_hint(make: ContainerFactory) 
     box.api.delete(f"{volumes}/far?target=m3")
 
 
+@pytest.mark.slow
 def test_submounts_are_included_only_if_recursive(make: ContainerFactory, cluster: Cluster, shared: Path) -> None:
     box = make()
     below = shared / "below"
@@ -157,6 +158,7 @@ def test_submounts_are_included_only_if_recursive(make: ContainerFactory, cluste
 
 @pytest.mark.extension("container_mount_propagation")
 @pytest.mark.parametrize("plugged", [True, False], ids=["plugged", "from the start"])
+@pytest.mark.slow
 def test_host_mount_propagates_to_shared_disk(
     make: ContainerFactory, cluster: Cluster, shared: Path, plugged: bool
 ) -> None:
@@ -197,6 +199,7 @@ def test_disk_with_unbindable_propagation(make: ContainerFactory, shared: Path) 
 
 
 @pytest.mark.extension("unix_device_rename")
+@pytest.mark.slow
 def test_unix_device_can_have_another_path_in_container(either: RunningContainer) -> None:
     device = {"type": "unix-char", "source": "/dev/zero", "path": "/dev/zz", "uid": "5", "gid": "6", "mode": "0640"}
     either.add_devices(zz=device)
@@ -211,6 +214,7 @@ def test_unix_device_can_have_another_path_in_container(either: RunningContainer
     either.remove_devices("ff")
 
 
+@pytest.mark.slow
 def test_first_of_two_devices_with_same_path_wins(either: RunningContainer) -> None:
     first = {"type": "unix-char", "source": "/dev/zero", "path": "/dev/twice"}
     either.add_devices(t1=first, t2=first | {"source": "/dev/full"})
@@ -252,6 +256,7 @@ def test_invalid_unix_device_is_rejected(make: ContainerFactory) -> None:
 
 
 @pytest.mark.extension("unix_device_hotplug")
+@pytest.mark.slow
 def test_optional_unix_device_follows_host_node(make: ContainerFactory, shared: Path) -> None:
     box = make()
     node = shared / "new" / "null"
@@ -271,6 +276,7 @@ def test_optional_unix_device_follows_host_node(make: ContainerFactory, shared: 
     assert not box.has_path("/dev/late")
 
 
+@pytest.mark.slow
 def test_failed_hotplug_does_not_block_other_devices(make: ContainerFactory, shared: Path) -> None:
     box, node = make(), shared / "node"
     optional = {"type": "unix-char", "source": str(node), "required": "false"}
@@ -291,6 +297,7 @@ def test_missing_usb_device_is_tolerated_but_missing_gpu_fails(make: ContainerFa
     assert "card" not in box.api.get(box.url)["devices"]
 
 
+@pytest.mark.slow
 def test_detach_keeps_cgroup_rule_needed_by_other_device(make: ContainerFactory) -> None:
     box = make(config={"security.privileged": "true"})
     kmsg = {"type": "unix-char", "source": "/dev/kmsg"}
@@ -312,6 +319,7 @@ def test_none_device_masks_profile_device_live(make: ContainerFactory) -> None:
 
 
 @pytest.mark.cgroup("io")
+@pytest.mark.slow
 def test_disk_io_limits_apply_at_start_and_live(make: ContainerFactory) -> None:
     root = {"type": "disk", "path": "/", "pool": "default"}
     box = make(devices={"root": root | {"limits.read": "10MB", "limits.write": "20iops"}})

@@ -9,6 +9,8 @@ from tests.harness.daemons import ApiError, Cluster, Daemon
 from tests.harness.projects import INHERITS_ALL, create, delete_containers, lxc, temporary_project
 from tests.harness.servers import PROFILE
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def member(cluster: Cluster, cluster_fingerprint: str) -> Iterator[Daemon]:

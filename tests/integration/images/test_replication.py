@@ -7,7 +7,7 @@ import pytest
 from tests.harness.daemons import IMAGE_COPIES, ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.images import IMAGES, unique_image
 
-pytestmark = pytest.mark.extension("clustering_image_replication")
+pytestmark = [pytest.mark.slow, pytest.mark.extension("clustering_image_replication")]
 
 
 def holders(cluster: Cluster, fingerprint: str) -> list[Daemon]:
@@ -47,7 +47,6 @@ def test_copies_are_spread_over_failure_domains(cluster: Cluster) -> None:
         cluster[1].delete(f"{IMAGES}/{fingerprint}")
 
 
-@pytest.mark.slow
 def test_failed_copy_is_reported_and_retried(cluster: Cluster) -> None:
     def warnings() -> list[str]:
         listed = cluster[1].get("/1.0/warnings?recursion=1")
@@ -65,7 +64,6 @@ def test_failed_copy_is_reported_and_retried(cluster: Cluster) -> None:
     cluster[1].delete(f"{IMAGES}/{fingerprint}")
 
 
-@pytest.mark.slow
 def test_copy_of_an_offline_member_is_replaced(cluster: Cluster) -> None:
     cluster[1].patch("/1.0", {"config": {"cluster.offline_threshold": "5"}})
     fingerprint = import_image(cluster[3], 4, "2")

@@ -39,6 +39,7 @@ def remove(member: Daemon, fingerprint: str) -> None:
     member.delete(f"{IMAGES}/{fingerprint}")
 
 
+@pytest.mark.slow
 def test_truncated_image_is_refused(server: Daemon, image: bytes, tmp_path: Path) -> None:
     plain = gzip.decompress(image)
     with tarfile.open(fileobj=io.BytesIO(plain)) as archive:
@@ -400,6 +401,7 @@ with context.wrap_socket(socket.create_connection((host, int(port)))) as stream:
 """
 
 
+@pytest.mark.slow
 def test_token_consumed_during_request_grants_no_access(server: Daemon) -> None:
     """A client authorized by the token that delays its body must not be treated as trusted."""
     assert server.host is not None

@@ -103,6 +103,7 @@ def test_import_restores_container_and_snapshots(server: Daemon, name: str) -> N
 
 
 @pytest.mark.extension("backup_compression", "backup_compression_algorithm")
+@pytest.mark.slow
 def test_compression_comes_from_request_or_server_config(server: Daemon, name: str) -> None:
     assert export(server, name).startswith(b"\x1f\x8b")
     assert export(server, name, compression_algorithm="none").startswith(b"backup/")
@@ -150,6 +151,7 @@ def test_lxc_export_and_import(server: Daemon, name: str, tmp_path: Path) -> Non
 
 
 @pytest.mark.extension("backup_override_name", "container_backup_override_pool")
+@pytest.mark.slow
 def test_import_overrides_name_and_pool(server: Daemon, name: str, tmp_path: Path) -> None:
     server.lxc("export", name, f"{tmp_path}/backup")
     write(server, name, "since")

@@ -10,6 +10,8 @@ import pytest
 from tests.harness import lxcfs
 from tests.harness.daemons import Daemon, within
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 512_000_000 // 1024
 """The memory limit in kB, as in /proc/meminfo."""
 
@@ -93,7 +95,6 @@ def test_container_sees_its_own_memory_cpus_and_uptime(own: Lxcfs, containers: A
 
 
 @pytest.mark.cgroup("memory")
-@pytest.mark.slow
 def test_containers_recover_from_lxcfs_crash(server: Daemon, own: Lxcfs, containers: Any) -> None:
     """The lxcfs files are bind mounts in the container, which would fail forever after a crash."""
     old = containers()

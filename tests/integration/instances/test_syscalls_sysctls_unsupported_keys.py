@@ -15,6 +15,8 @@ from tests.harness.daemons import ApiError, Daemon
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of
 
+pytestmark = pytest.mark.slow
+
 URL = "/1.0/instances/c1"
 _I386_SIGPROCMASK = r"""
 void _start(void) {

@@ -327,6 +327,7 @@ def test_offline_member_catches_up_on_networks(cluster: Cluster) -> None:
 
 
 @pytest.mark.extension("network_vxlan_interface")
+@pytest.mark.slow
 def test_vxlan_tunnel_connects_members_over_named_interface(cluster: Cluster) -> None:
     tunnel = {"protocol": "vxlan", "interface": "eth0", "id": "42", "group": "239.0.0.42"}
     cluster[1].post(NETWORKS, {"name": "wide", "config": QUIET | {f"tunnel.t.{key}": tunnel[key] for key in tunnel}})

@@ -13,6 +13,8 @@ from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of
 
+pytestmark = pytest.mark.slow
+
 URL = "/1.0/instances/guest"
 MAC, OTHER_MAC = bytes.fromhex("00163e000001"), bytes.fromhex("00163e000002")
 IPV4, OTHER_IPV4 = "10.97.0.2", "10.97.0.99"

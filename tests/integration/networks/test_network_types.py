@@ -13,6 +13,8 @@ from tests.harness.containers import ContainerFactory
 from tests.harness.daemons import TIMEOUT_FACTOR, ApiError, Cluster, Daemon, within
 from tests.harness.servers import host_of
 
+pytestmark = pytest.mark.slow
+
 NO_NIC = {"eth0": {"type": "none"}}
 
 
@@ -70,7 +72,6 @@ def test_nic_inherits_settings_of_macvlan_network(cluster: Cluster, make: Contai
     cluster[3].delete(url)
 
 
-@pytest.mark.slow
 @pytest.mark.extension("network_type_physical")
 def test_physical_network_passes_its_parent_to_a_nic(cluster: Cluster, make: ContainerFactory) -> None:
     url, box = f"{NETWORKS}/uplink", make(devices=NO_NIC)
@@ -162,7 +163,6 @@ def test_bridge_keys_reach_dhcp_clients_and_the_kernel(cluster: Cluster, tmp_pat
     cluster[2].delete(f"{NETWORKS}/keys")
 
 
-@pytest.mark.slow
 def test_fan_nat_can_be_turned_off(cluster: Cluster) -> None:
     def has_nat() -> bool:
         return "masquerade" in inside(cluster[3], "nft", "list", "table", "inet", "lxd-node-fan0")

@@ -45,6 +45,7 @@ def _mounted(server: Daemon) -> list[str]:
 
 
 @pytest.mark.extension("storage_btrfs_mount_options")
+@pytest.mark.slow
 def test_mount_options_apply_immediately(pool: Daemon) -> None:
     assert "noatime" not in _mounted(pool)
     pool.lxc("storage", "set", "fast", "btrfs.mount_options", "noatime")
@@ -150,6 +151,7 @@ def test_custom_volume_quota_is_enforced(pool: Daemon) -> None:
     pool.delete(volume)
 
 
+@pytest.mark.slow
 def test_nearly_full_pool_is_reported_in_log_and_status(pool: Daemon) -> None:
     directory = pool.mounted / "storage-pools/fast"
     space = os.statvfs(directory)
@@ -222,6 +224,7 @@ def test_move_preserves_shared_extents_and_quota(cluster: Cluster, image: bytes)
 
 
 @pytest.mark.extension("storage_pool_loop_resize")
+@pytest.mark.slow
 def test_pool_resize_affects_only_target_member(cluster: Cluster) -> None:
     def sizes() -> list[int]:
         return [one.get("/1.0/storage-pools/small/resources")["space"]["total"] >> 20 for one in cluster.members]
@@ -258,6 +261,7 @@ def test_pool_resize_completes_after_crash(pool: Daemon) -> None:
     assert pool.get(f"{POOL}/resources")["space"]["total"] == 2 << 30
 
 
+@pytest.mark.slow
 def test_status_reports_unreadable_pool(pool: Daemon) -> None:
     directory = pool.mounted / "storage-pools/fast/containers"
     directory.symlink_to("x" * 300)  # Simulates the I/O error of a failed btrfs.

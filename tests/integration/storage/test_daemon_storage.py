@@ -8,6 +8,8 @@ import pytest
 from tests.harness.daemons import ApiError, Daemon
 from tests.harness.pools import create, temporary_pool
 
+pytestmark = pytest.mark.slow
+
 VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 
 
@@ -61,7 +63,6 @@ def test_images_and_backups_move_to_volumes_and_back(server: Daemon, fingerprint
     check_usable("after")
 
 
-@pytest.mark.slow
 def test_pool_defaults_limit_volumes_and_a_failed_move_is_rolled_back(server: Daemon, fingerprint: str) -> None:
     config = {"size": "1GiB", "volume.size": "20MiB", "volume.security.shifted": "true"}
     with temporary_pool(server, "small", "btrfs", config):

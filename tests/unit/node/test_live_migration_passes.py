@@ -142,6 +142,7 @@ class SlowSink:
 
 @pytest.mark.parametrize("socket", [session.CRIU_SOCKET, session.FS_SOCKET])
 @pytest.mark.parametrize("is_too_slow", [True, False])
+@pytest.mark.slow
 async def test_freeze_time_limit_scales_with_transfer_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, socket: str, is_too_slow: bool
 ) -> None:

@@ -32,6 +32,8 @@ from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from tests.harness.raft.cluster import Cluster, within
 
+pytestmark = pytest.mark.slow
+
 
 class FakeCeph(Ceph):
     """A fake Ceph driver. `images` maps names to content, and a command waits while `held` has an event for it."""
