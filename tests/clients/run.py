@@ -86,9 +86,12 @@ def _pylxd(member: Daemon, directory: Path) -> bool:
     for name in ("client.crt", "client.key"):
         shutil.copy(Path(member.environment["LXD_CONF"]) / name, config / name)
     suite = next(source.glob("pylxd-*/integration")).parent
+    token = member.lxc("config", "trust", "add", "--name", "pylxd", "--quiet").stdout.decode().strip()
     return _run(
         member,
         home,
+        "env",
+        f"LXD_TOKEN={token}",
         subdirectory / "bin/python",
         "-m",
         "pytest",
