@@ -64,6 +64,8 @@ def stopped(t: Session) -> None:
     """Stop a container while commands are running in it."""
     t.container("dt-1", start=True)
     r = t.POST(EXEC, {"command": ["sleep", "60"], "wait-for-websocket": False}, wait=False)
+    # The response comes before the command has started, and the stop must not overtake it.
+    t.quiet("POST", EXEC, {"command": ["sh", "-c", "until grep -qsx sleep /proc/*/comm; do :; done"]})
     t.quiet("PUT", INSTANCES + "/dt-1/state", {"action": "stop", "force": True, "timeout": 0})
     m = t.wait_op(r.operation_url or "/1.0/operations/none")
     t.record(
