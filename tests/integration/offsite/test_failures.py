@@ -72,6 +72,11 @@ def limit_upload(server: Daemon, rate: str) -> None:
     server.patch(VAULT, {"config": {"limits.upload": rate}})
 
 
+def wait_for_upload(vault: Path) -> None:
+    """Wait until restic uploads a pack. Before that, it can unlock when a new daemon removes its temporary files."""
+    within(60, "the upload has begun", lambda: list(vault.glob("data/*/*-tmp-*")))
+
+
 def restart(server: Daemon) -> None:
     server.kill()
     server.start().wait_ready()
@@ -91,7 +96,7 @@ def test_daemon_killed_during_the_upload(server: Daemon, vault: Path) -> None:
     limit_upload(server, "100kbit")
     with ThreadPoolExecutor() as pool:
         command = pool.submit(refused, server, "run", "db")
-        within(60, "the upload has begun", lambda: locks(vault))
+        wait_for_upload(vault)
         server.kill()
         assert "cannot back up instance default/db" in command.result()
     server.start().wait_ready()
@@ -127,7 +132,7 @@ def test_daemon_killed_while_pruning(server: Daemon, vault: Path) -> None:
     limit_upload(server, "100kbit")  # Pruning has to copy the half of a pack that is still in use.
     pruning = json.loads(server.request("POST", VAULT, {"action": "prune"})[2])["operation"]
     wait_for_progress(server, pruning, "Freeing space")
-    within(60, "the repository is locked", lambda: locks(vault))
+    wait_for_upload(vault)
     wait_for_progress(server, start_backup(server, "db"), "Waiting for other work")
     restart(server)
     assert locks(vault)
