@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from lxdnode.drivers.command import run
+from lxdnode.drivers.command import retry_while_busy, run
 from lxdnode.drivers.config import is_true, parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import large_files
@@ -25,6 +25,7 @@ _OWNER_TAG = "lxd-node:pool:"
 _FORMER_OWNER = "former-"
 """Prefix of the owner tag of a pool from which another pool has taken the volume group over."""
 _LXD_TAG = "lxd_pool"
+_LOOP_VANISHED = re.compile("failed to re-use loop device")
 _GROUP_EXISTS = 'A volume group "{}" already exists. Specify a different lvm.vg_name'
 
 
@@ -205,13 +206,17 @@ class LvmBacking:
     # The loop device.
 
     async def is_attached(self) -> bool:
-        """Return whether the pool has a loop file that is attached to a loop device."""
-        return self._is_loop_backed and self._file.exists() and bool(await backing_device.loop_of(self._file))
+        """Return whether the pool has a loop file that is attached to a loop device, and will stay attached."""
+        if not (self._is_loop_backed and self._file.exists()):
+            return False
+        # While udev has the device open, a detach only sets its autoclear flag.
+        flags = await run("losetup", "--noheadings", "--output", "AUTOCLEAR", "--associated", self._file)
+        return b"0" in flags.split()
 
     async def attach(self) -> None:
-        """Attach the pool's loop file, if it has one, to a loop device."""
-        if self._is_loop_backed and self._file.exists() and not await backing_device.loop_of(self._file):
-            await run("losetup", "--find", "--nooverlap", self._file)
+        """Attach the pool's loop file, if it has one, to a loop device. This cancels a deferred detach."""
+        if self._is_loop_backed and self._file.exists() and not await self.is_attached():
+            await retry_while_busy(lambda: run("losetup", "--find", "--nooverlap", self._file), _LOOP_VANISHED)
 
     async def detach(self) -> None:
         """Detach the pool's loop device, if it has one."""
