@@ -114,10 +114,15 @@ def test_long_product_field_is_not_processed_per_version(key: str) -> None:
     """A sort holds the GIL, so a slow one blocks every thread."""
     count = 50 if key == "support_eol" else 3000
     versions = {f"{2000 + number * 7919 % 3001}0101": version(combined_sha256=A) for number in range(count)}
-    products = [product(versions=versions) | {key: "x" * (12 << 20) + end} for end in ("x", "x")]
-    started = time.thread_time()
-    read(*products)
-    assert time.thread_time() - started < 1
+
+    def seconds(length: int) -> float:
+        products = [product(versions=versions) | {key: "x" * length + end} for end in ("x", "x")]
+        started = time.thread_time()
+        read(*products)
+        return time.thread_time() - started
+
+    # Under coverage, the versions alone can take a second.
+    assert seconds(12 << 20) < max(1, 2 * seconds(1))
 
 
 async def test_index_with_invalid_utf8_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
