@@ -203,7 +203,9 @@ def test_events_operations_and_history_name_the_project(cluster: Cluster) -> Non
         )
         assert {message["project"] for message in own.messages()} == {"blue"}
         assert operations["default"] not in str(own.events())
-        assert {message["project"] for message in everything.messages()} == {"blue", "default"}
+        # A member that opens its feeds also reports the recent operations of earlier tests, in their projects.
+        projects = {message["metadata"].get("id"): message["project"] for message in everything.messages()}
+        assert [projects[id] for id in operations.values()] == list(operations)
 
         token = cluster[2].request(
             "POST", "/1.0/images?project=blue", {"source": {"mode": "push", "fingerprint": "a" * 64}}
