@@ -111,7 +111,8 @@ def test_recreated_bridge_reconnects_containers(
     cluster: Cluster, make: ContainerFactory, switches: list[OpenVSwitch]
 ) -> None:
     def reaches_the_host() -> bool:
-        return not box.fails("ping", "-c", "1", "-w", "1", "10.95.0.1")
+        # Not -w, with which busybox still waits ten seconds for the reply to a lost packet.
+        return not box.fails("ping", "-c", "1", "-W", "1", "10.95.0.1")
 
     box = make()
     gets_a_lease(box)
@@ -161,13 +162,13 @@ def test_nic_vlan_applies_by_hotplug_and_at_start(make: ContainerFactory) -> Non
             box.restart()
         box.run("sh", "-c", f"ip addr add 192.168.80.{number}/24 dev eth1; ip link set eth1 up")
     one.run("ping", "-c", "1", "-w", "5", "192.168.80.2")
-    assert one.fails("ping", "-c", "1", "-w", "1", "192.168.80.3")
+    assert one.fails("ping", "-c", "1", "-W", "1", "192.168.80.3")
 
     isolated = nic | {"vlan": "7", "security.port_isolation": "true"}
     one.add_devices(tagged=isolated)
     one.run("ping", "-c", "1", "-w", "30", "192.168.80.2")
     two.add_devices(tagged=isolated)
-    within(30, "isolated ports are separated", lambda: one.fails("ping", "-c", "1", "-w", "1", "192.168.80.2"))
+    within(30, "isolated ports are separated", lambda: one.fails("ping", "-c", "1", "-W", "1", "192.168.80.2"))
 
     # The trunk receives the ARP requests of VLAN 7, which needs no VLAN interface in the guest.
     other.add_devices(tagged=nic | {"vlan": "none", "vlan.tagged": "7,9"})
@@ -176,7 +177,7 @@ def test_nic_vlan_applies_by_hotplug_and_at_start(make: ContainerFactory) -> Non
     with trunk:
         trunk.bind(("eth1", 3))  # ETH_P_ALL
         trunk.settimeout(scaled_timeout(30))
-        assert one.fails("ping", "-c", "1", "-w", "1", "192.168.80.77")
+        assert one.fails("ping", "-c", "1", "-W", "1", "192.168.80.77")
         while socket.inet_aton("192.168.80.77") not in trunk.recv(2000):
             pass
 
