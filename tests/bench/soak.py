@@ -2,7 +2,8 @@
 
 Each cycle takes one container through its whole life, with a move and sometimes a backup. Each member also has a
 container that runs throughout, because a leak per command or snapshot may end with its container. For the same reason,
-the first member is never killed. Its bounded buffers are made smaller, because filling them would look like a leak.
+the first member is never killed. Its bounded buffers are made smaller and its garbage is collected at once, because
+both would look like a leak for hours.
 """
 
 import argparse
@@ -23,6 +24,7 @@ from http.client import HTTPException
 from pathlib import Path
 
 from lxdnode.drivers.linux.cgroup import detect
+from lxdnode.node.operations import event_forwarding
 from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.bench.api.measure import Results, log
 from tests.bench.api.server import ROOT_DISK, image_fingerprint
@@ -56,6 +58,8 @@ _HISTORY = ("raft/*", "backup-cache/*", "health*", "logs/*", "operations.jsonl",
 # These have no common divisor with each other or with the number of members, so that all combinations occur.
 _CYCLES_PER_BACKUP = 2
 _CYCLES_PER_KILL = 5
+_REST = event_forwarding.LINGER + 15
+"""Seconds without a request after which the members have closed their event feeds, and idle threads have exited."""
 _FAILURES = (ApiError, AssertionError, OSError, HTTPException)
 _PRESEED = {
     "storage_pools": [{"name": "default", "driver": "dir"}],
@@ -73,21 +77,15 @@ _PROXY = {"type": "proxy", "listen": "tcp:127.0.0.1:7000", "connect": "tcp:127.0
 
 
 def growth(samples: Sequence[Sample]) -> dict[str, float]:
-    """Return by how much each resource grew between the first and the last quarter of the samples.
+    """Return by how much each resource grew between the first and the last sample, which are of a cluster at rest.
 
-    Memory is compared by its median, after the warm-up. The rest is compared by its minimum, because idle threads and
-    connections linger for some seconds, whereas a leak raises the floor.
+    Memory is instead compared by its medians in the first quarter after the warm-up and in the last quarter.
     """
     quarter = max(1, len(samples) // 4)
-
-    def change(resource: str) -> float:
-        values = [sample[resource] for sample in samples]
-        if resource != "memory_MiB":
-            return min(values[-quarter:]) - min(values[:quarter])
-        steady = values[int(len(values) * WARM_UP) :]
-        return statistics.median(steady[-quarter:]) - statistics.median(steady[:quarter])
-
-    return {name: round(change(name), 1) for name in TOLERANCE}
+    memory = [sample["memory_MiB"] for sample in samples[int(len(samples) * WARM_UP) :]]
+    changes = {name: samples[-1][name] - samples[0][name] for name in TOLERANCE}
+    changes["memory_MiB"] = statistics.median(memory[-quarter:]) - statistics.median(memory[:quarter])
+    return {name: round(change, 1) for name, change in changes.items()}
 
 
 def _files(cluster: Cluster) -> tuple[dict[Path, float], float]:
@@ -210,7 +208,7 @@ def _prepare(cluster: Cluster) -> str:
 def _soak(cluster: Cluster, minutes: int, interval: float, results: Results) -> bool:
     """Run the cycles, record the results, and return whether there was neither a leak nor an error."""
     fingerprint = _prepare(cluster)
-    time.sleep(1)  # As after each cycle.
+    time.sleep(_REST)
     samples = [{"minute": 0.0, **_sample(cluster)}]
     files, _ = _files(cluster)
     errors: list[str] = []
@@ -231,11 +229,13 @@ def _soak(cluster: Cluster, minutes: int, interval: float, results: Results) -> 
             log(errors[-1])
         within(120, "the cycle has left nothing", partial(_remove_remains, cluster[1], number))
         time.sleep(max(1, began + interval - time.monotonic()))
-        if (minute := (time.monotonic() - started) / 60) >= len(samples):
+        if (minute := (time.monotonic() - started) / 60) >= minutes:
+            break
+        if minute >= len(samples):
             samples.append({"minute": round(minute, 1), **_sample(cluster)})
             log(json.dumps(samples[-1]))
-        if minute >= minutes:
-            break
+    time.sleep(_REST)
+    samples.append({"minute": round(minute, 1), **_sample(cluster)})
     for path in sorted(_files(cluster)[0].keys() - files)[:100]:
         log(f"New since the start: {path}")
     results.values["samples"] = samples

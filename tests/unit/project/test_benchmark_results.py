@@ -30,10 +30,10 @@ def test_ratio_is_below_one_for_less_time_and_for_more_throughput(tmp_path: Path
 def test_soak_reports_a_leak_but_neither_warm_up_nor_lingering_threads() -> None:
     samples = [
         dict.fromkeys(soak.TOLERANCE, 0.0)
-        | {"memory_MiB": min(minute, 25), "threads": 20 + minute % 2 * minute, "descriptors": minute // 10}
-        for minute in range(120)
+        | {"memory_MiB": min(minute, 25), "threads": 20 + minute % 2 * minute, "descriptors": minute // 120}
+        for minute in range(121)
     ]
-    assert {name: growth for name, growth in soak.growth(samples).items() if growth} == {"descriptors": 9}
+    assert {name: growth for name, growth in soak.growth(samples).items() if growth} == {"descriptors": 1}
 
 
 def test_service_targets_are_met_missed_or_not_measured() -> None:
