@@ -20,6 +20,7 @@ from typing import Any
 HERE = Path(__file__).resolve().parent
 CACHE = Path(os.environ.get("LAB_CACHE") or Path.home() / ".cache/lxdnode-lab")
 IMAGE = CACHE / "image"
+QEMU = IMAGE / "qemu/usr/bin/qemu-system-x86_64"
 RUN = CACHE / "run" / os.environ.get("LAB_NAME", "lxd-node")
 MEMORY_MIB = os.environ.get("LAB_MEM", "6144")
 CPUS = os.environ.get("LAB_CPUS", "1")
@@ -114,7 +115,7 @@ def _start_qemu(*extra: str) -> None:
     (RUN / "port").write_text(str(port))
     for name in ("console", "qmp", "ssh"):
         (RUN / name).unlink(missing_ok=True)
-    command = ["qemu-system-x86_64", *_machine_arguments(), *_backend_arguments(port), *extra]
+    command = [str(QEMU), *_machine_arguments(), *_backend_arguments(port), *extra]
     with open(RUN / "qemu.log", "wb") as log:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
     (RUN / "pid").write_text(str(process.pid))
@@ -217,8 +218,8 @@ def _save_booted_state(state: Path) -> None:
 
 
 def build(force: bool) -> None:
-    """Build the guest image, unless it exists."""
-    if (IMAGE / "root.qcow2").exists() and not force:
+    """Build the guest image and download its QEMU, unless they exist."""
+    if (IMAGE / "root.qcow2").exists() and QEMU.exists() and not force:
         return
     if _qemu_pid():
         raise LabError("Cannot build the image while the guest is running. Run `scripts/lab vm down` first")
