@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import msgspec
+import re2
 
 from lxdnode.node.errors import Invalid
 from lxdnode.node.trio_util import take_turn
@@ -144,8 +145,6 @@ def _comparison(value: str, budget: _Budget) -> Callable[[str], bool]:
     As in LXD, the value is a regular expression that must match the whole text unless it contains `^` or `$`. RE2 has
     Go's syntax and needs linear time, whereas a client could make `re` block the event loop indefinitely.
     """
-    import re2
-
     options = re2.Options()
     options.case_sensitive, options.log_errors, options.max_mem = False, False, _PATTERN_MEMORY
     literal = value.lower()

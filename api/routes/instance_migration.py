@@ -25,6 +25,7 @@ from lxdnode.node.instances.creation import new_id
 from lxdnode.node.instances.migrations import manager as migration_manager
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.db import find_member, is_clustered
+from lxdnode.node.migration.dial import connect_member_operation, connect_operation
 from lxdnode.node.migration.session import (
     CRIU_SOCKET,
     LIVE_SOCKET_NAMES,
@@ -227,8 +228,6 @@ async def _from_member(request: ApiRequest, source: Source, name: str) -> Dial:
 
 async def _start_member_source(request: ApiRequest, member: int, path: str, body: object) -> Dial:
     """Post a migration request to a member on behalf of the caller, and return a function that connects to it."""
-    from lxdnode.node.migration.dial import connect_member_operation
-
     headers = {key.decode(): value.decode() for key, value in identity_headers(request.caller)}
     response = await request.node.peers.request(member, "POST", path, body, headers)
     sending = response.metadata()
@@ -284,8 +283,6 @@ def _to_peer(request: ApiRequest, url: str, secrets: Mapping[str, str], certific
     `lxc` copies a volume between members as it does between servers, but a restricted client may not name a member's
     address. For an operation of this cluster, only the ID is used, which identifies the member.
     """
-    from lxdnode.node.migration.dial import connect_member_operation, connect_operation
-
     id = url.rpartition("/")[2]
     node = request.node
     owner = parse_id(id) if is_clustered(node.store.view()) and not request.caller.is_admin else None

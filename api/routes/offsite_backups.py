@@ -26,17 +26,13 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import placement
 from lxdnode.node.instances.records import CONTAINERS, expand, expanded_value
 from lxdnode.node.members.db import members, name_of
-from lxdnode.node.offsite import catalog, coverage
+from lxdnode.node.offsite import catalog, coverage, restore_test
 from lxdnode.node.offsite.catalog import Found
 from lxdnode.node.offsite.coverage import Coverage, Subject
 from lxdnode.node.offsite.jobs import PROGRESS, check_not_paused
 from lxdnode.node.offsite.records import TARGETS, VolumeRef, is_paused
-from lxdnode.node.offsite.restore_options import (
-    COMMAND,
-    TIMEOUT,
-    RestoreOptions,
-    normalized,
-)
+from lxdnode.node.offsite.restore import RestoreOptions
+from lxdnode.node.offsite.restore_files import normalized
 from lxdnode.node.operations.operations import Operation, Run
 from lxdnode.node.operations.visibility import visible_error
 from lxdnode.node.profiles.instance_keys import PLACEMENT_GROUP
@@ -176,10 +172,10 @@ async def test_backup(request: ApiRequest) -> Response:
     if not 0 <= body.timeout <= _MAX_TEST_TIMEOUT:
         raise Invalid(f"The timeout must be between 1 and {_MAX_TEST_TIMEOUT} seconds")
     config = expand(view, found.series.subject).config if view.get(CONTAINERS, found.series.subject) else {}
-    config[COMMAND] = body.command or config.get(COMMAND, "")
-    config[TIMEOUT] = str(body.timeout or config.get(TIMEOUT, ""))
-    if not config[COMMAND]:
-        raise Invalid(f"A restore test needs a command. Give one, or set {COMMAND} on the instance")
+    config[restore_test.COMMAND] = body.command or config.get(restore_test.COMMAND, "")
+    config[restore_test.TIMEOUT] = str(body.timeout or config.get(restore_test.TIMEOUT, ""))
+    if not config[restore_test.COMMAND]:
+        raise Invalid(f"A restore test needs a command. Give one, or set {restore_test.COMMAND} on the instance")
     member = _choose_member(request, view, found, RestoreOptions(project), is_in_place=False)
     if member != request.node.member:
         return forward(request, member)

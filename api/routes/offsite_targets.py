@@ -18,7 +18,7 @@ from lxdnode.api.types.offsite import (
 )
 from lxdnode.drivers.config import without_empty
 from lxdnode.node.errors import Forbidden
-from lxdnode.node.offsite import targets
+from lxdnode.node.offsite import disaster, targets
 from lxdnode.node.offsite.maintenance import PROBE_URL
 from lxdnode.node.offsite.records import TARGETS, Secret, Target
 from lxdnode.node.operations.operations import Run
@@ -118,8 +118,6 @@ async def begin_recovery(request: ApiRequest) -> Response:
 @blueprint.api_route("POST", f"{_RECOVERY}/catalog", permission=_ADMIN)
 async def list_recovered_backups(request: ApiRequest) -> Response:
     """Add the backups that are newer than a recovered configuration to its catalogue."""
-    from lxdnode.node.offsite import disaster
-
     pending = disaster.require_pending(await request.view())
     run = partial(request.services.offsite.maintenance.synchronize, pending.target)
     return operation(request.services.offsite.start("Listing backups", "", run, request.caller.author))
@@ -128,8 +126,6 @@ async def list_recovered_backups(request: ApiRequest) -> Response:
 @blueprint.api_route("DELETE", _RECOVERY, permission=_ADMIN)
 async def confirm_recovery(request: ApiRequest) -> Response:
     """Confirm that the old cluster is gone, which resumes backups, pruning and external addresses."""
-    from lxdnode.node.offsite import disaster
-
     await request.transact(disaster.confirm)
     return empty()
 

@@ -14,6 +14,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, etag_of, redirect, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.server import ServerPut
+from lxdnode.drivers.hardware import inventory
 from lxdnode.drivers.hardware.types import Inventory
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.auth.trust import check_still_trusted
@@ -145,8 +146,6 @@ async def show_resources(request: ApiRequest) -> Response:
     """Get a member's hardware: CPUs, memory, GPUs, network cards, disks, USB and PCI devices, and DMI data."""
     if (target := request.other_target(await request.view())) is not None:
         return forward(request, target)
-    from lxdnode.drivers.hardware import inventory
-
     return sync(await inventory.collect())
 
 

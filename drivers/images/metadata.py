@@ -6,6 +6,7 @@ written only inside the container's root.
 
 import io
 import os
+import tarfile
 import time
 import zlib
 from collections.abc import Collection, Iterator, Mapping
@@ -94,8 +95,6 @@ def _parse_first_member(archive: Path, kind: Format) -> Metadata | None:
 
     That saves starting four programs. Only one header is parsed, and anything unusual or damaged is left to tar.
     """
-    import tarfile
-
     if kind.extension not in (".tar", ".tar.gz"):
         return None
     with archive.open("rb") as file:

@@ -12,6 +12,7 @@ from functools import lru_cache
 from pathlib import Path
 
 import trio
+from zlib_ng import gzip_ng, zlib_ng
 
 from lxdnode.drivers import sandbox
 from lxdnode.drivers.cpu_work import compute
@@ -186,8 +187,6 @@ async def check_complete(archive: Path) -> None:
 
 def _is_small_and_complete(archive: Path) -> bool:
     """Return whether a gzip tarball is small, intact and has an end marker. If not, tar must judge it. Blocks."""
-    from zlib_ng import gzip_ng, zlib_ng
-
     if archive.stat().st_size > _SMALL_SIZE:
         return False
     try:
@@ -317,8 +316,6 @@ def inflate(archive: Path) -> MemoryFile | None:
 
 @lru_cache(maxsize=1)
 def _inflate(archive: Path, *_identity: int) -> MemoryFile | None:
-    from zlib_ng import gzip_ng, zlib_ng
-
     memory = MemoryFile()
     try:
         with gzip_ng.open(archive) as file:

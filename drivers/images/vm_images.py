@@ -4,6 +4,7 @@ The disk is the second file of a split image, or `rootfs.img` in a unified one.
 """
 
 import os
+import tarfile
 import zlib
 from contextlib import suppress
 from pathlib import Path
@@ -38,8 +39,6 @@ async def disk_size(image: Path, rootfs: Path | None) -> int:
 
 def _starts_with_rootfs(image: Path, kind: Format) -> bool:
     """Return whether `rootfs/` is near the start of a plain or gzip tarball, which saves starting a sandbox."""
-    import tarfile
-
     with image.open("rb") as file:
         head = file.read(_PEEK_SIZE)
     with suppress(zlib.error, tarfile.HeaderError):

@@ -4,8 +4,6 @@ A running container is represented by its init, its liblxc monitor and its cgrou
 signals and cgroups directly instead of liblxc.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -16,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import structlog
 import trio
@@ -40,6 +38,7 @@ from lxdnode.drivers.linux.process import (
 )
 from lxdnode.drivers.linux.procfs import namespace_of
 from lxdnode.drivers.linux.timeouts import scaled_timeout
+from lxdnode.drivers.lxc import checkpoint
 from lxdnode.drivers.lxc.config_file import (
     PAYLOAD_PREFIX,
     Configuration,
@@ -48,15 +47,12 @@ from lxdnode.drivers.lxc.config_file import (
     is_default_rule,
     render,
 )
+from lxdnode.drivers.lxc.criu import precopy
+from lxdnode.drivers.lxc.criu.dump_args import DumpTarget
+from lxdnode.drivers.lxc.criu.images import Pages
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
 from lxdnode.drivers.lxc.staging_mount import staged
 from lxdnode.drivers.storage import fsutil
-
-if TYPE_CHECKING:
-    from lxdnode.drivers.lxc import checkpoint
-    from lxdnode.drivers.lxc.criu import precopy
-    from lxdnode.drivers.lxc.criu.dump_args import DumpTarget
-    from lxdnode.drivers.lxc.criu.images import Pages
 
 logger = structlog.get_logger(__name__)
 StopReason = Literal["stop", "reboot"]
@@ -321,8 +317,6 @@ class Runtime:
                 if state is None:
                     pid = await self._request_start(configuration.name, file)
                 else:
-                    from lxdnode.drivers.lxc import checkpoint
-
                     pid = await checkpoint.restore(
                         self.spawner, self.directory, configuration, file, state, self.layout
                     )
@@ -387,14 +381,10 @@ class Runtime:
         self, subject: DumpTarget, state: Path, directory: Path, stop: bool
     ) -> AbstractAsyncContextManager[None]:
         """Checkpoint a container, and keep its processes frozen during the `async with` block."""
-        from lxdnode.drivers.lxc import checkpoint
-
         return checkpoint.dumped(self.spawner, subject, state, directory, stop=stop)
 
     async def precopy_memory(self, subject: DumpTarget, state: Path, rounds: precopy.PrecopyLimits) -> list[Pages]:
         """Pre-copy a running container's memory in rounds, and return the page counts of each round."""
-        from lxdnode.drivers.lxc.criu import precopy
-
         return await precopy.pre_dump(self.spawner, subject, state, rounds)
 
     async def set_device_rule(self, name: str, rule: str, allowed: bool) -> None:

@@ -16,3 +16,16 @@ def error_type() -> Any:
     from pyroute2 import NetlinkError
 
     return NetlinkError
+
+
+def has_generic_family(name: str) -> bool:
+    """Return whether the kernel has a generic netlink family, which shows that its module is loaded."""
+    from pyroute2 import GenericNetlinkSocket, NetlinkError
+    from pyroute2.netlink import genlmsg
+
+    with GenericNetlinkSocket() as kernel:
+        try:
+            kernel.bind(name, genlmsg)
+        except NetlinkError:
+            return False
+    return True

@@ -13,6 +13,7 @@ import struct
 import subprocess
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.network import iproute
 
 _TIMEOUT = "30"
 """Command timeout in seconds. Without one, `ovs-vsctl` waits forever if the service is down."""
@@ -38,7 +39,8 @@ def check_running() -> None:
 
 def create(bridge: str) -> None:
     """Create an Open vSwitch bridge, which appears as a host interface."""
-    kind = "system" if _has_module() else "netdev"
+    # The service loads the kernel module when it starts.
+    kind = "system" if iproute.has_generic_family("ovs_datapath") else "netdev"
     _vsctl("--may-exist", "add-br", bridge, "--", "set", "bridge", bridge, f"datapath_type={kind}")
     if not is_switch(bridge):
         _vsctl("del-br", bridge)
@@ -96,19 +98,6 @@ def _ethtool(interface: str, request: bytes) -> bytes:
         name = interface.encode()[:15]
         fcntl.ioctl(query, _ETHTOOL, struct.pack("16sP", name, data.buffer_info()[0]) + bytes(16))
     return data.tobytes()
-
-
-def _has_module() -> bool:
-    """Return whether the Open vSwitch kernel module is loaded. The service loads it on startup."""
-    from pyroute2 import GenericNetlinkSocket, NetlinkError
-    from pyroute2.netlink import genlmsg
-
-    with GenericNetlinkSocket() as kernel:
-        try:
-            kernel.bind("ovs_datapath", genlmsg)
-        except NetlinkError:
-            return False
-    return True
 
 
 def _vsctl(*args: str) -> str:

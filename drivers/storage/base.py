@@ -171,6 +171,7 @@ class Driver(ABC):
     """
 
     name: ClassVar[str]
+    version: ClassVar[str]
     is_shared: ClassVar[bool] = False
     """Whether all members see the same volumes. One member then creates and deletes the pool, and each volume is active
     on one member at a time.
@@ -178,7 +179,7 @@ class Driver(ABC):
     clones_volumes: ClassVar[bool] = True
     """Whether a copy within the pool is made without copying each file."""
     stream_format: ClassVar[str] = ""
-    """The name in `registry.STREAM_FORMATS` of the format for optimized backups and migrations, or ""."""
+    """The key in `registry.STREAM_FORMATS` of the format for optimized backups and migrations, or ""."""
 
     def __init__(self, state: Path, pool: str, config: Mapping[str, str]) -> None:
         self.pool = pool

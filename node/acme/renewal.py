@@ -9,6 +9,7 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from joserfc.jwk import ECKey
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.acme import lego
@@ -163,8 +164,6 @@ def _record(settings: AcmeSettings, pair: KeyPair) -> DomainCertificate:
 
 def _account_key(stored: str) -> tuple[str, str]:
     """Return the account's PEM key, which is new if `stored` is empty, and its thumbprint (RFC 7638). This blocks."""
-    from joserfc.jwk import ECKey  # Most daemons never need it.
-
     pem = stored.encode() or ec.generate_private_key(ec.SECP256R1()).private_bytes(
         Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()
     )

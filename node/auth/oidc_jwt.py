@@ -1,4 +1,4 @@
-"""Verify JSON Web Tokens with joserfc. This module is imported on first use, and its functions run in threads."""
+"""Verify JSON Web Tokens with joserfc. These functions run in threads."""
 
 from collections.abc import Iterable
 from contextlib import suppress

@@ -3,15 +3,16 @@
 import math
 from base64 import b64encode
 from collections.abc import Callable, Mapping
-from types import ModuleType
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
 import trio
+from joserfc import jwk
 
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.linux.timeouts import scaled_timeout
+from lxdnode.node.auth import oidc_jwt
 from lxdnode.node.auth.identities import User
 from lxdnode.node.errors import Forbidden, NodeError, Unauthorized, Unavailable
 from lxdnode.node.http import client as http_client
@@ -41,10 +42,10 @@ class Metadata(msgspec.Struct, frozen=True):
 
 
 class Discovered(msgspec.Struct, frozen=True):
-    """What a provider publishes. `keys` is the result of `oidc_jwt.import_keys`."""
+    """What a provider publishes."""
 
     metadata: Metadata
-    keys: object
+    keys: jwk.KeySet
 
 
 class _KeySet(msgspec.Struct):
@@ -107,7 +108,7 @@ class Provider:
             if not is_secure_url(url):
                 raise self._unavailable(f'its endpoint "{url}" does not use https')
         published = await self._get(metadata.jwks_uri, _KeySet)
-        keys = await trio.to_thread.run_sync(lambda: _jwt().import_keys(published.keys))
+        keys = await trio.to_thread.run_sync(oidc_jwt.import_keys, published.keys)
         if keys is None:
             raise self._unavailable("it publishes no RSA or EC signing key")
         return Discovered(metadata, keys)
@@ -118,9 +119,7 @@ class Provider:
             raise Unauthorized("The OIDC token is not a signed JWT: have the provider issue access tokens as JWTs")
         for discover in (self.discover, self.rediscover):  # The provider may have a new key.
             keys = (await discover()).keys
-            claims: dict[str, Any] | None = await compute(
-                _jwt().verify, token, keys, self.settings.issuer, audiences, queue="oidc"
-            )
+            claims = await compute(oidc_jwt.verify, token, keys, self.settings.issuer, audiences, queue="oidc")
             if claims is not None:
                 return claims
         raise Unauthorized(
@@ -229,9 +228,3 @@ class Provider:
 def _text(claim: object) -> str:
     """Return a claim if it is fit for logs and terminals, and otherwise ""."""
     return claim if isinstance(claim, str) and len(claim) <= _MAX_NAME and claim.isprintable() else ""
-
-
-def _jwt() -> ModuleType:
-    from lxdnode.node.auth import oidc_jwt  # Imported lazily: most servers do not need it.
-
-    return oidc_jwt

@@ -447,6 +447,6 @@ def is_revoked(view: View, identity: Identity | None, held: Grants) -> bool:
 
 
 def _macaroons() -> ModuleType:
-    from lxdnode.node.auth import macaroons  # Imported lazily: few servers need it.
+    from lxdnode.node.auth import macaroons  # Its library is heavy, and few servers need it.
 
     return macaroons

@@ -6,6 +6,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.oci.reference import REFERENCE_KEY
 from lxdnode.drivers.oci.runtime_files import find_busybox
+from lxdnode.drivers.oci.skopeo import missing_programs
 from lxdnode.node.health.findings import Context, Finding
 from lxdnode.node.images.db import all_images
 from lxdnode.node.instances.records import CONTAINERS
@@ -24,12 +25,10 @@ def check_applications(context: Context) -> Iterator[Finding]:
 
 def check_oci_images(context: Context) -> Iterator[Finding]:
     """Check that this member can pull images if the cluster uses registries. Any member can become the leader."""
+    if not (missing := missing_programs()):
+        return
     view = context.view
     has_images = any(image.pulled for project in project_names(view) for _id, image in all_images(view, project))
-    if not has_images and not any(REFERENCE_KEY in instance.config for _id, instance in view.all(CONTAINERS)):
-        return
-    from lxdnode.drivers.oci.skopeo import missing_programs
-
-    if missing := missing_programs():
+    if has_images or any(REFERENCE_KEY in instance.config for _id, instance in view.all(CONTAINERS)):
         message = f"This member lacks {' and '.join(missing)}, so it cannot pull or update OCI images"
         yield Finding("Cannot pull OCI images", "moderate", message, f"Run: apt install {' '.join(missing)}")

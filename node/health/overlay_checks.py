@@ -1,24 +1,19 @@
 """Health checks of the overlay networks on this member, and of its tunnels to the others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import trio
 
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.network import firewall
-from lxdnode.drivers.network.overlay import host_rules
+from lxdnode.drivers.network.overlay import host_rules, probe
+from lxdnode.drivers.network.overlay.overlay import Overlay
 from lxdnode.node.health.findings import Context, Finding
 from lxdnode.node.health.resource_checks import blockers
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks.records import ENDPOINTS, NETWORKS, OVERLAY, Network
 from lxdnode.node.projects.records import with_project
-
-if TYPE_CHECKING:
-    from lxdnode.drivers.network.overlay.overlay import Overlay
 
 _PROBE_TIMEOUT = 4.0
 """Seconds for which each packet size is tried."""
@@ -71,8 +66,6 @@ def _on_host(network: Network, overlay: Overlay, rules: firewall.Ruleset) -> Ite
 
 
 async def _test_tunnel(context: Context, member: int, network: Network, overlay: Overlay) -> Finding | None:
-    from lxdnode.drivers.network.overlay import probe
-
     name = name_of(context.view, member)
     mesh = overlay.spec.mesh
     mtu = overlay.spec.mtu

@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from importlib import import_module
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
 import trio
 
 from lxdnode.node.errors import NodeError
+from lxdnode.node.http import httpcore_adapter
 from lxdnode.node.http.connection import HttpResponse, StreamedResponse, read_response
 from lxdnode.node.http.destinations import DestinationFilter
 from lxdnode.node.http.keepalive import enable_tcp_keepalive
@@ -287,24 +287,13 @@ async def _exchange(
         more = {}
         if proxy and parts.scheme == "http":
             path, more = f"http://{host}{path}", _credentials(proxy)
-        async with _send(stream, method, path, {"host": host, **headers, **more}, body) as response:
+        sent = {"host": host, **headers, **more}
+        async with httpcore_adapter.send(stream, method, path, sent, body, _READ_TIMEOUT) as response:
             yield response
     except trio.BrokenResourceError as error:
         raise NodeError(f"{url}: {error}") from error
     finally:
         await trio.aclose_forcefully(stream)
-
-
-@asynccontextmanager
-async def _send(
-    stream: trio.abc.Stream, method: str, target: str, headers: Mapping[str, str], body: bytes | AsyncIterator[bytes]
-) -> AsyncIterator[StreamedResponse]:
-    """Send a request through httpcore, which is imported on first use to keep it out of the daemon's start-up."""
-    await trio.to_thread.run_sync(import_module, "httpcore")
-    from lxdnode.node.http import httpcore_adapter
-
-    async with httpcore_adapter.send(stream, method, target, headers, body, _READ_TIMEOUT) as response:
-        yield response
 
 
 def _split(url: str) -> SplitResult:
@@ -383,7 +372,8 @@ async def _tunnel(proxy: str, host: str, port: int) -> trio.abc.Stream:
     stream = await _connect_proxy(proxy)
     try:
         target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        async with _send(stream, "CONNECT", target, {"host": target, **_credentials(proxy)}, b"") as response:
+        headers = {"host": target, **_credentials(proxy)}
+        async with httpcore_adapter.send(stream, "CONNECT", target, headers, b"", _READ_TIMEOUT) as response:
             status = response.status
         if status != 200:
             raise NodeError(f"The proxy {urlsplit(proxy).hostname} refuses to connect to {target}: {status}")

@@ -1,12 +1,9 @@
 """Download images from remote servers into the cluster's image store, skipping those already present."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -17,11 +14,12 @@ from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.oci.reference import Reference
+from lxdnode.drivers.oci.skopeo import Access, Skopeo
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_context
 from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.http.gateway import sandbox_network
 from lxdnode.node.http.proxies import Proxies
-from lxdnode.node.images import db, registries
+from lxdnode.node.images import db, oci, registries
 from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.metadata import check_file_boundary, describe
@@ -36,9 +34,6 @@ from lxdnode.node.projects.restrictions import is_restricted
 from lxdnode.node.projects.uploads import Upload
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import DEFAULT_PROJECT
-
-if TYPE_CHECKING:
-    from lxdnode.drivers.oci.skopeo import Skopeo
 
 ProgressCallback = Callable[[str], None]
 """Callback that receives the text for an operation's `download_progress` metadata."""
@@ -164,9 +159,6 @@ class Downloads:
     async def _get_from_registry(
         self, source: Remote, requestor: str, report: ProgressCallback, options: DownloadOptions, secret: str
     ) -> str:
-        from lxdnode.drivers.oci.skopeo import Access
-        from lxdnode.node.images import oci
-
         registry = source.reference.registry
         login = registries.login_for(self._node.store.view(), source, secret)
         connection = self.connection_options(restricted=source.restricted)
@@ -190,8 +182,6 @@ class Downloads:
         self, skopeo: Skopeo, source: Remote, requestor: str, report: ProgressCallback, options: DownloadOptions
     ) -> tuple[str, bool]:
         """Return the fingerprint of an OCI image, and whether this call has added it to the project."""
-        from lxdnode.node.images import oci
-
         reference = source.reference
         async with sandbox.reader_slot():
             digest, size = await skopeo.resolve(reference)

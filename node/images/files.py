@@ -23,8 +23,6 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.projects.uploads import Upload
 from lxdnode.node.trio_util import unwrap_exception_groups
 
-OCI_WORK_PREFIX = ".oci-"
-"""Prefix of the working directories for OCI images, which are in the directory of the images."""
 _BLOCK = 1 << 20
 """Bytes hashed and written per worker thread call. The thread handoff costs as much as hashing 256 KiB."""
 PARTS = ("metadata", "rootfs")

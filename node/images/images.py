@@ -11,19 +11,12 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.oci.skopeo import archive_format
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, NotFound, Unavailable, error_context
-from lxdnode.node.images import db
-from lxdnode.node.images.files import (
-    OCI_WORK_PREFIX,
-    PARTS,
-    ImageFiles,
-    IncomingImage,
-    files_of,
-    remove,
-    remove_partial,
-)
+from lxdnode.node.images import db, oci
+from lxdnode.node.images.files import PARTS, ImageFiles, IncomingImage, files_of, remove, remove_partial
 from lxdnode.node.images.metadata import MissingMetadata, check_file_boundary, check_not_truncated, describe
 from lxdnode.node.images.records import IMAGES, Image
 from lxdnode.node.local_state import StateKind, log_recovery_errors
@@ -74,7 +67,7 @@ class Images:
         self._node = node
         self._fetching: dict[str, trio.Event] = {}
         remove_partial(self.directory)
-        self._abandoned = list(self.directory.glob(f"{OCI_WORK_PREFIX}*"))
+        self._abandoned = list(self.directory.glob(f"{oci.WORK_PREFIX}*"))
 
     async def recover(self) -> None:
         """Remove image files that a previous daemon process stored but never recorded in the database.
@@ -147,8 +140,6 @@ class Images:
         try:
             return await self._import(incoming, options, requestor)
         except MissingMetadata:
-            from lxdnode.drivers.oci.skopeo import archive_format
-
             if options.expected or incoming.files.rootfs or not (kind := await archive_format(incoming.files.image)):
                 raise
         with error_context("Cannot import the OCI image"):
@@ -157,8 +148,6 @@ class Images:
     async def _import_oci(
         self, files: ImageFiles, kind: str, options: UploadOptions, requestor: str
     ) -> tuple[str, int]:
-        from lxdnode.node.images import oci
-
         upload = Upload(self._node.store.view(), options.project, self.directory)
         async with self.incoming(limit_size=True, project=options.project) as converted:
             try:

@@ -24,10 +24,12 @@ from lxdnode.drivers.oci.manifests import ConfigFile, best_platform
 from lxdnode.drivers.oci.skopeo import Access, Skopeo
 from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import TooLarge
-from lxdnode.node.images.files import OCI_WORK_PREFIX, IncomingImage
+from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.projects.uploads import Upload
 from lxdnode.node.trio_util import unwrap_exception_groups
 
+WORK_PREFIX = ".oci-"
+"""Prefix of the working directories, which are in the directory of the images."""
 _FREE_EXPANSION = 1 << 30
 _MAX_RATIO = 100
 """An image may unpack to `_FREE_EXPANSION` bytes plus this multiple of its compressed size. About 3 is usual."""
@@ -41,7 +43,7 @@ _STALL_TIMEOUT = 120.0
 @asynccontextmanager
 async def workspace(images: Path, access: Access | None = None) -> AsyncIterator[Skopeo]:
     """Yield a `Skopeo` with a temporary directory below the directory `images`."""
-    directory = Path(await trio.Path(images).resolve(), f"{OCI_WORK_PREFIX}{uuid.uuid4()}")  # The symlink may change.
+    directory = Path(await trio.Path(images).resolve(), f"{WORK_PREFIX}{uuid.uuid4()}")  # The symlink may change.
     try:
         for path in (images, directory):  # Only root may reach an image's setuid programs and device nodes.
             path.mkdir(mode=0o700, exist_ok=True)

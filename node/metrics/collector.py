@@ -1,5 +1,6 @@
 """Produce this member's metrics. Only local state is read, so a scrape works without quorum."""
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Set
 from contextlib import suppress
@@ -54,7 +55,7 @@ class Metrics:
         self._requests = Counter[tuple[str, str, int]]()
         self._durations = defaultdict[str, Histogram](Histogram)
         self._lock = trio.Lock()
-        self._latest: tuple[float, Samples] | None = None
+        self._latest = (-math.inf, Samples())
         """The time at which the last collection started, and its result."""
 
     def count_request(self, method: str, route: str, code: int, seconds: float | None) -> None:
@@ -73,7 +74,7 @@ class Metrics:
         """
         requested_at = trio.current_time()
         async with self._lock:
-            if self._latest is None or self._latest[0] <= requested_at:
+            if self._latest[0] <= requested_at:
                 self._latest = (trio.current_time(), await self._collect())
             samples = self._latest[1]
             return await trio.to_thread.run_sync(

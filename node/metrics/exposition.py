@@ -3,13 +3,11 @@
 import re
 from collections.abc import Iterable, Set
 from itertools import accumulate
-from typing import TYPE_CHECKING
+
+import prometheus_client
 
 from lxdnode.node.metrics.definitions import METRICS
 from lxdnode.raft.histogram import BOUNDS, Histogram
-
-if TYPE_CHECKING:
-    from prometheus_client import Metric
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _DEFINITIONS = {metric.name: metric for metric in METRICS}
@@ -22,8 +20,6 @@ class Samples:
     """The samples of one scrape. Label values are given in the order of the metric's definition."""
 
     def __init__(self) -> None:
-        import prometheus_client
-
         self._families = {
             # The library adds the suffix of a counter itself.
             metric.name: prometheus_client.Metric(
@@ -47,7 +43,7 @@ class Samples:
         family.add_sample(f"{name}_sum", named, histogram.total)
         family.add_sample(f"{name}_count", named, counts[-1])
 
-    def collect(self) -> Iterable["Metric"]:
+    def collect(self) -> Iterable[prometheus_client.Metric]:
         """Return the metrics that have samples. This is prometheus_client's collector interface."""
         return [family for family in self._families.values() if family.samples]
 
@@ -60,8 +56,6 @@ class Samples:
 
     def encode(self) -> bytes:
         """Return the response body. As in LXD, it ends with `# EOF`. With many containers, call this in a thread."""
-        import prometheus_client
-
         return prometheus_client.generate_latest(self) + b"# EOF\n"
 
 

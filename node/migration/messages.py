@@ -8,6 +8,7 @@ import msgspec
 from lxdnode.drivers.linux.idmap import Entry, IdMap
 from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import NodeError
+from lxdnode.node.migration import protobuf
 
 RSYNC = 0
 """`MigrationFSType` value for rsync, the only transfer method that every server supports."""
@@ -92,7 +93,7 @@ class MigrationResult:
 
 def encode_header(header: Header) -> bytes:
     """Encode a `MigrationHeader` message."""
-    message = _new("MigrationHeader", fs=header.fs, predump=False)
+    message = protobuf.new("MigrationHeader", fs=header.fs, predump=False)
     if header.criu is not None:
         message.criu = header.criu
     if header.disk_size:
@@ -217,7 +218,7 @@ def decode_subvolumes(data: bytes) -> list[Subvolume]:
 
 def encode_result(result: MigrationResult) -> bytes:
     """Encode a `MigrationControl` message."""
-    return bytes(_new("MigrationControl", success=result.success, message=result.message).SerializeToString())
+    return bytes(protobuf.new("MigrationControl", success=result.success, message=result.message).SerializeToString())
 
 
 def decode_result(data: bytes) -> MigrationResult:
@@ -226,15 +227,7 @@ def decode_result(data: bytes) -> MigrationResult:
     return MigrationResult(message.success, message.message)
 
 
-def _new(name: str, **fields: Any) -> Any:
-    from lxdnode.node.migration import protobuf
-
-    return protobuf.new(name, **fields)
-
-
 def _parse(name: str, data: bytes) -> Any:
-    from lxdnode.node.migration import protobuf
-
     if len(data) > MAX_MESSAGE_SIZE:
         raise NodeError(f"The other server sent a {name} of {len(data)} bytes, at most {MAX_MESSAGE_SIZE} are accepted")
     return protobuf.parse(name, data)

@@ -1,13 +1,10 @@
 """Keep this member's overlays in line with the database, and repair them. Neither needs a quorum."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import structlog
 import trio
@@ -16,8 +13,9 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import netlink
 from lxdnode.drivers.network import acl, dnsmasq, firewall, interfaces, netlink_monitor
 from lxdnode.drivers.network.keys import is_set
-from lxdnode.drivers.network.overlay import host_rules, layout, spec
+from lxdnode.drivers.network.overlay import host_rules, layout, overlay, rules, spec
 from lxdnode.drivers.network.overlay.namespace import HOST, Namespace
+from lxdnode.drivers.network.overlay.overlay import Overlay
 from lxdnode.drivers.network.overlay.spec import Mesh, OffLimits, Policy, Spec
 from lxdnode.drivers.network.overlay.wireguard import WireGuard
 from lxdnode.node.errors import NotFound, error_message
@@ -31,10 +29,6 @@ from lxdnode.node.store.tables import View
 from lxdnode.node.tasks import Task, Wakeup
 from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.node import RaftNode
-
-if TYPE_CHECKING:
-    from lxdnode.drivers.network.overlay import rules
-    from lxdnode.drivers.network.overlay.overlay import Overlay
 
 logger = structlog.get_logger(__name__)
 
@@ -105,8 +99,6 @@ class Overlays:
 
     async def ensure(self, record: Network) -> None:
         """Create or update an overlay on this host, or raise `DriverError`."""
-        from lxdnode.drivers.network.overlay.overlay import Overlay
-
         view = self._node.store.view()
         ids = [id for id, other in view.all(NETWORKS) if other.number == record.number]
         async with self._lock:
@@ -137,8 +129,6 @@ class Overlays:
 
     async def remove(self, number: int) -> None:
         """Remove the overlay with a number from this host, if it exists."""
-        from lxdnode.drivers.network.overlay import overlay
-
         async with self._lock:
             self._forget(number)
             await overlay.remove(self._node.directory, number)

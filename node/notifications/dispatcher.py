@@ -5,14 +5,13 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from importlib import import_module
 
 import structlog
 import trio
 
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.proxies import Proxies
-from lxdnode.node.notifications import channels
+from lxdnode.node.notifications import channels, mail, messages, webhook
 from lxdnode.node.notifications.ledger import Ledger
 from lxdnode.node.notifications.records import CHANNELS, Channel, Delivery, Problem
 from lxdnode.node.offsite.records import is_paused
@@ -54,15 +53,10 @@ class Sender:
             self.attempts[id, is_sent] += 1
 
     async def _send(self, channel: Channel, problems: Sequence[Problem]) -> list[str]:
-        from lxdnode.node.notifications import messages, webhook
-
         message = messages.compose(self._node.store.view(), self._node.member, channel, problems)
         if channel.type == "webhook":
             await webhook.send(channel, message, Proxies.from_settings(self._node.settings.get))
             return []
-        await trio.to_thread.run_sync(import_module, "lxdnode.node.notifications.mail")
-        from lxdnode.node.notifications import mail
-
         return await mail.send(channel, message)
 
 

@@ -1,4 +1,4 @@
-"""Send a message by email. Import this module only when it is needed: the `email` package is slow to load."""
+"""Send a message by email."""
 
 import smtplib
 import socket

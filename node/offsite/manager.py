@@ -5,8 +5,8 @@ import re
 import time
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
-from functools import cached_property, partial
-from typing import TYPE_CHECKING, NamedTuple
+from functools import partial
+from typing import NamedTuple
 
 import trio
 
@@ -16,19 +16,18 @@ from lxdnode.node.images.records import IMAGES
 from lxdnode.node.instances.manager import InstanceManager
 from lxdnode.node.instances.records import CONTAINERS, expanded_value
 from lxdnode.node.offsite import targets
+from lxdnode.node.offsite.backups import Backups
+from lxdnode.node.offsite.capture import Capturer
 from lxdnode.node.offsite.catalog import Found
 from lxdnode.node.offsite.coverage import RETRY_INTERVAL, Coverages, next_attempt
+from lxdnode.node.offsite.disaster import DisasterRecovery
 from lxdnode.node.offsite.jobs import Jobs
 from lxdnode.node.offsite.maintenance import Maintenance
 from lxdnode.node.offsite.manifest import SavedBackup
 from lxdnode.node.offsite.records import RECOVERY, SERIES, TARGET_STATES, TARGETS, Outcome, Target, is_paused
-from lxdnode.node.offsite.restore_options import (
-    COMMAND,
-    TEST_SCHEDULE,
-    TIMEOUT,
-    TRIAL_COPIES,
-    RestoreOptions,
-)
+from lxdnode.node.offsite.restore import RestoreOptions, Restores
+from lxdnode.node.offsite.restore_files import FileRestores
+from lxdnode.node.offsite.restore_test import COMMAND, TEST_SCHEDULE, TIMEOUT, RestoreTests
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import CANCELLED, Operation, Run
 from lxdnode.node.profiles.records import PROFILES
@@ -41,12 +40,6 @@ from lxdnode.node.storage.records import VOLUMES
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.node.tasks import Task
 from lxdnode.node.trio_util import Sliced
-
-if TYPE_CHECKING:
-    from lxdnode.node.offsite.backups import Backups
-    from lxdnode.node.offsite.disaster import DisasterRecovery
-    from lxdnode.node.offsite.restore import Restores
-    from lxdnode.node.offsite.restore_test import RestoreTests
 
 _TABLES = (TARGETS, TARGET_STATES, SERIES, RECOVERY, SETTINGS, PROJECTS, PROFILES, CONTAINERS, VOLUMES, IMAGES)
 _MIN_INTERVAL = 30.0
@@ -72,20 +65,21 @@ class _Work(NamedTuple):
 
 
 class Offsite:
-    """The services for off-site backups on this member. Those that move data are imported on first use."""
+    """The services for off-site backups on this member."""
 
     def __init__(
         self, node: Node, storage: Storage, instances: InstanceManager, images: Images, recovery: Recovery
     ) -> None:
         self._node = node
-        self._storage = storage
-        self._instances = instances
-        self._images = images
-        self._recovery = recovery
         self._spawn = instances.runner.start_task
         self.jobs = Jobs(node)
         self.coverages = Coverages(node)
+        self.backups = Backups(node, self.jobs, Capturer(node, storage, instances.runner), images, recovery)
         self.maintenance = Maintenance(node, self.jobs)
+        self._restores = Restores(node, storage, instances, images)
+        self._file_restores = FileRestores(node, storage)
+        self.tests = RestoreTests(node, storage, instances, self.jobs, self._restores)
+        self.disaster = DisasterRecovery(node, self.jobs, recovery)
         self._scheduler = JobScheduler(
             node, "offsite-backups", (table.name for table in _TABLES), self._list_jobs, self._has_targets
         )
@@ -94,35 +88,6 @@ class Offsite:
         self._held_until: dict[str, float] = {}
         """The time on trio's clock before which work is not repeated, by ID."""
         self._failing: set[str] = set()
-
-    @cached_property
-    def backups(self) -> "Backups":
-        """Makes backups."""
-        from lxdnode.node.offsite.backups import Backups
-        from lxdnode.node.offsite.capture import Capturer
-
-        capturer = Capturer(self._node, self._storage, self._instances.runner)
-        return Backups(self._node, self.jobs, capturer, self._images, self._recovery)
-
-    @cached_property
-    def tests(self) -> "RestoreTests":
-        """Runs restore tests."""
-        from lxdnode.node.offsite.restore_test import RestoreTests
-
-        return RestoreTests(self._node, self._storage, self._instances, self.jobs, self._restores)
-
-    @cached_property
-    def disaster(self) -> "DisasterRecovery":
-        """Recovers a lost cluster."""
-        from lxdnode.node.offsite.disaster import DisasterRecovery
-
-        return DisasterRecovery(self._node, self.jobs, self._recovery)
-
-    @cached_property
-    def _restores(self) -> "Restores":
-        from lxdnode.node.offsite.restore import Restores
-
-        return Restores(self._node, self._storage, self._instances, self._images)
 
     def tasks(self) -> tuple[Task, ...]:
         """Return the background tasks."""
@@ -150,8 +115,7 @@ class Offsite:
             self._node.health_checks.set()
 
     async def _clean_up(self) -> None:
-        if self._node.local_state.names(TRIAL_COPIES):
-            await self.tests.remove_leftovers()
+        await self.tests.remove_leftovers()
         await self.maintenance.clean_up()
 
     def start(self, description: str, project: str, run: Run, requestor: str, resource: str = "") -> Operation:
@@ -171,14 +135,12 @@ class Offsite:
         self, found: Found, options: RestoreOptions, operation: Operation, path: str = "", destination: str = ""
     ) -> None:
         """Restore a backup on this member, or only the file or directory `path` to `destination`."""
-        from lxdnode.node.offsite.restore_files import FileRestores
-
         async with self.jobs.session(found.series.target, "read", operation) as session:
             session.progress("Restoring")
             with interruptible():
                 backup = await SavedBackup.open(session.repository, found.backup.id)
             if path:
-                await FileRestores(self._node, self._storage).restore(backup, options, path, destination)
+                await self._file_restores.restore(backup, options, path, destination)
             else:
                 await self._restores.restore(backup, options, operation)
 

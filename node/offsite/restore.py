@@ -7,7 +7,7 @@ limits and restrictions of the project that receives it. The files are unpacked 
 import os
 import uuid
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -42,9 +42,6 @@ from lxdnode.node.members.db import name_of
 from lxdnode.node.offsite import manifest
 from lxdnode.node.offsite.coverage import attached_volumes
 from lxdnode.node.offsite.manifest import FILES_PART, INSTANCE_TREE, SavedBackup, SavedInstance, SavedVolume
-from lxdnode.node.offsite.restore_options import (
-    RestoreOptions,
-)
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.profiles.records import PROFILES
@@ -60,6 +57,30 @@ from lxdnode.node.store.tables import Tx, View
 
 DISK_IDMAP = "volatile.last_state.idmap"
 Step = Callable[[], Awaitable[None]]
+
+
+@dataclass(frozen=True)
+class RestoreOptions:
+    """Where a backup goes.
+
+    Attributes:
+        name: Name of the instance, or "" if none is restored.
+        pool: Pool for everything that is created, or "" for the saved ones.
+        replace: Replace the files of what exists, and the configuration of an instance.
+        keep_volumes: Attach the volumes that exist as they are.
+        keep_addresses: The instance is no copy, so it keeps its addresses, and may break its placement group.
+        volume: Restore only the volume with this saved ID.
+        volume_names: The name for each volume, by its saved ID.
+    """
+
+    project: str
+    name: str = ""
+    pool: str = ""
+    replace: bool = False
+    keep_volumes: bool = False
+    keep_addresses: bool = False
+    volume: str = ""
+    volume_names: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

@@ -24,10 +24,7 @@ from lxdnode.node.instances.root_volume import root_quota, root_volume
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.offsite.coverage import attached_volumes
 from lxdnode.node.offsite.manifest import INSTANCE_TREE, SavedBackup
-from lxdnode.node.offsite.restore import DISK_IDMAP, select_volumes
-from lxdnode.node.offsite.restore_options import (
-    RestoreOptions,
-)
+from lxdnode.node.offsite.restore import DISK_IDMAP, RestoreOptions, select_volumes
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
@@ -36,6 +33,7 @@ from lxdnode.node.storage.records import to_driver_volume
 from lxdnode.node.storage.transfer import scratch_volume, size_of
 
 _ROOTFS = "rootfs"
+_MAX_PATH = 4000
 
 
 @dataclass(frozen=True)
@@ -53,6 +51,13 @@ class _Place:
     volume: HostVolume
     path: str
     size: int
+
+
+def normalized(path: str) -> str:
+    """Return an absolute path without empty, `.` and `..` components, or raise Invalid."""
+    if not path.startswith("/") or "\0" in path or len(path) > _MAX_PATH:
+        raise Invalid("The path of a file must be absolute, such as /etc/hosts")
+    return "/" + posixpath.normpath(path).lstrip("/")
 
 
 def _mount_point(disk: Mapping[str, str]) -> str:

@@ -17,21 +17,14 @@ from lxdnode.node.instances.manager import InstanceManager
 from lxdnode.node.instances.records import CONTAINERS, apply_profiles, expand
 from lxdnode.node.instances.sessions.execution import CommandRequest, ExecSession
 from lxdnode.node.instances.validation import find_profiles_for_create
-from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.local_state import StateKind, log_recovery_errors
 from lxdnode.node.offsite import catalog
 from lxdnode.node.offsite.catalog import Found
 from lxdnode.node.offsite.coverage import attached_volumes
 from lxdnode.node.offsite.jobs import PROGRESS, Jobs
 from lxdnode.node.offsite.manifest import SavedBackup
 from lxdnode.node.offsite.records import SCHEDULE
-from lxdnode.node.offsite.restore import PlannedVolume, Restores
-from lxdnode.node.offsite.restore_options import (
-    COMMAND,
-    TIMEOUT,
-    TRIAL_COPIES,
-    RestoreOptions,
-    TrialCopy,
-)
+from lxdnode.node.offsite.restore import PlannedVolume, RestoreOptions, Restores
 from lxdnode.node.operations import cancellation
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import Operation
@@ -40,11 +33,24 @@ from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View
 
+COMMAND = "backups.test.command"
+TEST_SCHEDULE = "backups.test.schedule"
+TIMEOUT = "backups.test.timeout"
 _DEFAULT_TIMEOUT = 300
 _PAUSE = 2.0
 """Seconds between attempts. No event says that the services in a guest are up."""
 _DROPPED_KEYS = ("backups.", "boot.", "cluster.", "placement.", "raw.lxc", "security.protection.", "snapshots.")
 """Prefixes of the keys that would give the copy a network, replicas or snapshots, or keep it alive."""
+
+
+class _Copy(msgspec.Struct):
+    """Intent record for the copy that a test makes, keyed by the instance's name. `volumes` are (pool, name)."""
+
+    project: str
+    volumes: list[tuple[str, str]]
+
+
+_COPIES = StateKind("restore-tests", _Copy)
 
 
 class RestoreTests:
@@ -93,8 +99,8 @@ class RestoreTests:
                 spec = _isolated(
                     self._node.store.view(), self._restores.plan_instance(saved, volumes, options), volumes
                 )
-                copy = TrialCopy(spec.project, [(one.pool, one.record.name) for one in volumes])
-                await self._node.local_state.put(TRIAL_COPIES, name, copy)
+                copy = _Copy(spec.project, [(one.pool, one.record.name) for one in volumes])
+                await self._node.local_state.put(_COPIES, name, copy)
                 with cancellation.step():
                     await self._restores.restore_instance(backup, spec, volumes, options, operation)
             operation.progress(PROGRESS)("Running the command")
@@ -131,7 +137,7 @@ class RestoreTests:
 
     async def remove_leftovers(self) -> None:
         """Remove the copies that a crash or an error has left."""
-        for name in self._node.local_state.names(TRIAL_COPIES):
+        for name in self._node.local_state.names(_COPIES):
             if name not in self._active:
                 with log_recovery_errors(container=name):
                     await self._remove(name)
@@ -139,7 +145,7 @@ class RestoreTests:
     async def _remove(self, name: str) -> None:
         node = self._node
         async with node.locks.hold_briefly(name):
-            if (copy := node.local_state.get(TRIAL_COPIES, name)) is None:
+            if (copy := node.local_state.get(_COPIES, name)) is None:
                 return
             await node.store.confirm()
             requestor = f"member:{node.member}"
@@ -154,7 +160,7 @@ class RestoreTests:
                     node.store.view(), copy.project, {"pool": pool, "source": source}, node.member
                 ):
                     await self._storage.volumes.delete(pool, id, requestor)
-            await node.local_state.delete(TRIAL_COPIES, name)
+            await node.local_state.delete(_COPIES, name)
 
 
 def _unscheduled(volume: PlannedVolume) -> PlannedVolume:

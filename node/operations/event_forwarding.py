@@ -3,18 +3,18 @@
 A websocket to each peer's /1.0/events (a feed) is kept open only while local clients are listening.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import structlog
 import trio
+from trio_websocket import ConnectionClosed, HandshakeError, WebSocketConnection
 
 from lxdnode.node.errors import NodeError
+from lxdnode.node.http.websocket_client import upgrade
 from lxdnode.node.members.db import find_member, members, name_of
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.members.records import MEMBERS
@@ -24,9 +24,6 @@ from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 from lxdnode.raft.node import RaftNode
-
-if TYPE_CHECKING:
-    from trio_websocket import WebSocketConnection
 
 logger = structlog.get_logger(__name__)
 
@@ -39,6 +36,7 @@ _ACCEPT_LIMIT = 4.0
 _PING_EVERY, _PONG_LIMIT = 5.0, 10.0
 _FIRST_DELAY, _LAST_DELAY = 0.2, 3.0
 _TYPES = "operation,logging,lifecycle"
+_FEED_ERRORS = (NodeError, ConnectionClosed, HandshakeError, trio.BrokenResourceError, trio.TooSlowError)
 
 
 class _Message(msgspec.Struct):
@@ -136,15 +134,12 @@ class EventForwarder:
 
     async def _follow(self, number: int) -> None:
         """Keep one member's event feed connected, with exponential backoff, until that member is removed."""
-        from trio_websocket import ConnectionClosed, HandshakeError
-
-        feed_errors = (NodeError, ConnectionClosed, HandshakeError, trio.BrokenResourceError, trio.TooSlowError)
         feed, delay, logged = self._feed(number), _FIRST_DELAY, False
         while not await self._fail_lost(number, feed):
             try:
                 await self._read(number, feed)
                 delay = _FIRST_DELAY
-            except* feed_errors as errors:
+            except* _FEED_ERRORS as errors:
                 if feed.live.is_set() or not logged:  # Log once per outage.
                     broken = isinstance(errors.exceptions[0], ConnectionClosed)
                     reason = "the connection was closed" if broken else str(errors.exceptions[0])
@@ -159,8 +154,6 @@ class EventForwarder:
 
     async def _read(self, number: int, feed: _Feed) -> None:
         """Connect to a member's event stream, catch up on missed operations, and relay events until it disconnects."""
-        from lxdnode.node.http.websocket_client import upgrade
-
         async with self._peers.connected(number) as stream, trio.open_nursery() as nursery:
             with trio.fail_after(_ACCEPT_LIMIT):
                 socket = await upgrade(nursery, stream, "lxd-node", f"/1.0/events?type={_TYPES}")

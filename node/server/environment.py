@@ -30,8 +30,7 @@ def _os_release() -> dict[str, str]:
 
 
 def _supported_storage() -> list[dict[str, Any]]:
-    drivers = registry.installed()
-    return [{"Name": name, "Version": one.version, "Remote": one.is_remote} for name, one in drivers.items()]
+    return [{"Name": one.name, "Version": one.version, "Remote": one.is_shared} for one in registry.installed()]
 
 
 @dataclass

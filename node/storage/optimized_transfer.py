@@ -15,7 +15,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import archive
 from lxdnode.drivers.storage.base import Freezer, Kind, StreamEndpoint, StreamingDriver
 from lxdnode.drivers.storage.block_volume_files import size_of
-from lxdnode.drivers.storage.registry import STREAM_FORMATS, find_format, needs_trust
+from lxdnode.drivers.storage.registry import STREAM_FORMATS, needs_trust
 from lxdnode.drivers.storage.stream_format import Consumer, History, Stream, StreamFormat, Subvolume, member_name
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.migration.messages import Snapshot
@@ -61,7 +61,7 @@ class OptimizedTransfer:
     def format_of(self, pool: str, name: str = "") -> StreamFormat:
         """Return the stream format `name` for a pool. The default is its own, which requires `supports_backup`."""
         driver = self._pools.driver(pool)
-        return find_format(name or driver.stream_format)(driver, self._scratch, partial(copy, driver))
+        return STREAM_FORMATS[name or driver.stream_format](driver, self._scratch, partial(copy, driver))
 
     def accepted_format(self, pool: str, *, is_admin: bool) -> str:
         """Return the name of the stream format that a pool accepts from another server, or ""."""
@@ -201,10 +201,9 @@ class OptimizedTransfer:
 
     async def recover(self) -> None:
         """Delete the temporary data of the transfers that a daemon crash has interrupted."""
-        for name in STREAM_FORMATS:
+        for stream_format in STREAM_FORMATS.values():
             with log_recovery_errors(path=str(self._scratch)):
-                if await trio.Path(self._scratch).exists():
-                    await find_format(name).delete_scratch(self._scratch)
+                await stream_format.delete_scratch(self._scratch)
         for driver in self._pools.mounted_drivers():
             with log_recovery_errors(pool=driver.pool):
                 await driver.delete_leftovers()

@@ -17,7 +17,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import NO_PROJECT_QUOTAS, Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
-from lxdnode.drivers.storage.registry import DRIVERS, find
+from lxdnode.drivers.storage.registry import find
 from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.db import check_not_witness
@@ -176,7 +176,7 @@ class Pools(ResourceReconciler[Pool]):
     def driver_versions(self, view: View | None = None) -> Iterable[tuple[str, str]]:
         """Return (driver name, version) for every pool, for the `environment` object of `GET /1.0`."""
         pools = (view or self._node.store.view()).all(POOLS)
-        return [(pool.driver, DRIVERS[pool.driver].version) for _id, pool in pools]
+        return [(pool.driver, find(pool.driver).version) for _id, pool in pools]
 
     def link(self, name: str, path: Path) -> None:
         """Point the symlink `containers/NAME` in the state directory at a container's volume, as in LXD's layout."""

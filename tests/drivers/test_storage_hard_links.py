@@ -13,7 +13,6 @@ import trio
 
 from lxdnode.drivers.storage import fsutil
 from lxdnode.node.instances.moves import live_sync
-from lxdnode.node.migration import dial
 from tests.harness.fakes.websocket_pair import websocket_pair
 
 
@@ -63,7 +62,7 @@ async def test_move_reflects_broken_hard_link(tmp_path: Path, monkeypatch: pytes
     container, (here, present) = Container(tmp_path), websocket_pair()
     sending, receiving = await here.get("files"), await present.get("files")
     peers: Any = SimpleNamespace(connected=nullcontext)
-    monkeypatch.setattr(dial, "open_member_websocket", lambda _stream, _path: nullcontext(receiving))
+    monkeypatch.setattr(live_sync, "open_member_websocket", lambda _stream, _path: nullcontext(receiving))
     for is_last in (False, True):
         async with container(), trio.open_nursery() as nursery:
             nursery.start_soon(partial(live_sync.send, container.source, sending, is_last=is_last))

@@ -36,50 +36,6 @@ _STARTUP_VARIABLES = ("PYTHON", "LD_", "MALLOC_", "GLIBC_", "OPENSSL_", "LANG", 
 """Prefixes of the variables that take effect only when a program is executed."""
 _CONTEXT = ("ns/net", "ns/mnt", "root", "cwd")
 """Entries of /proc/PID that a child adopts."""
-DEFERRED = (
-    "google.protobuf.wrappers_pb2",
-    "httpcore",
-    "prometheus_client",
-    "pyroute2",
-    "re2",
-    "tarfile",
-    "trio_websocket",
-    "zlib_ng.gzip_ng",
-    "lxdnode.drivers.hardware.inventory",
-    "lxdnode.drivers.lxc.checkpoint",
-    "lxdnode.drivers.lxc.criu.precopy",
-    "lxdnode.drivers.network.overlay.links",
-    "lxdnode.drivers.network.overlay.overlay",
-    "lxdnode.drivers.network.overlay.probe",
-    "lxdnode.drivers.oci.skopeo",
-    "lxdnode.drivers.qemu.helpers",
-    "lxdnode.drivers.qemu.machine",
-    "lxdnode.drivers.storage.btrfs.backups",
-    "lxdnode.drivers.storage.btrfs.driver",
-    "lxdnode.drivers.storage.btrfs.replicas",
-    "lxdnode.drivers.storage.ceph.driver",
-    "lxdnode.drivers.storage.lvm.driver",
-    "lxdnode.drivers.storage.zfs.backups",
-    "lxdnode.drivers.storage.zfs.driver",
-    "lxdnode.drivers.storage.zfs.replicas",
-    "lxdnode.node.images.oci",
-    "lxdnode.node.instances.lxc.checkpoints",
-    "lxdnode.node.instances.qemu.checkpoints",
-    "lxdnode.node.instances.qemu.devices",
-    "lxdnode.node.instances.qemu.guest.guest",
-    "lxdnode.node.instances.qemu.handle",
-    "lxdnode.node.instances.qemu.settings",
-    "lxdnode.node.migration.dial",
-    "lxdnode.node.migration.protobuf",
-    "lxdnode.node.notifications.webhook",
-    "lxdnode.node.offsite.backups",
-    "lxdnode.node.offsite.capture",
-    "lxdnode.node.offsite.disaster",
-    "lxdnode.node.offsite.restore",
-    "lxdnode.node.offsite.restore_files",
-    "lxdnode.node.offsite.restore_test",
-)
-"""Modules that a daemon imports on first use. The server imports them once for all its children."""
 
 
 class ForkedProcess:
@@ -239,7 +195,7 @@ def _environment_block(environment: Mapping[str, str]) -> bytes:
 
 def _serve() -> list[str]:
     """Fork a supervisor and a child for each request on stdin. Return only in a child, with its command line."""
-    for name in ("lxdnode.node.daemon", *DEFERRED):
+    for name in ("lxdnode.node.daemon", "pyroute2"):  # A daemon imports pyroute2 on first use.
         importlib.import_module(name)
     dict(importlib.import_module("lxdnode.node.cli").lxd_node.commands)  # Looking up a command imports its module.
     gc.freeze()  # A collection in a child would copy every page.

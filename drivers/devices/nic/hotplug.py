@@ -27,6 +27,7 @@ from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.linux.procfs import namespace_of
 from lxdnode.drivers.network import iproute, openvswitch, ports
 from lxdnode.drivers.network.overlay import layout
+from lxdnode.drivers.network.overlay import links as overlay_links
 from lxdnode.drivers.network.overlay.namespace import HOST, Namespace
 
 _POLICER_PRIORITY = "49152"
@@ -174,8 +175,6 @@ def _connect(ipr: Any, nic: Nic) -> None:
 
 
 def _join_overlay(nic: Nic) -> None:
-    from lxdnode.drivers.network.overlay import links as overlay_links
-
     try:
         overlay_links.attach(nic)
     except (iproute.error_type(), OSError) as error:
@@ -440,8 +439,6 @@ def _guess_inside(nic: Nic, namespace: str) -> Nic:
 def _remove_port(nic: Nic) -> None:
     """Remove a NIC's Open vSwitch port, which would otherwise outlive the interface, or its port on an overlay."""
     if nic.namespace:
-        from lxdnode.drivers.network.overlay import links as overlay_links
-
         overlay_links.detach(nic)
     if nic.type == "veth" and nic.link and openvswitch.is_switch(nic.link):
         openvswitch.remove_port(nic.link, nic.host_name)

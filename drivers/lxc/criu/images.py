@@ -10,6 +10,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import DecodeError
+from google.protobuf.unknown_fields import UnknownFieldSet
+from google.protobuf.wrappers_pb2 import StringValue, UInt32Value
+
 from lxdnode.drivers.errors import DriverError
 
 _HEADER, _SIZE = 8, struct.Struct("<I")
@@ -89,7 +94,6 @@ def name_mounts(images: Path, names: Mapping[tuple[int, str], str]) -> None:
     Args:
         names: Maps a mount's (device number, root path) to its name. Mounts that already have a name are unchanged.
     """
-    from google.protobuf.wrappers_pb2 import StringValue
 
     def named(fields: Mapping[int, Any]) -> bytes:
         name = names.get((fields[_DEVICE], fields[_ROOT].decode()), "") if _NAME not in fields else ""
@@ -100,7 +104,6 @@ def name_mounts(images: Path, names: Mapping[tuple[int, str], str]) -> None:
 
 def add_mount_flags(images: Path, more: Callable[[DumpedMount], int]) -> None:
     """Add the mount(2) flags that `more` returns to each mount in a checkpoint."""
-    from google.protobuf.wrappers_pb2 import UInt32Value
 
     def flagged(fields: Mapping[int, Any]) -> bytes:
         flags = fields[_FLAGS] | more(_mounted(fields))
@@ -176,8 +179,6 @@ def read_idmap(images: Path) -> set[str]:
 @contextmanager
 def _reading(images: Path) -> Iterator[None]:
     """Convert any parsing error into `DriverError`, since the images may be untrusted."""
-    from google.protobuf.message import DecodeError
-
     try:
         yield
     except (OSError, DecodeError, KeyError, TypeError, ValueError, AttributeError, struct.error) as error:
@@ -200,8 +201,5 @@ def _raw_messages(image: Path) -> Iterator[bytes]:
 
 
 def _fields(message: bytes) -> list[tuple[int, Any]]:
-    from google.protobuf.empty_pb2 import Empty
-    from google.protobuf.unknown_fields import UnknownFieldSet
-
     fields = UnknownFieldSet(Empty.FromString(message))
     return [(fields[index].field_number, fields[index].data) for index in range(len(fields))]

@@ -44,6 +44,7 @@ class Btrfs(Dir, StreamingDriver):
     """
 
     name: ClassVar[str] = "btrfs"
+    version: ClassVar[str] = os.uname().release
     capabilities = Capabilities(quotas=True, optimized_images=True, subvolumes=True)
     clones_volumes = True
     stream_format = "btrfs"

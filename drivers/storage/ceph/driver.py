@@ -43,6 +43,7 @@ class Ceph(BlockDriver, RecoverableDriver, StreamingDriver):
     """The `ceph` storage driver. `source` is the name of the OSD pool."""
 
     name: ClassVar[str] = "ceph"
+    version: ClassVar[str] = "1"
     is_shared: ClassVar[bool] = True
     capabilities = Capabilities(quotas=True, optimized_images=True)
     _max_description: ClassVar[int] = 32_000

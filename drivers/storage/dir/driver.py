@@ -53,6 +53,7 @@ class Dir(Driver):
     """
 
     name: ClassVar[str] = "dir"
+    version: ClassVar[str] = "1"
     clones_volumes = False
 
     @property

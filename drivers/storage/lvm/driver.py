@@ -29,6 +29,7 @@ class Lvm(BlockDriver, RecoverableDriver):
     """
 
     name: ClassVar[str] = "lvm"
+    version: ClassVar[str] = "2"
     _max_description: ClassVar[int] = 1000  # The metadata of a whole volume group must fit in about 500 KiB.
 
     @property

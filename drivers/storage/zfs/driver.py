@@ -38,6 +38,7 @@ class Zfs(RecoverableDriver, StreamingDriver):
     """
 
     name: ClassVar[str] = "zfs"
+    version: ClassVar[str] = sysfs.text(Path("/sys/module/zfs/version"))
     capabilities = Capabilities(
         quotas=True, optimized_images=True, restore_deletes_newer=True, quota_excludes_image=True
     )

@@ -20,6 +20,7 @@ from lxdnode.node.instances.moves import live_sync
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.locks import Action
+from lxdnode.node.migration.dial import open_member_websocket
 from lxdnode.node.migration.fs_channel import FilesystemChannel
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volume_snapshots, volumes_db
@@ -78,8 +79,6 @@ class DivergedData:
                 await trio.sleep(_RETRY_INTERVAL)
 
     async def _receive(self, id: str, member: int, volume: VolumeRef) -> bool:
-        from lxdnode.node.migration.dial import open_member_websocket
-
         query = urlencode({"id": volume.id, "pool": volume.pool, "kind": volume.kind.value, "name": volume.name})
         async with self._storage.driver(volume.pool).mounted(host_volume(volume)) as path:
             await fsutil.prepare_for_rsync(path)

@@ -27,7 +27,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.idmap import has_map, supports_idmapped_mount
 from lxdnode.drivers.linux.procfs import idmap_of
-from lxdnode.drivers.lxc import mounts, staging_mount
+from lxdnode.drivers.lxc import checkpoint, mounts, staging_mount
 from lxdnode.drivers.lxc.containers import Runtime
 from lxdnode.drivers.lxc.interception import supervisor as interception
 from lxdnode.drivers.storage.base import POOLS
@@ -191,8 +191,6 @@ class DeviceManager:
                 try:
                     if paths.starting.exists():
                         pending.add(path.name)
-                    from lxdnode.drivers.lxc import checkpoint
-
                     checkpoint.abort_restore(paths.logs)  # Abort a CRIU restore that nothing waits for any more.
                     self.clean(path.name)
                 except Exception as error:  # One container must not prevent the daemon from starting.

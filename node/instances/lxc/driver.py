@@ -1,13 +1,10 @@
 """The instance driver that runs containers with liblxc. `InstanceDriver` documents the methods."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import structlog
 import trio
@@ -32,7 +29,6 @@ from lxdnode.drivers.storage.base import POOLS, rootfs_of
 from lxdnode.node.errors import (
     Invalid,
 )
-from lxdnode.node.instances.checkpoint_store import CheckpointStore
 from lxdnode.node.instances.driver.attached_devices import load_attached_devices, save_attached_devices
 from lxdnode.node.instances.driver.handle import DevlxdHandler
 from lxdnode.node.instances.driver.instance import RunningInstance
@@ -42,6 +38,7 @@ from lxdnode.node.instances.driver.interface import (
 )
 from lxdnode.node.instances.idmap_shift import RootfsShifter, VolumeShifter, rootfs_idmap
 from lxdnode.node.instances.lxc import application, start_settings
+from lxdnode.node.instances.lxc.checkpoints import Checkpoints
 from lxdnode.node.instances.lxc.config import build_lxc_config
 from lxdnode.node.instances.lxc.devices import DeviceManager, lxc_parts
 from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths, listen
@@ -53,9 +50,6 @@ from lxdnode.node.instances.records import Expanded
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
-
-if TYPE_CHECKING:
-    from lxdnode.node.instances.lxc.checkpoints import Checkpoints
 
 logger = structlog.get_logger(__name__)
 
@@ -84,15 +78,10 @@ class LxcDriver:
         shifter.track(self._live)
         self.version = ""
         self.features: dict[str, bool] = {}
+        self.checkpoints = Checkpoints(node, storage, self._runtime)
         self._devices: DeviceManager
         self._devlxd: DevlxdHandler
         self._nursery: trio.Nursery
-
-    @cached_property
-    def checkpoints(self) -> Checkpoints:
-        from lxdnode.node.instances.lxc.checkpoints import Checkpoints
-
-        return Checkpoints(self._node, self._storage, self._runtime)
 
     async def run(self, devlxd: DevlxdHandler, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         self._runtime.directory.mkdir(mode=0o711, exist_ok=True)
@@ -118,7 +107,7 @@ class LxcDriver:
         for shifter in (self._rootfs_shifter, self._volume_shifter):
             with log_recovery_errors():  # The intent records may be unreadable.
                 await shifter.recover()
-        await CheckpointStore(self._node, self._storage).recover(running)
+        await self.checkpoints.recover(running)
 
     async def validate(self, config: Mapping[str, str]) -> None:
         try:

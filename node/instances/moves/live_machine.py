@@ -21,6 +21,7 @@ from lxdnode.node.instances.driver.interface import MachineDescription
 from lxdnode.node.instances.moves.volumes import Carried
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.peers import Peers
+from lxdnode.node.migration.dial import open_member_websocket
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import unwrap_exception_groups
 
@@ -55,7 +56,6 @@ async def channels(peers: Peers, target: int, id: str, move: str) -> AsyncIterat
 
     A lost connection only closes its socket, because nothing may interrupt the block while the target commits.
     """
-    from lxdnode.node.migration.dial import open_member_websocket
 
     async def forward(channel: str, ours: socket.socket) -> None:
         path = f"/internal/containers/{id}/machine?move={move}&channel={channel}"

@@ -14,6 +14,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil, rsync
 from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.members.peers import Peers
+from lxdnode.node.migration.dial import open_member_websocket
 from lxdnode.node.migration.fs_channel import FilesystemChannel
 
 logger = structlog.get_logger(__name__)
@@ -61,8 +62,6 @@ async def receive(
         DriverError: rsync failed.
         NodeError: The connection failed.
     """
-    from lxdnode.node.migration.dial import open_member_websocket
-
     compares = is_last and basis is None
     query = f"last={int(compares)}&snapshot={quote(snapshot, safe='')}&in_place={int(in_place)}&custom={custom}"
     path = f"/internal/containers/{quote(id, safe='')}/files?{query}&no_disk={int(no_disk)}"

@@ -1,17 +1,10 @@
-"""The instance driver that runs virtual machines with QEMU. `InstanceDriver` documents the methods.
-
-Every daemon looks for running machines. What only they need is imported with the first one.
-"""
-
-from __future__ import annotations
+"""The instance driver that runs virtual machines with QEMU. `InstanceDriver` documents the methods."""
 
 import os
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import replace
-from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import structlog
 import trio
@@ -25,28 +18,27 @@ from lxdnode.drivers.linux import cgroup
 from lxdnode.drivers.linux.apparmor import AppArmor, Confinement
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.timeouts import scaled_timeout
-from lxdnode.drivers.qemu import firmware, host
+from lxdnode.drivers.qemu import command_line, firmware, hardware, helpers, host, machine
+from lxdnode.drivers.qemu.confinement import MachineCgroup, user_of
+from lxdnode.drivers.qemu.machine import Launcher, Machine
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import applicability, placement, volatile
-from lxdnode.node.instances.checkpoint_store import CheckpointStore
 from lxdnode.node.instances.device_setup import remove_from_host
 from lxdnode.node.instances.driver.attached_devices import load_attached_devices
 from lxdnode.node.instances.driver.handle import DevlxdHandler
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import StartSpec, Supervise
 from lxdnode.node.instances.idmap_shift import VolumeShifter
-from lxdnode.node.instances.qemu.paths import VmPaths
+from lxdnode.node.instances.qemu import settings
+from lxdnode.node.instances.qemu.checkpoints import Checkpoints
+from lxdnode.node.instances.qemu.devices import VmDevices
+from lxdnode.node.instances.qemu.guest.guest import Guest
+from lxdnode.node.instances.qemu.handle import VmHandle, VmPaths
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.locks import Action
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
-
-if TYPE_CHECKING:
-    from lxdnode.drivers.qemu.machine import Launcher, Machine
-    from lxdnode.node.instances.qemu.checkpoints import Checkpoints
-    from lxdnode.node.instances.qemu.devices import VmDevices
-    from lxdnode.node.instances.qemu.handle import VmHandle
 
 logger = structlog.get_logger(__name__)
 _REATTACH_TIMEOUT = 10.0
@@ -61,7 +53,6 @@ class QemuDriver:
 
     def __init__(self, node: Node, storage: Storage, shifter: VolumeShifter) -> None:
         self._node = node
-        self._storage = storage
         self._cgroups = cgroup.detect()
         self._apparmor = AppArmor(node.directory)
         self._live: dict[str, VmHandle] = {}
@@ -69,23 +60,13 @@ class QemuDriver:
         """By name. QEMU accepts one connection to its monitor, so there must be one object for each process."""
         self._shifter = shifter
         shifter.track(self._live)
+        self._devices = VmDevices(node, storage, shifter)
         self._hypervisor = host.hypervisor()
         self._version = ""
         self.features: dict[str, bool] = {}
+        self.checkpoints = Checkpoints(node, storage)
         self._devlxd: DevlxdHandler
         self._nursery: trio.Nursery
-
-    @cached_property
-    def checkpoints(self) -> Checkpoints:
-        from lxdnode.node.instances.qemu.checkpoints import Checkpoints
-
-        return Checkpoints(self._node, self._storage)
-
-    @cached_property
-    def _devices(self) -> VmDevices:
-        from lxdnode.node.instances.qemu.devices import VmDevices
-
-        return VmDevices(self._node, self._storage, self._shifter)
 
     @property
     def version(self) -> str:
@@ -107,11 +88,9 @@ class QemuDriver:
         """Do nothing, because no device of a virtual machine follows the host's."""
 
     async def recover(self, running: Collection[str]) -> None:
-        await CheckpointStore(self._node, self._storage).recover(running)
+        await self.checkpoints.recover(running)
 
     async def validate(self, config: Mapping[str, str]) -> None:
-        from lxdnode.node.instances.qemu import settings
-
         settings.raw_arguments(config)
 
     async def check_next_start(self, instance: Expanded) -> None:
@@ -137,10 +116,6 @@ class QemuDriver:
         """Do nothing, because the root volume comes with its disk, and the first start creates the rest."""
 
     async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> VmHandle:
-        from lxdnode.drivers.qemu.confinement import MachineCgroup
-        from lxdnode.drivers.qemu.machine import Launcher
-        from lxdnode.node.instances.qemu import settings
-
         name = instance.qualified_name
         paths = self._paths(name)
         has_kvm = host.hypervisor() == "kvm"
@@ -170,12 +145,6 @@ class QemuDriver:
 
     async def _launch(self, instance: Expanded, spec: StartSpec, launcher: Launcher, has_kvm: bool) -> VmHandle:
         """Start a paused QEMU with the hardware that cannot be added later."""
-        from lxdnode.drivers.qemu import command_line, helpers
-        from lxdnode.drivers.qemu.confinement import user_of
-        from lxdnode.node.instances.qemu import settings
-        from lxdnode.node.instances.qemu.guest.guest import Guest
-        from lxdnode.node.instances.qemu.handle import VmHandle
-
         config = instance.config
         paths = self._paths(launcher.name)
         user = user_of(instance.id)
@@ -223,8 +192,6 @@ class QemuDriver:
 
     async def _boot(self, instance: Expanded, live: VmHandle, spec: StartSpec, launcher: Launcher) -> None:
         """Complete the hardware of a paused machine, and let the guest run unless it is held."""
-        from lxdnode.drivers.qemu import hardware
-
         if spec.permit and not spec.permit.exists():
             raise DriverError(f"Cannot start {instance.name}: this member's lease has expired")
         live.pausing = spec.held
@@ -260,10 +227,6 @@ class QemuDriver:
                         await live.report_state()
 
     async def reattach(self, instance: Expanded, running: RunningInstance, supervise: Supervise) -> VmHandle:
-        from lxdnode.drivers.qemu.machine import Machine
-        from lxdnode.node.instances.qemu.guest.guest import Guest
-        from lxdnode.node.instances.qemu.handle import VmHandle
-
         assert isinstance(running, Machine)  # This driver returned it.
         paths = self._paths(instance.qualified_name)
         guest = Guest(self._node, instance, paths)
@@ -283,8 +246,6 @@ class QemuDriver:
         return live
 
     async def update(self, instance: Expanded, live: VmHandle) -> None:
-        from lxdnode.node.instances.qemu import settings
-
         if "limits.memory" not in instance.local and settings.memory(instance.config) > live.layout.memory:
             # A profile's change is already saved. It waits for the next start, or every later update would fail.
             instance = replace(instance, config=instance.config | {"limits.memory": str(live.layout.memory)})
@@ -305,9 +266,6 @@ class QemuDriver:
 
         A refused value is not tried again, because every later update would wait for the guest.
         """
-        from lxdnode.drivers.qemu import hardware
-        from lxdnode.node.instances.qemu import settings
-
         wanted = instance.config.get(key, "")
         if key in instance.local or key in live.own_keys or wanted == live.applied.get(key, ""):
             return instance
@@ -324,9 +282,6 @@ class QemuDriver:
         return replace(instance, config=without_empty(instance.config | {key: live.applied.get(key, "")}))
 
     async def _apply_limits(self, live: VmHandle, config: Mapping[str, str]) -> None:
-        from lxdnode.drivers.qemu import hardware
-        from lxdnode.node.instances.qemu import settings
-
         await hardware.set_memory(live.machine, settings.memory(config))
         await hardware.set_cpus(live.machine, settings.cpu_count(config, self._cgroups))
         await trio.to_thread.run_sync(live.machine.group.write, settings.cgroup_settings(config, self._cgroups))
@@ -361,22 +316,18 @@ class QemuDriver:
         return False
 
     async def running_names(self) -> set[str]:
-        return await trio.to_thread.run_sync(lambda: set(filter(self._is_running, self._started())))
+        def scan() -> set[str]:
+            return {name for name in self._started() if machine.find(self._paths(name).machine, self._cgroups)}
 
-    def _is_running(self, name: str) -> bool:
-        from lxdnode.drivers.qemu import machine
-
-        return machine.find(self._paths(name).machine, self._cgroups) is not None
+        return await trio.to_thread.run_sync(scan)
 
     async def find(self, name: str) -> Machine | None:
-        from lxdnode.drivers.qemu import machine
-
         if (known := self._machines.get(name)) and known.alive:
             return known
         paths = self._paths(name)
         if (found := machine.find(paths.machine, self._cgroups)) is None:
             return None
-        self._machines[name] = machine.Machine(name, paths.machine, *found)
+        self._machines[name] = Machine(name, paths.machine, *found)
         self._machines[name].is_start_incomplete = paths.starting.exists()
         return self._machines[name]
 
@@ -387,8 +338,6 @@ class QemuDriver:
         return f"qemu.{name}.{id[:8]}.{self._node.member}"
 
     def clean_devices(self, name: str) -> None:
-        from lxdnode.drivers.qemu import machine
-
         machine.clean(self._paths(name).machine, self._cgroups)
         self._machines.pop(name, None)
         self._apparmor.unload(name)

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 import trio
 
@@ -19,13 +20,21 @@ from lxdnode.drivers.qemu.machine import Machine
 from lxdnode.drivers.qemu.usage import read_disks, read_stats, read_usage
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
-from lxdnode.node.instances.driver.handle import InstanceHandle, ProbeAddresses
+from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths, ProbeAddresses
 from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec
 from lxdnode.node.instances.qemu import settings
 from lxdnode.node.instances.qemu.guest import addresses, commands, reports
 from lxdnode.node.instances.qemu.guest.guest import Guest
-from lxdnode.node.instances.qemu.paths import VmPaths
 from lxdnode.node.instances.records import Devices, Expanded
+
+
+class VmPaths(InstancePaths):
+    """The logs and runtime files of a virtual machine."""
+
+    def __init__(self, directory: Path, name: str) -> None:
+        super().__init__(directory, name)
+        self.machine = self.devices / "qemu"
+        self.qemu_log = self.logs / "qemu.log"
 
 
 class VmHandle(InstanceHandle):

@@ -309,7 +309,7 @@ class Runner:
         spec = StartSpec(volume=volume, stateful=stateful, held=held, permit=permit, before_boot=before_boot)
         live = await driver.start(instance, spec, self._supervise)
         self._apply_missed_changes(instance)
-        if _has_checkpoint(volume) and driver.checkpoints:
+        if driver.checkpoints and _has_checkpoint(volume):
             await driver.checkpoints.delete(id)
         current_map = instance.idmap if instance.type == CONTAINER else None
         report = partial(
