@@ -35,7 +35,7 @@ from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import placement, vm_disks
 from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.records import CONTAINERS, expand
-from lxdnode.node.instances.root_volume import root_size
+from lxdnode.node.instances.volume_layout import root_size
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import Operation

@@ -30,12 +30,13 @@ from lxdnode.node.instances.intents import check_no_pending_intent, current
 from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Expanded, Instance, expand
 from lxdnode.node.instances.renames import Renames
-from lxdnode.node.instances.root_volume import RootVolumes, root_size
+from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.snapshot_db import add_all, batched_deletions, batches_to_add
 from lxdnode.node.instances.source import ImageSource, InstanceSource, MigrationSource
+from lxdnode.node.instances.volume_layout import root_size
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.networks.manager import Networks

@@ -10,7 +10,6 @@ from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import disks
 from lxdnode.drivers.images.architectures import host_architectures, name_of
-from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE
@@ -21,6 +20,7 @@ from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths
 from lxdnode.node.instances.driver.interface import CheckpointDriver
 from lxdnode.node.instances.records import Snapshot, expand
 from lxdnode.node.instances.validation import profile_ids
+from lxdnode.node.instances.volume_layout import layout_of
 from lxdnode.node.migration import messages
 from lxdnode.node.migration.messages import LIVE
 from lxdnode.node.migration.session import CRIU_SOCKET, MigrationSockets, ProgressCallback, Sink
@@ -53,6 +53,7 @@ class InstanceSink:
         storage: Storage,
         checkpoints: CheckpointDriver[InstanceHandle],
         id: str,
+        instance_type: str,
         sockets: MigrationSockets,
         report: ProgressCallback,
         on_reserved: Callable[[], None],
@@ -65,6 +66,8 @@ class InstanceSink:
         self._storage = storage
         self._checkpoints = checkpoints
         self._id = id
+        self._type = instance_type
+        self._layout = layout_of(instance_type)
         self._on_reserved = on_reserved
         self._with_checkpoints = with_checkpoints
         self._sink = Sink(sockets, report, live=live)
@@ -78,21 +81,18 @@ class InstanceSink:
     @property
     def volatile(self) -> dict[str, str]:
         """Volatile keys for the received container: the ID map of its files and the pending template trigger."""
-        shifted = {} if self._is_vm else {"volatile.last_state.idmap": self.disk_idmap}
+        shifted = {"volatile.last_state.idmap": self.disk_idmap} if self._layout.is_shifted else {}
         return shifted | {"volatile.apply_template": "copy"}
-
-    @property
-    def _is_vm(self) -> bool:
-        return expand(self._node.store.view(), self._id).type == VIRTUAL_MACHINE
 
     @property
     def disk_size(self) -> int:
         """The bytes that the source announces for a virtual machine's disk, or 0."""
-        return self._sink.header.disk_size and disks.check_size(self._sink.header.disk_size)
+        size = self._sink.header.disk_size
+        return disks.check_size(size) if size and self._layout.has_disk else 0
 
     @property
     def _has_final_pass(self) -> bool:
-        return self._sink.header.criu is not None and not self._is_vm
+        return self._sink.header.criu is not None and self._layout.has_final_pass
 
     @property
     def volume(self) -> dict[str, str]:
@@ -110,14 +110,13 @@ class InstanceSink:
         snapshots = await self.receive_header()
         # A btrfs stream creates its own subvolume, which cannot be given a quota in advance.
         is_limited = self._storage.disk_limit(pool, expand(self._node.store.view(), self._id).project).key
-        native = (
-            "" if is_limited or self._is_vm else self._storage.streams.accepted_format(pool, is_admin=self._is_admin)
-        )
+        takes_streams = self._layout.has_streams and not is_limited
+        native = self._storage.streams.accepted_format(pool, is_admin=self._is_admin) if takes_streams else ""
         driver = self._storage.driver(pool)
         await self._sink.send_header(
             driver.config,
             native=native,
-            is_block=self._is_vm,
+            is_block=self._layout.has_disk,
             in_place=updates_in_place(driver),
             incremental=not has_fixed_sizes(driver),
         )
@@ -140,7 +139,7 @@ class InstanceSink:
                 "Cannot refresh: the source server cannot transfer file deletions (no rsync delete feature)"
             )
         pool = expand(self._node.store.view(), self._id).container.pool
-        await self._sink.send_header(self._storage.driver(pool).config, is_block=self._is_vm, only=snapshots)
+        await self._sink.send_header(self._storage.driver(pool).config, is_block=self._layout.has_disk, only=snapshots)
         self._is_refresh = True
 
     @property
@@ -153,7 +152,7 @@ class InstanceSink:
         name = f"{expand(self._node.store.view(), self._id).name}/{snapshot}".rstrip("/")
         receive = partial(self._sink.receive_files, name=name)
         await stage.update(receive)
-        if self._is_vm:
+        if self._layout.has_disk:
             async with stage.driver.mounted(stage.volume) as path:
                 await self._sink.receive_disk(path, name)
         # A running source sends a final delta. For a new container, a checkpoint may come first: see `_fill`.
@@ -162,8 +161,7 @@ class InstanceSink:
 
     async def validate(self, path: Path, snapshot: str) -> None:
         """Validate and sync the received files of a snapshot, or of the container if `snapshot` is ""."""
-        kind = expand(self._node.store.view(), self._id).type
-        await validate_volume(path, self._checkpoint_validator(snapshot) if snapshot else None, kind)
+        await validate_volume(path, self._checkpoint_validator(snapshot) if snapshot else None, self._type)
 
     async def fill(self, pool: str, name: str, size: str) -> None:
         """Receive the snapshot volumes, then the container's root volume."""

@@ -6,7 +6,6 @@ not write to the database.
 
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, nullcontext
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,21 +14,19 @@ import msgspec
 import trio
 
 from lxdnode.drivers.config import parse_size
-from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.images import disks
-from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import archive, block_volume_files, fsutil, vm_archive
+from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Kind, Volume
-from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
-from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.instances import db, intents, name_reservations, snapshot_db, source, vm_disks
+from lxdnode.node.errors import NodeError
+from lxdnode.node.instances import db, intents, name_reservations, snapshot_db, source
 from lxdnode.node.instances.backup_paths import remove as remove_backups
 from lxdnode.node.instances.intents import VOLUMES, VolumeIntent
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Expanded, Instance, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.source import InstanceSource
+from lxdnode.node.instances.volume_layout import layout_of, root_size, root_volume
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import interruptible
@@ -38,26 +35,6 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import validate_volume
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.transfer import TarballSource
-
-_VM_QUOTA_FACTOR = 2
-"""Quota of a virtual machine's volume, as a multiple of its size. btrfs counts a partly overwritten extent in full."""
-
-
-def root_size(instance: Expanded) -> str:
-    """Return the `size` of a container's root disk device or "", and for a virtual machine that of its volume."""
-    if instance.type == VIRTUAL_MACHINE:
-        return str(vm_disks.volume_size(instance))
-    return root_disk(instance.devices)[1].get("size", "")
-
-
-def root_quota(instance: Expanded) -> int:
-    """Return the size in bytes of a container's root disk device or else of its volume, or 0 if neither has one."""
-    return parse_size(root_size(instance)) or parse_size(instance.container.volume.get("size", ""))
-
-
-def root_volume(container: Instance) -> Volume:
-    """Return a container's volume, with its configuration."""
-    return Volume(Kind.CONTAINER, container.qualified_name, container.volume)
 
 
 class RootVolumes:
@@ -95,9 +72,9 @@ class RootVolumes:
             )
         with interruptible():
             created_snapshots = await _source_snapshots(origin, container.pool)
-        if instance.type == VIRTUAL_MACHINE:
-            is_limited = bool(self._storage.disk_limit(container.pool, container.project).key)
-            instance = _sized_for(instance, origin, driver.config.get("volume.size", ""), is_limited)
+        needed = origin.sink.disk_size if isinstance(origin, source.MigrationSource) else origin.disk_size
+        is_image = isinstance(origin, source.ImageSource)
+        instance = layout_of(instance.type).sized_for(self._storage, instance, needed, is_image=is_image)
         snapshots = tuple(snapshot.name for snapshot in created_snapshots)
         if snapshots and not restrictions.allows(self._node.store.view(), container.project, restrictions.SNAPSHOTS):
             # Fail before their data arrives, which counts towards no limit.
@@ -113,7 +90,7 @@ class RootVolumes:
             undo.add(f"remove {volume}", self.remove, container, snapshots)
             # An image may first be unpacked into a cached volume, which commits transactions and is shared with other
             # containers.
-            with nullcontext() if isinstance(origin, source.ImageSource) else interruptible():
+            with nullcontext() if is_image else interruptible():
                 await self._fill(instance, origin)
             if root_size(instance) or container.volume.get("size"):  # A new volume has no quota to clear.
                 await self.apply_quota(instance)
@@ -122,17 +99,11 @@ class RootVolumes:
 
     async def initial_keys(self, instance: Expanded) -> dict[str, str]:
         """Return the keys to record for a volume that `create` has filled: the size of a virtual machine's disk."""
-        return {"size": str(await self._disk_size(instance.container))} if instance.type == VIRTUAL_MACHINE else {}
-
-    async def _disk_size(self, container: Instance, files: Volume | None = None) -> int:
-        async with self._storage.driver(container.pool).mounted(files or root_volume(container)) as path:
-            return await block_volume_files.current_size(path)
+        return await layout_of(instance.type).initial_keys(self._storage, instance.container)
 
     async def initialize(self, instance: Expanded, path: Path) -> None:
         """Fill the new volume at `path` for an instance without an image."""
-        if instance.type == VIRTUAL_MACHINE:
-            await block_volume_files.grow(path, vm_disks.disk_size(instance))
-        await self._runner.driver(instance.type).initialize_volume(path)
+        await layout_of(instance.type).initialize(instance, path)
         await fsutil.sync_directories(path)
 
     async def remove_stale_logs(self, name: str) -> None:
@@ -181,21 +152,12 @@ class RootVolumes:
         if origin.backend:
             await self._storage.unpack_container(pool, name, origin.path, origin.backend, saved, origin.inner, size)
             return
-
-        async def unpack(snapshot: str, path: Path) -> None:
-            if origin.type == VIRTUAL_MACHINE:
-                await vm_archive.unpack(origin.path, snapshot, path)
-                return
-            await archive.unpack(
-                origin.path, f"{archive.SNAPSHOTS}/{snapshot}" if snapshot else archive.CONTAINER, path
-            )
-
         await self._storage.receive_container(
             pool,
             name,
             saved,
             size,
-            TarballSource(unpack),
+            TarballSource(partial(layout_of(origin.type).unpack, origin.path)),
             lambda path, _snapshot: validate_volume(path, None, origin.type),
         )
 
@@ -227,36 +189,16 @@ class RootVolumes:
         Args:
             files: The volume or snapshot that is to become the container's volume, if not its current one.
         """
-        limit = self._storage.disk_limit(instance.container.pool, instance.project)
-        quota = root_quota(instance)
-        if instance.type == VIRTUAL_MACHINE and limit.key:
-            vm_disks.check_source_fits(instance, await self._disk_size(instance.container, files))
-            quota = self._vm_quota(instance.container.pool, instance.project, quota)
-        await limit.check_fits(files or root_volume(instance.container), quota, instance.name)
-
-    def _vm_quota(self, pool: str, project: str, size: int) -> int:
-        """Return the quota for a virtual machine's volume of `size` bytes.
-
-        The disk bounds the guest, so an optional quota only has to keep imported files within a project's limit.
-        """
-        if self._storage.driver(pool).name not in QUOTA_DRIVERS:
-            return size
-        return _VM_QUOTA_FACTOR * size if self._storage.disk_limit(pool, project).key else 0
+        await layout_of(instance.type).check_fits(self._storage, instance, files or root_volume(instance.container))
 
     async def resize(self, id: str) -> None:
         """Apply the current size of a container's root disk, unless `check_fits` refuses it."""
         async with self._node.locks.hold_briefly(f"size:{id}"):  # Profile changes do not lock the container.
             instance = expand(self._node.store.view(), id)
-            if instance.type == VIRTUAL_MACHINE:
-                if (size := await self._disk_size(instance.container)) > vm_disks.disk_size(instance):
-                    raise Invalid(
-                        f'Block volumes cannot be shrunk: the root disk of "{instance.name}" has {size} bytes'
-                    )
-            elif self._storage.driver(instance.container.pool).name in QUOTA_DRIVERS:
-                await self.check_fits(instance)  # A quota below the usage would make the volume unwritable.
+            await layout_of(instance.type).check_resize(self._storage, instance)
             await self.apply_quota(instance)
-            if instance.type == VIRTUAL_MACHINE and (live := self._runner.live(id)) and live.running.alive:
-                await live.announce_disk_size(vm_disks.disk_size(instance))
+            if (live := self._runner.live(id)) and live.running.alive:
+                await live.announce_disk_size(instance)
             await self.check_fits(instance)  # The container could write until now.
 
     async def prepare_project_move(self, instance: Expanded, moved: Expanded) -> None:
@@ -270,24 +212,15 @@ class RootVolumes:
     async def apply_quota(self, instance: Expanded) -> None:
         """Apply the `size` of the root disk device as the volume's quota, and grow a virtual machine's disk."""
         await self.set_quota(instance.container, root_size(instance))
-        if instance.type == VIRTUAL_MACHINE and (vm_disks.device_size(instance) or "size" in instance.container.volume):
-            path = self._storage.container_path(instance.container.pool, instance.qualified_name)
-            await block_volume_files.grow(path, vm_disks.disk_size(instance))
+        await layout_of(instance.type).grow(self._storage, instance)
 
     async def set_quota(self, container: Instance, size: str, project: str = "") -> None:
         """Set the root volume's quota, or without a size, the one that it got from its pool's `volume.size`.
 
         The size is not enforced if the storage driver has no quota support. `project` is one that it moves to.
         """
-        driver = self._storage.driver(container.pool)
-        default = container.volume.get("size", "") if driver.name in QUOTA_DRIVERS else ""
-        if driver.capabilities.quotas and container.type == VIRTUAL_MACHINE:
-            needed = max(parse_size(size), block_volume_files.capacity_for(await self._disk_size(container)))
-            # Snapshots must not take the space that the guest sees as free.
-            volume = Volume(Kind.CONTAINER, container.qualified_name, {"zfs.use_refquota": "true"} | container.volume)
-            await driver.set_quota(volume, self._vm_quota(container.pool, project or container.project, needed))
-        elif driver.capabilities.quotas:
-            await driver.set_quota(root_volume(container), parse_size(size) or parse_size(default))
+        if self._storage.driver(container.pool).capabilities.quotas:
+            await layout_of(container.type).set_quota(self._storage, container, size, project or container.project)
 
     async def remove(self, container: Instance, snapshots: Iterable[str] = ()) -> None:
         """Delete a container's local data and the named snapshots."""
@@ -468,26 +401,6 @@ class RootVolumes:
         if name_reservations.find_owner(self._node.store.view(), intent.name) in (None, id):
             created = Instance(name=intent.name, member=self._node.member, pool=intent.pool)
             await self.remove(created, intent.snapshots)
-
-
-def _sized_for(instance: Expanded, origin: InstanceSource, default: str, is_limited: bool) -> Expanded:
-    """Give a new virtual machine the disk size of its source. An image is extended to the pool's `default`.
-
-    A smaller size in a profile does not stand in the way of a restore, unless the project `is_limited` in disk space.
-
-    Raises:
-        Invalid: The root disk device has a smaller size than the source.
-    """
-    needed = origin.sink.disk_size if isinstance(origin, source.MigrationSource) else origin.disk_size
-    minimum = (
-        block_volume_files.size_of({"size": default}) if isinstance(origin, source.ImageSource) or not needed else 0
-    )
-    instance = vm_disks.with_initial_size(instance, max(needed, minimum))
-    name, root = root_disk(instance.devices)
-    if not (is_limited or minimum or name in instance.container.devices) and needed > vm_disks.disk_size(instance):
-        return replace(instance, devices=instance.devices | {name: {**root, "size": str(needed)}})
-    vm_disks.check_source_fits(instance, needed)
-    return instance
 
 
 async def _source_snapshots(origin: InstanceSource, pool: str) -> tuple[Snapshot, ...]:

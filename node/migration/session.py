@@ -102,14 +102,14 @@ class VolumeToSend:
         name: Name shown in progress reports.
         freeze: Context manager factory that freezes the container running on the volume.
         is_repeated: This is the second pass over a running container.
-        is_vm: The volume is a virtual machine's, so its other files precede its disk.
+        has_disk: The volume is a virtual machine's, so its other files precede its disk.
     """
 
     name: str
     path: Path
     freeze: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
     is_repeated: bool = False
-    is_vm: bool = False
+    has_disk: bool = False
 
 
 @dataclass(frozen=True)
@@ -321,10 +321,10 @@ class _Sender:
     async def _send(self, item: VolumeToSend, socket: str = FS_SOCKET, idle_timeout: float = math.inf) -> None:
         async with item.freeze():
             files = FilesystemChannel(await self._sockets.get(socket), item.name, self._report, idle_timeout)
-            if item.is_vm or not self._is_block:
+            if item.has_disk or not self._is_block:
                 features = _features_of_pass(self._features, item.is_repeated, self._sink_has_files)
                 self._sink_has_files = True
-                features |= {"no_disk"} if item.is_vm else set()
+                features |= {"no_disk"} if item.has_disk else set()
                 await rsync.send(item.path, files, features=features, limit=self._limit)
             if self._is_block:
                 await files.send_all(self._read_disk(item.path))

@@ -25,9 +25,9 @@ from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.instances import intents, volatile
 from lxdnode.node.instances.backups.format import to_backup_instance
 from lxdnode.node.instances.records import Expanded, check_created, expand
-from lxdnode.node.instances.root_volume import root_volume
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.volume_layout import root_volume
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.offsite.coverage import Subject, attached_volumes
 from lxdnode.node.offsite.manifest import INSTANCE_TREE, Manifest, SavedInstance, SavedVolume

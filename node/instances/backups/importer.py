@@ -36,6 +36,7 @@ from lxdnode.node.instances.records import Devices, Snapshot, apply_profiles
 from lxdnode.node.instances.source import BackupSource, DiskSource
 from lxdnode.node.instances.validation import default_profile, find_profiles_for_create, profile_ids
 from lxdnode.node.instances.volatile import UUID
+from lxdnode.node.instances.volume_layout import layout_of
 from lxdnode.node.migration.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects.uploads import Decompression, Upload
@@ -283,12 +284,12 @@ async def _read_metadata(tarball: Tarball) -> tuple[BackupConfig, BackupInstance
     Raises:
         Invalid: The backup metadata is missing or invalid.
     """
-    if tarball.index.optimized and tarball.index.type == VIRTUAL_MACHINE:
+    layout = layout_of(tarball.index.type)
+    if tarball.index.optimized and not layout.has_streams:
         raise Invalid("Cannot import an optimized backup of a virtual machine. Export it without --optimized-storage")
     description = tarball.index.config
     if description is None:
-        member = vm_archive.BACKUP_YAML if tarball.index.type == VIRTUAL_MACHINE else archive.BACKUP_YAML
-        text = await archive.read(tarball.path, member)
+        text = await archive.read(tarball.path, layout.backup_yaml)
         if text is None:
             raise Invalid("Backup is missing backup.yaml")
         description = await compute(backup_format.read_backup_config, text)

@@ -12,10 +12,9 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import archive, fsutil, vm_archive
+from lxdnode.drivers.storage import archive, fsutil
 from lxdnode.drivers.storage.archive import Target
 from lxdnode.drivers.storage.base import Freezer
 from lxdnode.node.errors import NodeError, instance_busy
@@ -25,9 +24,9 @@ from lxdnode.node.instances.backups import format as backup_format
 from lxdnode.node.instances.backups import signing
 from lxdnode.node.instances.intents import readable
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Backup, Expanded, Snapshot, expand
-from lxdnode.node.instances.root_volume import root_volume
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.volume_layout import layout_of, root_volume
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
@@ -127,9 +126,8 @@ class Backups:
         So do virtual machines, for which LXD's streams describe another layout of volumes.
         """
         record = expand(self._node.store.view(), container).container
-        return (
-            backup.optimized_storage and record.type == CONTAINER and self._storage.streams.supports_backup(record.pool)
-        )
+        has_streams = layout_of(record.type).has_streams and self._storage.streams.supports_backup(record.pool)
+        return backup.optimized_storage and has_streams
 
     async def _pack_files(
         self, container: str, target: Target, stage: Path, container_only: bool, compressor: str
@@ -161,13 +159,12 @@ class Backups:
     ) -> None:
         snapshots = self._snapshots(instance, container_only)
         index, description = await self._render_metadata(instance, snapshots)
-        is_vm = instance.type == VIRTUAL_MACHINE
-        pack = vm_archive.pack if is_vm else archive.pack
-        texts = {archive.INDEX: index, vm_archive.BACKUP_YAML if is_vm else archive.BACKUP_YAML: description}
+        layout = layout_of(instance.type)
+        texts = {archive.INDEX: index, layout.backup_yaml: description}
         names = [snapshot.name for snapshot in snapshots]
         async with self._storage.snapshots.mounted(instance.container.pool, instance.qualified_name, names) as paths:
             key = await signing.ensure_key(self._node.store)
-            await pack(target, volume, paths, texts, compressor, key)
+            await layout.pack(target, volume, paths, texts, compressor, key)
 
     async def _pack_optimized(
         self, container: str, target: Target, stage: Path, container_only: bool, compressor: str

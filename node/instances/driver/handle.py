@@ -364,8 +364,8 @@ class InstanceHandle(ABC):
     async def resize_console(self, width: int, height: int) -> None:
         """Set the size of the console."""
 
-    async def announce_disk_size(self, size: int) -> None:  # noqa: B027  # A container sees its quota by itself.
-        """Tell the guest that its root disk has grown to `size` bytes."""
+    async def announce_disk_size(self, instance: Expanded) -> None:  # noqa: B027
+        """Tell the guest that its root disk has grown to the configured size. A container sees that by itself."""
 
     async def probe_addresses(self) -> ProbeAddresses:
         """Return where health checks connect, in order. The guest must not be able to direct them elsewhere."""

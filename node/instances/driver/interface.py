@@ -183,9 +183,6 @@ class InstanceDriver(Protocol[Handle]):
     def check_volume_not_in_use(self, id: str) -> None:
         """Raise NodeError if a running or starting instance uses the custom volume `id`."""
 
-    async def initialize_volume(self, volume: Path) -> None:
-        """Create the content of an instance without an image in its empty root volume."""
-
     async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> InstanceHandle:
         """Start an instance, or leave no processes and devices behind.
 

@@ -127,9 +127,6 @@ class LxcDriver:
     def check_volume_not_in_use(self, id: str) -> None:
         self._volume_shifter.check_not_in_use(id)
 
-    async def initialize_volume(self, volume: Path) -> None:
-        await trio.Path(volume / "rootfs").mkdir(mode=0o755)
-
     async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> ContainerHandle:
         id = instance.id
         self._warn_about_host(instance)

@@ -27,11 +27,11 @@ from lxdnode.node.instances.migration_sink import FINAL, InstanceSink
 from lxdnode.node.instances.moves.live_cutover import live_cutover
 from lxdnode.node.instances.records import STOPPED, Snapshot, expand
 from lxdnode.node.instances.refresh import Refreshes
-from lxdnode.node.instances.root_volume import root_volume
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.source import MigrationSource
 from lxdnode.node.instances.validation import find_profiles_for_create
+from lxdnode.node.instances.volume_layout import layout_of, root_volume
 from lxdnode.node.locks import Action
 from lxdnode.node.migration import messages
 from lxdnode.node.migration.messages import LIVE, STATELESS, Header
@@ -125,6 +125,7 @@ class Migrations:
             self._storage,
             self._containers.runner.checkpoints(wanted.type),
             id,
+            wanted.type,
             sockets,
             report,
             on_reserved,
@@ -159,9 +160,10 @@ class Migrations:
             with_checkpoints: Accept the checkpoints of stateful snapshots.
         """
         await self._node.wait_until_ready()
-        checkpoints = self._containers.runner.checkpoints(expand(self._node.store.view(), id).type)
+        kind = expand(self._node.store.view(), id).type
+        checkpoints = self._containers.runner.checkpoints(kind)
         sink = InstanceSink(
-            self._node, self._storage, checkpoints, id, sockets, report, lambda: None, False, with_checkpoints
+            self._node, self._storage, checkpoints, id, kind, sockets, report, lambda: None, False, with_checkpoints
         )
         try:
             # The source locks its container first, so two opposite refreshes fail instead of waiting for each other.
@@ -215,15 +217,15 @@ class Migrations:
             if live_migration and header.criu is not None:  # It may have stopped in the meantime.
                 departure, header = partial(self._live_cutover, view, id), replace(header, criu=LIVE)
             freeze = None if allow_inconsistent else freezer_for(self._containers.runner.live(id))
+            layout = layout_of(expand(view, id).type)
             with self._containers.transfers.outgoing(id) as scope:
                 async with self._items(view, id, snapshot, container_only, freeze) as items:
-                    native = (
-                        None if snapshot or departure else self._optimized_transfer(view, id, container_only, freeze)
-                    )
-                    if items[-1].is_vm:
+                    native = None
+                    if layout.has_streams and not snapshot and not departure:
+                        native = self._optimized_transfer(view, id, container_only, freeze)
+                    if layout.has_disk:
                         size = await block_volume_files.current_size(items[-1].path)
                         header = replace(header, fs=messages.BLOCK, criu=None, disk_size=size, sparse=True)
-                        native = None
                     await send(sockets, header, items, report, departure, native)
                     self._containers.transfers.delivered.add(id)
             if scope.cancelled_caught:
@@ -269,17 +271,17 @@ class Migrations:
     ) -> AsyncIterator[list[VolumeToSend]]:
         storage, container = self._storage, expand(view, id).container
         pool, name = container.pool, container.qualified_name
+        layout = layout_of(container.type)
         names = [snapshot] if snapshot else [snapshot.name for snapshot in _snapshots(view, id, "", container_only)]
         async with storage.snapshots.mounted(pool, name, names) as paths:
-            is_vm = container.type == VIRTUAL_MACHINE
-            sent = [VolumeToSend(f"{name}/{item}", path, is_vm=is_vm) for item, path in paths.items()]
-            if is_vm and freeze and not snapshot:  # A disk has no second pass, and the guest cannot wait for the first.
+            sent = [VolumeToSend(f"{name}/{item}", path, has_disk=layout.has_disk) for item, path in paths.items()]
+            if freeze and not snapshot and not layout.has_final_pass:  # The guest cannot wait for the whole transfer.
                 async with temporary_clone(storage.driver(pool), root_volume(container), freeze) as clone:
-                    yield [*sent, VolumeToSend(name, clone, is_vm=True)]
+                    yield [*sent, VolumeToSend(name, clone, has_disk=layout.has_disk)]
                 return
             if not snapshot:
                 paused = partial(_freeze_with_timeout, freeze) if freeze else nullcontext
-                sent.append(VolumeToSend(name, storage.container_path(pool, name), paused, is_vm=is_vm))
+                sent.append(VolumeToSend(name, storage.container_path(pool, name), paused, has_disk=layout.has_disk))
             yield sent
 
 

@@ -13,7 +13,6 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files, fsutil, tar_transfer
 from lxdnode.drivers.storage.base import Driver, Volume
@@ -32,7 +31,7 @@ from lxdnode.node.instances.moves import live_sync
 from lxdnode.node.instances.moves.recovery import MoveRecovery, get_instance, transact
 from lxdnode.node.instances.moves.volumes import Carried
 from lxdnode.node.instances.records import Expanded, expand
-from lxdnode.node.instances.root_volume import root_size
+from lxdnode.node.instances.volume_layout import layout_of, root_size
 from lxdnode.node.locks import Action
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.projects.records import qualify
@@ -285,7 +284,7 @@ class MoveTarget:
         if is_first:
             await self._fetch(id, request, pool, snapshots)
             await self._root_volumes.set_quota(renamed, root_size(instance))
-        elif instance.type == VIRTUAL_MACHINE:
+        elif layout_of(instance.type).has_disk:
             source = _MemberSource(self._node.peers, id, request, snapshots, self._storage.driver(pool))
             await source.fetch_with_disk("", Destination(self._storage.container_path(pool, name)))
         else:
@@ -393,8 +392,8 @@ class MoveTarget:
         if request.ahead:  # Streams keep the data that snapshots share, but rsync passes must be able to follow.
             has_streams = request.streams and storage.driver(pool).capabilities.subvolumes
         if not has_streams:
-            is_vm = get_instance(self._node, id).type == VIRTUAL_MACHINE
-            source = _MemberSource(self._node.peers, id, request, snapshots, storage.driver(pool), has_disk=is_vm)
+            has_disk = layout_of(get_instance(self._node, id).type).has_disk
+            source = _MemberSource(self._node.peers, id, request, snapshots, storage.driver(pool), has_disk=has_disk)
             await storage.receive_container(pool, name, snapshots, size, source, validate_trusted)
             return
         await self._fetch_streams(id, request, pool, snapshots, size)

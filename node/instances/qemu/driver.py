@@ -4,7 +4,6 @@ import os
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import replace
-from pathlib import Path
 
 import structlog
 import trio
@@ -111,9 +110,6 @@ class QemuDriver:
 
     def check_volume_not_in_use(self, id: str) -> None:
         self._shifter.check_not_in_use(id)
-
-    async def initialize_volume(self, volume: Path) -> None:
-        """Do nothing, because the root volume comes with its disk, and the first start creates the rest."""
 
     async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> VmHandle:
         name = instance.qualified_name

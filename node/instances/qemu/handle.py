@@ -19,6 +19,7 @@ from lxdnode.drivers.qemu import console, hardware
 from lxdnode.drivers.qemu.machine import Machine
 from lxdnode.drivers.qemu.usage import read_disks, read_stats, read_usage
 from lxdnode.node.errors import NodeError
+from lxdnode.node.instances import vm_disks
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths, ProbeAddresses
 from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec
@@ -122,9 +123,9 @@ class VmHandle(InstanceHandle):
     async def resize_console(self, width: int, height: int) -> None:
         """Do nothing, because a serial port has no size."""
 
-    async def announce_disk_size(self, size: int) -> None:
+    async def announce_disk_size(self, instance: Expanded) -> None:
         for name in [name for name, device in self.attached_devices.items() if is_root(device.entry)]:
-            await hardware.grow_disk(self.machine, name, size)
+            await hardware.grow_disk(self.machine, name, vm_disks.disk_size(instance))
 
     async def connect_display(self, protocol: str) -> trio.abc.Stream:
         return await console.connect_display(self.machine, protocol)

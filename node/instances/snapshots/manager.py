@@ -24,9 +24,9 @@ from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Instance, expand
 from lxdnode.node.instances.records import SNAPSHOTS as SNAPSHOT_RECORDS
-from lxdnode.node.instances.root_volume import root_volume
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.instances.volume_layout import root_volume
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return

@@ -31,7 +31,7 @@ from tests.harness.namespaces import Host
 FILES = (
     *(f"node/instances/{name}.py" for name in (
         "backups/manager", "backup_paths", "backups/importer", "manager", "root_volume", "lifecycle",
-        "moves/source", "moves/target", "moves/recovery",
+        "volume_layout", "moves/source", "moves/target", "moves/recovery",
         "running/runner", "driver/handle", "lxc/handle", "lxc/limits", "lxc/start_settings", "running/reattach",
         "lxc/driver", "lxc/config", "lxc/devices", "lxc/checkpoints", "snapshots/manager", "undelete",
     )),

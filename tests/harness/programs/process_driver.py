@@ -15,6 +15,7 @@ from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.linux.container_stats import Stats
 from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.linux.usage import Usage
+from lxdnode.drivers.storage import block_volume_files
 from lxdnode.node import daemon
 from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle, InstancePaths
 from lxdnode.node.instances.driver.instance import RunningInstance
@@ -100,14 +101,13 @@ class _Driver:
     async def run(self, devlxd: DevlxdHandler, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
 
-    async def initialize_volume(self, volume: Path) -> None:
-        await trio.Path(volume / "disk").touch()
-
     async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> InstanceHandle:
         name = instance.qualified_name
         await spec.before_boot()
         process = await trio.lowlevel.open_process(
-            ["tail", "-f", spec.volume / "disk"], stdout=subprocess.DEVNULL, start_new_session=True
+            ["tail", "-c0", "-f", spec.volume / block_volume_files.FILE],
+            stdout=subprocess.DEVNULL,
+            start_new_session=True,
         )
         self._pid_file(name).write_text(str(process.pid))
         running = await self.find(name)

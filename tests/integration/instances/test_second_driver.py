@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from lxdnode.drivers.linux.process import Process
+from lxdnode.drivers.storage import block_volume_files
 from tests.harness.daemons import ApiError, Daemon, scaled_timeout, within
 from tests.harness.programs import patched_daemon, process_driver
 from tests.harness.vms import configure_host
@@ -42,7 +43,7 @@ def api(server: Daemon) -> Iterator[Daemon]:
 def test_instance_without_rootfs_runs_beside_a_container(api: Daemon, fingerprint: str) -> None:
     api.post(INSTANCES, {"name": "c1", "source": {"type": "image", "fingerprint": fingerprint}})
     api.lxc("start", "guest", "c1")
-    (disk,) = api.directory.glob("storage-pools/*/containers/guest/disk")
+    (disk,) = api.directory.glob(f"storage-pools/*/containers/guest/{block_volume_files.FILE}")
     assert not disk.with_name("rootfs").exists()
     assert not [key for key in api.get(GUEST)["config"] if "idmap" in key]
     assert api.get(f"{INSTANCES}?instance-type={VM}") == [GUEST]

@@ -1,0 +1,173 @@
+"""What the root volume of each instance type holds, and how it is therefore sized, archived and transferred."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.devices.registry import root_disk
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
+from lxdnode.drivers.storage import archive, block_volume_files, vm_archive
+from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
+from lxdnode.node.errors import Invalid
+from lxdnode.node.instances import vm_disks
+from lxdnode.node.instances.records import Expanded, Instance
+from lxdnode.node.storage.manager import Storage
+
+_VM_QUOTA_FACTOR = 2
+"""Quota of a virtual machine's volume, as a multiple of its size. btrfs counts a partly overwritten extent in full."""
+
+
+class RootfsLayout:
+    """A container's volume holds its files in `rootfs/`, and its size is a quota."""
+
+    has_disk = False
+    """Whether there is a disk image, which is transferred after the other files."""
+    has_final_pass = True
+    """Whether a running instance is migrated in two passes, and frozen only for the second."""
+    has_streams = True
+    """Whether LXD's optimized backups and migrations describe this layout."""
+    is_shifted = True
+    """Whether the owners of the files follow an ID map."""
+    backup_yaml = archive.BACKUP_YAML
+    pack = staticmethod(archive.pack)
+
+    async def unpack(self, tarball: Path, snapshot: str, path: Path) -> None:
+        """Unpack the files of a snapshot from a backup, or those of the instance if `snapshot` is ""."""
+        await archive.unpack(tarball, f"{archive.SNAPSHOTS}/{snapshot}" if snapshot else archive.CONTAINER, path)
+
+    async def initialize(self, instance: Expanded, path: Path) -> None:
+        """Fill the new volume of an instance without an image."""
+        await trio.Path(path / "rootfs").mkdir(mode=0o755)
+
+    def volume_size(self, instance: Expanded) -> str:
+        """Return the size that the volume needs for the root disk device, or "" for no limit."""
+        return root_disk(instance.devices)[1].get("size", "")
+
+    def sized_for(self, storage: Storage, instance: Expanded, needed: int, *, is_image: bool) -> Expanded:
+        """Return a new instance with room for its source, whose disk has `needed` bytes."""
+        return instance
+
+    async def initial_keys(self, storage: Storage, container: Instance) -> dict[str, str]:
+        """Return the keys to record for a volume that has just been filled."""
+        return {}
+
+    async def check_fits(self, storage: Storage, instance: Expanded, files: Volume) -> None:
+        """Raise NodeError if the instance's project has a disk limit and `files` exceed the root disk's size."""
+        limit = storage.disk_limit(instance.container.pool, instance.project)
+        await limit.check_fits(files, root_quota(instance), instance.name)
+
+    async def set_quota(self, storage: Storage, container: Instance, size: str, project: str) -> None:
+        """Set the quota in a pool that has quotas. Without a size, use the one from the pool's `volume.size`."""
+        driver = storage.driver(container.pool)
+        default = container.volume.get("size", "") if driver.name in QUOTA_DRIVERS else ""
+        await driver.set_quota(root_volume(container), parse_size(size) or parse_size(default))
+
+    async def check_resize(self, storage: Storage, instance: Expanded) -> None:
+        """Raise NodeError if the volume cannot take the configured size."""
+        if storage.driver(instance.container.pool).name in QUOTA_DRIVERS:
+            # A quota below the usage would make the volume unwritable.
+            await self.check_fits(storage, instance, root_volume(instance.container))
+
+    async def grow(self, storage: Storage, instance: Expanded) -> None:
+        """Extend the content to the quota that was just set."""
+
+
+class DiskLayout:
+    """A virtual machine's volume holds its disk as a file. `RootfsLayout` documents the members."""
+
+    has_disk = True
+    has_final_pass = False
+    has_streams = False
+    is_shifted = False
+    backup_yaml = vm_archive.BACKUP_YAML
+    pack = staticmethod(vm_archive.pack)
+    unpack = staticmethod(vm_archive.unpack)
+
+    async def initialize(self, instance: Expanded, path: Path) -> None:
+        await block_volume_files.grow(path, vm_disks.disk_size(instance))
+
+    def volume_size(self, instance: Expanded) -> str:
+        return str(vm_disks.volume_size(instance))
+
+    def sized_for(self, storage: Storage, instance: Expanded, needed: int, *, is_image: bool) -> Expanded:
+        """Use the size of the source. An image is extended to the pool's default.
+
+        A smaller size in a profile does not stand in the way of a restore, unless the project has a disk limit.
+
+        Raises:
+            Invalid: The root disk device has a smaller size than the source.
+        """
+        pool = instance.container.pool
+        default = storage.driver(pool).config.get("volume.size", "")
+        is_limited = storage.disk_limit(pool, instance.project).key
+        minimum = block_volume_files.size_of({"size": default}) if is_image or not needed else 0
+        instance = vm_disks.with_initial_size(instance, max(needed, minimum))
+        name, root = root_disk(instance.devices)
+        if not (is_limited or minimum or name in instance.container.devices) and needed > vm_disks.disk_size(instance):
+            return replace(instance, devices=instance.devices | {name: {**root, "size": str(needed)}})
+        vm_disks.check_source_fits(instance, needed)
+        return instance
+
+    async def initial_keys(self, storage: Storage, container: Instance) -> dict[str, str]:
+        return {"size": str(await _disk_size(storage, container))}
+
+    async def check_fits(self, storage: Storage, instance: Expanded, files: Volume) -> None:
+        limit = storage.disk_limit(instance.container.pool, instance.project)
+        if limit.key:
+            vm_disks.check_source_fits(instance, await _disk_size(storage, instance.container, files))
+            quota = _vm_quota(storage, instance.container.pool, instance.project, root_quota(instance))
+            await limit.check_fits(files, quota, instance.name)
+
+    async def set_quota(self, storage: Storage, container: Instance, size: str, project: str) -> None:
+        needed = max(parse_size(size), block_volume_files.capacity_for(await _disk_size(storage, container)))
+        # Snapshots must not take the space that the guest sees as free.
+        volume = Volume(Kind.CONTAINER, container.qualified_name, {"zfs.use_refquota": "true"} | container.volume)
+        await storage.driver(container.pool).set_quota(volume, _vm_quota(storage, container.pool, project, needed))
+
+    async def check_resize(self, storage: Storage, instance: Expanded) -> None:
+        size = await _disk_size(storage, instance.container)
+        if size > vm_disks.disk_size(instance):
+            raise Invalid(f'Block volumes cannot be shrunk: the root disk of "{instance.name}" has {size} bytes')
+
+    async def grow(self, storage: Storage, instance: Expanded) -> None:
+        if vm_disks.device_size(instance) or "size" in instance.container.volume:
+            path = storage.container_path(instance.container.pool, instance.qualified_name)
+            await block_volume_files.grow(path, vm_disks.disk_size(instance))
+
+
+def layout_of(instance_type: str) -> RootfsLayout | DiskLayout:
+    """Return the layout of an instance type's root volume."""
+    return DiskLayout() if instance_type == VIRTUAL_MACHINE else RootfsLayout()
+
+
+def root_size(instance: Expanded) -> str:
+    """Return the `size` of a container's root disk device or "", and for a virtual machine that of its volume."""
+    return layout_of(instance.type).volume_size(instance)
+
+
+def root_quota(instance: Expanded) -> int:
+    """Return the size in bytes of a container's root disk device or else of its volume, or 0 if neither has one."""
+    return parse_size(root_size(instance)) or parse_size(instance.container.volume.get("size", ""))
+
+
+def root_volume(container: Instance) -> Volume:
+    """Return a container's volume, with its configuration."""
+    return Volume(Kind.CONTAINER, container.qualified_name, container.volume)
+
+
+async def _disk_size(storage: Storage, container: Instance, files: Volume | None = None) -> int:
+    async with storage.driver(container.pool).mounted(files or root_volume(container)) as path:
+        return await block_volume_files.current_size(path)
+
+
+def _vm_quota(storage: Storage, pool: str, project: str, size: int) -> int:
+    """Return the quota for a virtual machine's volume of `size` bytes.
+
+    The disk bounds the guest, so an optional quota only has to keep imported files within a project's limit.
+    """
+    if storage.driver(pool).name not in QUOTA_DRIVERS:
+        return size
+    return _VM_QUOTA_FACTOR * size if storage.disk_limit(pool, project).key else 0
