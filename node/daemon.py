@@ -224,7 +224,7 @@ class _Daemon:
         """Construct all services with their dependencies, without changing anything on the host."""
         images, networks = Images(node), Networks(node)
         downloads, storage = Downloads(node, images), Storage(node, images)
-        containers = InstanceManager(node, storage, networks, images, downloads, instance_drivers(node, storage))
+        containers = InstanceManager(node, storage, networks, images, downloads, instance_drivers)
         resources = ResourceManagers(containers, images, storage, networks)
         configuration, endpoints = Configuration(node, listener, storage.daemon_storage), Endpoints(node, listener)
         notifier = Notifier(node)
@@ -432,7 +432,6 @@ async def _on_signal(node: Node, end: Callable[[], None], task_status: trio.Task
             return
 
 
-def instance_drivers(node: Node, storage: Storage) -> Drivers:
+def instance_drivers(node: Node, storage: Storage, shifter: VolumeShifter) -> Drivers:
     """Construct the driver for each supported instance type."""
-    shifter = VolumeShifter(node, storage)
     return {CONTAINER: LxcDriver(node, storage, shifter), VIRTUAL_MACHINE: QemuDriver(node, storage, shifter)}

@@ -10,8 +10,8 @@ import re
 import signal
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -256,20 +256,6 @@ class RunningContainer:
         """Write the freezer state, shielded from cancellation so that the container is not left frozen."""
         with trio.CancelScope(shield=True):
             await run_blocking(self.name, self.groups.freeze, frozen)
-
-    @asynccontextmanager
-    async def while_frozen(self) -> AsyncIterator[None]:
-        """Freeze the container during the `async with` block.
-
-        If the daemon exits inside the block, the container stays frozen and the next daemon decides what to do.
-        """
-        await self.freeze(True)
-        try:
-            yield
-        except Exception:
-            await self.freeze(False)
-            raise
-        await self.freeze(False)
 
     async def wait_for_cgroups(self) -> None:
         """Wait until the daemon has opened the container's cgroup control files, which is normally immediate.

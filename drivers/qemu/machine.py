@@ -3,8 +3,8 @@
 import os
 import shutil
 import signal
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -106,15 +106,6 @@ class Machine:
 
     async def freeze(self, frozen: bool) -> None:
         await self.monitor.execute("stop" if frozen else "cont")
-
-    @asynccontextmanager
-    async def while_frozen(self) -> AsyncIterator[None]:
-        await self.freeze(True)
-        try:
-            yield
-        finally:
-            if self.alive:
-                await self.freeze(False)
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from lxdnode.node.storage.manager import Storage
 
 
 class CheckpointStore:
-    """The part of a `CheckpointDriver` that is the same for all instance types. Methods take instance IDs."""
+    """What is the same for the checkpoints of all instance types. Methods take instance IDs."""
 
     def __init__(self, node: Node, storage: Storage) -> None:
         self._node = node

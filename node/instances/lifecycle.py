@@ -23,7 +23,6 @@ from lxdnode.node.instances.autorestart import AutoRestarts
 from lxdnode.node.instances.availability.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.availability.policy import pools_of
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.driver.interface import Drivers
 from lxdnode.node.instances.held_allocations import HeldAllocations
 from lxdnode.node.instances.inflight import Transfers
 from lxdnode.node.instances.intents import check_no_pending_intent, current
@@ -32,11 +31,11 @@ from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, 
 from lxdnode.node.instances.renames import Renames
 from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight
-from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.running.runner import NewDrivers, Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.snapshot_db import add_all, batched_deletions, batches_to_add
 from lxdnode.node.instances.source import ImageSource, InstanceSource, MigrationSource
-from lxdnode.node.instances.volume_layout import root_size
+from lxdnode.node.instances.volume_layout import layout_of, root_size
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.networks.manager import Networks
@@ -67,7 +66,7 @@ class Lifecycle:
         storage: Storage,
         networks: Networks,
         images: Images,
-        drivers: Drivers,
+        drivers: NewDrivers,
         reports: StatusWriter,
         lease: LeaseHolder,
         maas: Registration,
@@ -120,7 +119,7 @@ class Lifecycle:
                 point_of_no_return()
                 sink = origin.sink if isinstance(origin, MigrationSource) else None
                 volatile, volume = (sink.volatile, sink.volume) if sink else ({}, {})
-                volume = volume | await self.root_volumes.initial_keys(self._get(id))
+                volume = volume | await layout_of(wanted.type).initial_keys(self._storage, self._get(id).container)
                 *earlier, last = batches_to_add(snapshots)
                 for batch in earlier:
                     add = partial(add_all, container=id, snapshots=batch)
@@ -276,7 +275,7 @@ class Lifecycle:
             return
         if not self._reports.expand_with_pending(id).status.stateful:
             raise NodeError(with_remedy("Container has no existing state to restore", "Start it with --stateless"))
-        self.runner.checkpoints(self._get(id).type).require("Failed to restore container state.")
+        self.runner.require_checkpoints(self._get(id).type, "Failed to restore container state.")
         await self.runner.start(id, event="", stateful=True)
 
     async def stop(self, id: str, *, timeout: int = -1, force: bool = False, stateful: bool = False) -> None:
@@ -300,7 +299,7 @@ class Lifecycle:
             return
         live = self._require_running(id, "The instance is already stopped")
         if stateful:
-            self.runner.checkpoints(live.type).require("Unable to checkpoint the container.")
+            self.runner.require_checkpoints(live.type, "Unable to checkpoint the container.")
         if force and self._node.locks.holder(id) is Action.STOP:
             await live.running.kill()
             async with self._node.locks.hold(id, Action.STOP):
@@ -494,7 +493,7 @@ class Lifecycle:
         finally:
             live.busy = live.ended.is_set()
         await self._reports.report(id, STOPPED, "instance-stopped", power=power, stateful=True)
-        await self.runner.checkpoints(live.type).clear_intent(id)
+        await self.runner.checkpoint_store.clear_intent(id)
 
     async def shut_down(self, id: str, live: InstanceHandle, timeout: int) -> None:
         """Ask a container to shut down cleanly, and wait until it has stopped.

@@ -14,12 +14,12 @@ from lxdnode.node.instances.availability.lease import LeaseHolder
 from lxdnode.node.instances.backups.manager import Backups
 from lxdnode.node.instances.backups.recovery_writer import RecoveryWriter
 from lxdnode.node.instances.driver.handle import DevlxdHandler
-from lxdnode.node.instances.driver.interface import Drivers
 from lxdnode.node.instances.evacuation.manager import Evacuations
 from lxdnode.node.instances.evacuation.steps import EvacuationSteps
 from lxdnode.node.instances.failover import db as failover_db
 from lxdnode.node.instances.failover.manager import Failover
 from lxdnode.node.instances.healthchecks.monitor import HealthMonitor
+from lxdnode.node.instances.idmap_shift import RootfsShifter
 from lxdnode.node.instances.intents import (
     containers_with_intents,
     departures,
@@ -36,7 +36,7 @@ from lxdnode.node.instances.profile_changes import ProfileChanges
 from lxdnode.node.instances.reconcile import InstanceReconciler
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.instances.refresh import Refreshes
-from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.running.runner import NewDrivers, Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.snapshots.manager import Snapshots
 from lxdnode.node.instances.snapshots.scheduler import Scheduler
@@ -58,7 +58,13 @@ class InstanceManager:
     """
 
     def __init__(
-        self, node: Node, storage: Storage, networks: Networks, images: Images, downloads: Downloads, drivers: Drivers
+        self,
+        node: Node,
+        storage: Storage,
+        networks: Networks,
+        images: Images,
+        downloads: Downloads,
+        drivers: NewDrivers,
     ) -> None:
         self._node = node
         self.runner: Runner  # These three and the runner call each other.
@@ -134,7 +140,9 @@ class InstanceManager:
         await drop_taken_over_intents(self._node.local_state, self._node.store.view(), self._node.member)
         steps: tuple[Callable[[], Awaitable[None]], ...] = (
             self._storage.recover,
-            *(partial(driver.recover, self.runner.all()) for driver in self.runner.drivers.values()),
+            RootfsShifter(self._node, self._storage).recover,
+            self.runner.shifter.recover,
+            partial(self.runner.checkpoint_store.recover, self.runner.all()),
             self.refreshes.recover,  # Before pending snapshots are deleted.
             self.snapshots.recover,
             self.backups.recover,

@@ -97,10 +97,6 @@ class RootVolumes:
                 await self.check_fits(instance)
         return created_snapshots
 
-    async def initial_keys(self, instance: Expanded) -> dict[str, str]:
-        """Return the keys to record for a volume that `create` has filled: the size of a virtual machine's disk."""
-        return await layout_of(instance.type).initial_keys(self._storage, instance.container)
-
     async def initialize(self, instance: Expanded, path: Path) -> None:
         """Fill the new volume at `path` for an instance without an image."""
         await layout_of(instance.type).initialize(instance, path)

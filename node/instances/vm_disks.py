@@ -3,10 +3,6 @@
 The `size` in the volume's configuration is that of the disk when it was created. The root disk device overrides it.
 """
 
-from dataclasses import replace
-
-import msgspec
-
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.storage import block_volume_files
@@ -38,12 +34,6 @@ def sizes(instance: Expanded) -> tuple[int, int]:
 def volume_size(instance: Expanded) -> int:
     """Return the size of a volume in which the guest can fill its disk and its memory can be saved."""
     return block_volume_files.capacity_for(sum(sizes(instance)))
-
-
-def with_initial_size(instance: Expanded, size: int) -> Expanded:
-    """Return a virtual machine whose disk has `size`, unless its root disk device has a size."""
-    volume = instance.container.volume | {"size": str(size)}
-    return replace(instance, container=msgspec.structs.replace(instance.container, volume=volume))
 
 
 def check_source_fits(instance: Expanded, size: int) -> None:

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import trio
 
 from lxdnode.drivers.config import parse_size
@@ -104,7 +105,8 @@ class DiskLayout:
         default = storage.driver(pool).config.get("volume.size", "")
         is_limited = storage.disk_limit(pool, instance.project).key
         minimum = block_volume_files.size_of({"size": default}) if is_image or not needed else 0
-        instance = vm_disks.with_initial_size(instance, max(needed, minimum))
+        volume = instance.container.volume | {"size": str(max(needed, minimum))}  # The root disk device overrides it.
+        instance = replace(instance, container=msgspec.structs.replace(instance.container, volume=volume))
         name, root = root_disk(instance.devices)
         if not (is_limited or minimum or name in instance.container.devices) and needed > vm_disks.disk_size(instance):
             return replace(instance, devices=instance.devices | {name: {**root, "size": str(needed)}})

@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from functools import partial
 
 from lxdnode.drivers.linux import container_stats
-from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.records import HEALTHY, STARTING, UNHEALTHY
 from lxdnode.node.instances.running.runner import Runner
@@ -45,7 +44,7 @@ async def _read(handles: Mapping[str, InstanceHandle], id: str) -> Reading:
     handle = handles[id]
     disks = (device for device in handle.desired_devices.values() if device.get("type") == "disk")
     sources = {disk["path"]: disk.get("source", "") for disk in disks if disk.get("path")}
-    stats = await handle.complete_stats(await run_blocking(id, handle.stats, sources))
+    stats = await handle.stats(sources)
     return Reading(handle.running.name, handle.type, sources, stats)
 
 

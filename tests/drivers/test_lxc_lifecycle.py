@@ -166,8 +166,9 @@ async def test_container_that_keeps_forking_can_be_frozen(runtime: RuntimeHost) 
     running = await runtime.start(runtime.configure())
     assert await runtime.run("c1", "sh", "-c", "(yes | xargs -n 1 /bin/busybox true) >/dev/null 2>&1 &") == (0, "")
     for _ in range(200):
-        async with running.while_frozen():
-            assert running.frozen
+        await running.freeze(True)
+        assert running.frozen
+        await running.freeze(False)
 
 
 async def test_container_is_thawed_if_freeze_times_out(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -325,8 +325,8 @@ class InstanceHandle(ABC):
         """Return the resource usage for the instance's state. This call blocks."""
 
     @abstractmethod
-    def stats(self, mount_points: Iterable[str]) -> Stats:
-        """Return the statistics for the metrics, with the file systems at the given guest paths. This call blocks."""
+    async def stats(self, mount_points: Iterable[str]) -> Stats:
+        """Return the statistics for the metrics, with the file systems at the given guest paths."""
 
     def main_process(self) -> MainProcess:
         """Return the identity of the application, or the defaults of a command for any other instance."""
@@ -334,10 +334,6 @@ class InstanceHandle(ABC):
 
     async def complete_usage(self, measured: Usage) -> Usage:
         """Return the result of `usage` with the figures that only the guest knows, if the host cannot see into it."""
-        return measured
-
-    async def complete_stats(self, measured: Stats) -> Stats:
-        """Return the result of `stats` with the figures that only the guest knows."""
         return measured
 
     @abstractmethod

@@ -1,7 +1,6 @@
 """Interfaces to the processes of a running instance, to the commands in it and to its console."""
 
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Literal, Protocol
 
@@ -56,9 +55,6 @@ class RunningInstance(Protocol):
 
     async def freeze(self, frozen: bool) -> None:
         """Freeze all processes of the instance if `frozen` is true, and thaw them otherwise."""
-
-    def while_frozen(self) -> AbstractAsyncContextManager[None]:
-        """Freeze the instance during the block. It stays frozen if the block is cancelled."""
 
 
 Streams = Literal["pipes", "terminal", "null"]

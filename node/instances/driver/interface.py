@@ -7,7 +7,7 @@ enforces. All methods raise DriverError if a host operation fails. Instance name
 
 import socket
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -25,26 +25,6 @@ Supervise = Callable[[InstanceHandle], None]
 """Hands an instance to the runner as soon as it has processes. The runner calls `post_stop` when they have exited."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class StartSpec:
-    """The host resources that were prepared for one start of an instance.
-
-    Attributes:
-        volume: Mount point of the root volume.
-        stateful: Restore the instance's checkpoint instead of booting it.
-        held: Leave the restored processes frozen.
-        permit: A file that must still exist when the first process has been created, or the start must fail.
-        before_boot: To be called when the volume is ready, before a boot writes to it. It takes the `@startup`
-            snapshot, and returns the instance with its latest volatile keys.
-    """
-
-    volume: Path
-    stateful: bool
-    held: bool
-    permit: Path | None
-    before_boot: Callable[[], Awaitable[Expanded]]
-
-
 @dataclass(frozen=True)
 class MachineDescription:
     """What the target of a live migration needs to start an identical machine.
@@ -58,14 +38,33 @@ class MachineDescription:
     disks: dict[str, int]
 
 
+@dataclass(frozen=True, kw_only=True)
+class StartSpec:
+    """The host resources that were prepared for one start of an instance.
+
+    Attributes:
+        volume: Mount point of the root volume.
+        stateful: Restore the instance's checkpoint instead of booting it.
+        held: Leave the restored processes frozen.
+        incoming: With `stateful` and `held`, create this machine, which waits for its state from a live migration.
+        permit: A file that must still exist when the first process has been created, or the start must fail.
+        before_boot: To be called when the volume is ready, before a boot writes to it. It takes the `@startup`
+            snapshot, and returns the instance with its latest volatile keys.
+    """
+
+    volume: Path
+    stateful: bool
+    held: bool
+    incoming: MachineDescription | None
+    permit: Path | None
+    before_boot: Callable[[], Awaitable[Expanded]]
+
+
 class LiveMigrationDriver(Protocol[Handle]):
     """The part of an instance driver that streams a running instance's disks and memory to another member."""
 
     async def describe(self, live: Handle) -> MachineDescription:
         """On the source, describe the machine."""
-
-    def expecting(self, id: str, machine: MachineDescription) -> AbstractContextManager[None]:
-        """On the target, make a stateful, held start in the block create a machine that waits for its state."""
 
     async def send(self, live: Handle, connect: Callable[[str], socket.socket]) -> None:
         """On the source, send everything, and leave the guest paused. `connect` opens a channel, given its name."""
@@ -81,26 +80,23 @@ class LiveMigrationDriver(Protocol[Handle]):
 
 
 class CheckpointDriver(Protocol[Handle]):
-    """The part of an instance driver that saves the state of running processes. Methods take instance IDs."""
+    """The part of an instance driver that saves the state of running processes. Methods take instance IDs.
+
+    Checkpoints are deleted through `CheckpointStore`, which is the same for all types.
+    """
 
     @property
     def live_migration(self) -> LiveMigrationDriver[Handle] | None:
         """The driver's own live migration, or None if a live move transfers a checkpoint with the files."""
 
-    def is_available(self) -> bool:
-        """Return whether this host can create and restore checkpoints."""
-
-    def require(self, message: str) -> None:
-        """Raise NodeError, starting with `message`, if this host cannot create and restore checkpoints."""
-
-    async def can_predump(self, config: Mapping[str, str]) -> bool:
-        """Return whether an instance's configuration asks for memory pre-dumps, and the host supports them."""
+    def obstacle(self) -> str:
+        """Return why this host cannot create and restore checkpoints, with the remedy, or ""."""
 
     async def predump(self, id: str, live: Handle, config: Mapping[str, str]) -> list[int]:
         """Pre-dump a running instance's memory in rounds before its final checkpoint.
 
         Returns:
-            The number of pages written in each round.
+            The number of pages written in each round. Empty unless `config` asks for it and the host supports it.
         """
 
     def checkpointed(
@@ -111,7 +107,7 @@ class CheckpointDriver(Protocol[Handle]):
         Afterwards the instance resumes and the checkpoint is deleted.
 
         Args:
-            stop: Stop the instance instead, and keep the checkpoint. The caller must then call `clear_intent`.
+            stop: Stop the instance instead, and keep the checkpoint. The caller must then clear its intent record.
             predumps: The result of `predump`.
             directory: Where to write the checkpoint instead of the instance's volume. It is always deleted afterwards.
         """
@@ -132,12 +128,6 @@ class CheckpointDriver(Protocol[Handle]):
         Returns:
             False if no restore is in progress.
         """
-
-    async def delete(self, id: str) -> None:
-        """Delete an instance's checkpoint, if it has one."""
-
-    async def clear_intent(self, id: str) -> None:
-        """Delete a checkpoint's crash recovery record, once the checkpoint's outcome is in the database."""
 
 
 class InstanceDriver(Protocol[Handle]):
@@ -168,9 +158,6 @@ class InstanceDriver(Protocol[Handle]):
     async def maintain(self, update: Callable[[str], object]) -> None:
         """Adapt the running instances to changes of the host until cancelled. `update` schedules an update by ID."""
 
-    async def recover(self, running: Collection[str]) -> None:
-        """Complete or roll back the work that a daemon crash interrupted, given the IDs of the running instances."""
-
     async def validate(self, config: Mapping[str, str]) -> None:
         """Raise NodeError if the runtime rejects the value of `raw_key` in an instance's configuration."""
 
@@ -179,9 +166,6 @@ class InstanceDriver(Protocol[Handle]):
 
     def check_host(self, instance: Expanded) -> None:
         """Raise NodeError if this host cannot run an instance."""
-
-    def check_volume_not_in_use(self, id: str) -> None:
-        """Raise NodeError if a running or starting instance uses the custom volume `id`."""
 
     async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> InstanceHandle:
         """Start an instance, or leave no processes and devices behind.
@@ -236,12 +220,6 @@ class InstanceDriver(Protocol[Handle]):
 
     def open_sftp(self, instance: Expanded, live: Handle | None) -> AbstractAsyncContextManager[trio.abc.Stream]:
         """Connect to an SFTP server for the files of a running or stopped guest during the block."""
-
-    async def read_console_log(self, name: str) -> bytes:
-        """Return the end of an instance's console log. Raises FileNotFoundError if the instance has never run."""
-
-    async def clear_console_log(self, name: str) -> None:
-        """Truncate an instance's console log. Raises FileNotFoundError if the instance has never run."""
 
 
 Drivers = Mapping[str, InstanceDriver[Any]]

@@ -99,7 +99,7 @@ class EvacuationSteps:
 
     async def _try_stateful_stop(self, id: str, live: InstanceHandle) -> bool:
         try:
-            self._runner.checkpoints(live.type).require("Unable to checkpoint the container.")
+            self._runner.require_checkpoints(live.type, "Unable to checkpoint the container.")
             await self._containers.stop_stateful(id, live, power="RUNNING")
         except (NodeError, DriverError) as error:
             logger.warning("stateful stop failed, shutting down", container=self._reports.name(id), error=str(error))
@@ -136,7 +136,7 @@ class EvacuationSteps:
         send = partial(self._moves.send, id, request.target, request.name or instance.name, requestor=requestor)
         if request.mode == policy.LIVE_MIGRATE:
             if self._runner.live(id):
-                self._runner.checkpoints(instance.type).require("Unable to perform container live migration.")
+                self._runner.require_checkpoints(instance.type, "Unable to perform container live migration.")
             await send(operation=str(uuid.uuid4()), live_migration=True)
             return
         if request.mode == policy.AUTO and (live := self._runner.live(id)) and self._may_checkpoint(live):

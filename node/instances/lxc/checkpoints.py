@@ -48,7 +48,7 @@ _IDMAP_MISMATCH = (
 
 
 class Checkpoints(CheckpointStore):
-    """Creates and removes container checkpoints. Implements `CheckpointDriver`.
+    """Creates and removes container checkpoints. Implements `CheckpointDriver`, which documents the methods.
 
     Methods take container IDs and raise DriverError with CRIU's output.
     """
@@ -59,18 +59,9 @@ class Checkpoints(CheckpointStore):
         super().__init__(node, storage)
         self._runtime = runtime
 
-    def is_available(self) -> bool:
-        """Return whether CRIU is installed."""
-        return checkpoint.is_installed()
-
-    def require(self, message: str) -> None:
-        """Raise NodeError if CRIU is not installed. The message starts with `message`."""
-        if not self.is_available():
-            raise NodeError(f"{message} CRIU isn't installed. Run: apt install criu")
-
-    async def can_predump(self, config: Mapping[str, str]) -> bool:
-        """Return whether `migration.incremental.memory` is enabled and the kernel can track dirty pages."""
-        return is_true(config.get("migration.incremental.memory")) and await checkpoint.can_track_memory()
+    def obstacle(self) -> str:
+        """Return the error message if CRIU is not installed, or ""."""
+        return "" if checkpoint.is_installed() else "CRIU isn't installed. Run: apt install criu"
 
     def validate(self, id: str, what: str, state: Path) -> None:
         """Validate a received checkpoint. It is validated again when it is restored. This call blocks."""
@@ -108,14 +99,9 @@ class Checkpoints(CheckpointStore):
         )
 
     async def predump(self, id: str, live: ContainerHandle, config: Mapping[str, str]) -> list[int]:
-        """Pre-dump a running container's memory in rounds before its final checkpoint.
-
-        Returns:
-            The number of pages written in each round.
-
-        Raises:
-            DriverError: A pre-dump failed.
-        """
+        """Pre-dump if `migration.incremental.memory` is enabled and the kernel can track dirty pages."""
+        if not is_true(config.get("migration.incremental.memory")) or not await checkpoint.can_track_memory():
+            return []
         goal, iterations = (config.get(f"migration.incremental.memory.{key}", "") for key in ("goal", "iterations"))
         limits = PrecopyLimits(int(goal or 70), int(iterations or 10))
         await self.delete(id)
@@ -139,16 +125,7 @@ class Checkpoints(CheckpointStore):
         predumps: Sequence[int] = (),
         directory: Path | None = None,
     ) -> AsyncIterator[None]:
-        """Checkpoint a running container, and keep it frozen during the block.
-
-        By default the container then resumes and the checkpoint is deleted. After any failure or daemon exit, the
-        container resumes and no checkpoint is kept.
-
-        Args:
-            stop: Stop the container after the block and keep the checkpoint. The caller must then call `clear_intent`.
-            predumps: Page counts returned by `predump`.
-            directory: Alternative directory for the checkpoint, which is then always deleted afterwards.
-        """
+        """Dump with CRIU. After any failure or daemon exit, the container resumes and no checkpoint is kept."""
         if interception.pid_file(live.paths.devices).exists():
             raise DriverError(
                 f"Cannot checkpoint container {live.running.name}: CRIU cannot restore system call interception. "

@@ -9,7 +9,6 @@ from pathlib import Path
 import structlog
 import trio
 
-from lxdnode.drivers import console_log
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.devices.nic import start_barrier
 from lxdnode.drivers.devices.registry import root_disk
@@ -47,7 +46,6 @@ from lxdnode.node.instances.lxc.limits import CgroupLimits, ignored_limits, igno
 from lxdnode.node.instances.lxc.lxcfs_watch import LxcfsWatcher
 from lxdnode.node.instances.lxc.start_settings import cgroup_name, confinement
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 
@@ -103,12 +101,6 @@ class LxcDriver:
             nursery.start_soon(self._lxcfs.run, self._runtime.spawner, self._live)
             await self._device_watcher.run(update)
 
-    async def recover(self, running: Collection[str]) -> None:
-        for shifter in (self._rootfs_shifter, self._volume_shifter):
-            with log_recovery_errors():  # The intent records may be unreadable.
-                await shifter.recover()
-        await self.checkpoints.recover(running)
-
     async def validate(self, config: Mapping[str, str]) -> None:
         try:
             if lines := config.get("raw.lxc"):
@@ -123,9 +115,6 @@ class LxcDriver:
 
     def check_host(self, instance: Expanded) -> None:
         start_settings.check_image_requirements(instance.config)
-
-    def check_volume_not_in_use(self, id: str) -> None:
-        self._volume_shifter.check_not_in_use(id)
 
     async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> ContainerHandle:
         id = instance.id
@@ -362,12 +351,6 @@ class LxcDriver:
             finally:
                 await close(instance.id, *descriptors)
             yield stream
-
-    async def read_console_log(self, name: str) -> bytes:
-        return await trio.to_thread.run_sync(console_log.read, self._paths(name).console)
-
-    async def clear_console_log(self, name: str) -> None:
-        await trio.to_thread.run_sync(console_log.clear, self._paths(name).console)
 
     async def _scan(self) -> dict[str, int]:
         return await trio.to_thread.run_sync(lambda: dict(self._runtime.scan()))

@@ -96,8 +96,9 @@ class ContainerHandle(InstanceHandle):
     def usage(self) -> usage.Usage:
         return usage.read(self.running.init, self.running.groups, self._runtime.layout)
 
-    def stats(self, mount_points: Iterable[str]) -> container_stats.Stats:
-        return container_stats.read(self.running.init, self.running.groups, self._runtime.layout, mount_points)
+    async def stats(self, mount_points: Iterable[str]) -> container_stats.Stats:
+        running, layout = self.running, self._runtime.layout
+        return await run_blocking(self.id, container_stats.read, running.init, running.groups, layout, mount_points)
 
     def main_process(self) -> MainProcess:
         with suppress(FileNotFoundError):

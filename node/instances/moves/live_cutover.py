@@ -13,6 +13,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import Expanded
 
@@ -61,7 +62,7 @@ async def live_cutover(
         written = checkpoints.checkpointed(instance.id, live, stop=True, predumps=predumps, directory=directory)
         with ExitStack() as stack:
             stack.enter_context(containers.transfers.checkpointing(instance.id))
-            async with written, live.running.while_frozen():
+            async with written, _frozen(live.running):
                 stack.close()
                 is_written = True
                 yield
@@ -81,4 +82,16 @@ async def live_cutover(
             with trio.CancelScope(shield=True):
                 await live.running.freeze(False)
     await live.ended.wait()
-    await checkpoints.clear_intent(instance.id)
+    await containers.runner.checkpoint_store.clear_intent(instance.id)
+
+
+@asynccontextmanager
+async def _frozen(running: RunningInstance) -> AsyncIterator[None]:
+    """Freeze a container during the block. If the daemon exits meanwhile, the next one decides whether to thaw it."""
+    await running.freeze(True)
+    try:
+        yield
+    except Exception:
+        await running.freeze(False)
+        raise
+    await running.freeze(False)

@@ -257,20 +257,20 @@ class MoveSource:
         instance = expand(self._node.store.view(), id)
         predumps = list[int]()
         try:
-            if await checkpoints.can_predump(instance.config):
-                try:
-                    with self._containers.transfers.checkpointing(id):
-                        predumps = await checkpoints.predump(id, live, instance.config)
-                except DriverError as error:
-                    raise CheckpointFailed(instance.name, error) from None
+            try:
+                with self._containers.transfers.checkpointing(id):
+                    predumps = await checkpoints.predump(id, live, instance.config)
+            except DriverError as error:
+                raise CheckpointFailed(instance.name, error) from None
+            if predumps:
                 await self._precopy(id, target, handover)
             point_of_no_return()
             async with live_cutover(self._containers, instance, live, predumps=predumps):
                 await self._final_pass(id, target, handover)
         except (DriverError, NodeError) as error:
             if predumps:
-                await checkpoints.delete(id)
-                await checkpoints.clear_intent(id)
+                await self._containers.runner.checkpoint_store.delete(id)
+                await self._containers.runner.checkpoint_store.clear_intent(id)
             if not (may_fail and isinstance(error, CheckpointFailed)):
                 raise
             logger.info("container cannot be checkpointed, stopping it to move it", container=instance.qualified_name)

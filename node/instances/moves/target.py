@@ -211,8 +211,8 @@ class MoveTarget:
     async def _start_machine(self, id: str, machine: MachineDescription) -> None:
         """Start a virtual machine that waits for the disks and memory of a live move."""
         runner = self._containers.runner
-        with self._live_migration(id).expecting(id, machine):
-            await runner.start(id, event="", stateful=True, held=True)
+        self._live_migration(id)  # Raises for a container.
+        await runner.start(id, event="", stateful=True, held=True, incoming=machine)
         if live := runner.live(id):
             live.busy = True  # If it exits, the instance has not stopped.
 
@@ -344,8 +344,8 @@ class MoveTarget:
                     await self._recovery.try_finalize(other)
         await self._root_volumes.check_no_orphans(pool, self._new_volume_name(id, request), snapshots)
         if request.live:
-            checkpoints = self._containers.runner.checkpoints(expand(self._node.store.view(), id).type)
-            checkpoints.require("Unable to perform container live migration.")
+            kind = expand(self._node.store.view(), id).type
+            self._containers.runner.require_checkpoints(kind, "Unable to perform container live migration.")
         self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
 
     def _check_not_restarted(self, id: str, request: HandoverRequest) -> None:

@@ -5,8 +5,8 @@ A saved state fits only the disk as it was at that instant. It is therefore dele
 
 import os
 import socket
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Self
@@ -45,21 +45,14 @@ class Checkpoints(CheckpointStore):
 
     def __init__(self, node: Node, storage: Storage) -> None:
         super().__init__(node, storage)
-        self._incoming: dict[str, Layout] = {}
         self._restores: dict[str, trio.CancelScope] = {}
 
     @property
     def live_migration(self) -> Self:
         return self
 
-    def is_available(self) -> bool:
-        return True
-
-    def require(self, message: str) -> None:
-        """Do nothing: a host that runs virtual machines can save them."""
-
-    async def can_predump(self, config: Mapping[str, str]) -> bool:
-        return False
+    def obstacle(self) -> str:
+        return ""  # A host that runs virtual machines can save them.
 
     async def predump(self, id: str, live: VmHandle, config: Mapping[str, str]) -> list[int]:
         return []
@@ -114,8 +107,8 @@ class Checkpoints(CheckpointStore):
         Raises:
             NodeError: It is unreadable, or differs from `configured` in what a project can limit or require.
         """
-        if layout := self._incoming.get(instance.id):
-            return layout
+        if spec.incoming:
+            return msgspec.json.decode(spec.incoming.layout, type=Layout)
         layout = await trio.to_thread.run_sync(_read_layout, instance.name, spec.volume / STATE)
         for field in ("cpus", "memory", "firmware"):
             if (saved := getattr(layout, field)) != (current := getattr(configured, field)):
@@ -128,7 +121,7 @@ class Checkpoints(CheckpointStore):
     async def restore(self, live: VmHandle, spec: StartSpec) -> None:
         """Load the saved state into a new QEMU process, or prepare the process for an incoming live migration."""
         monitor = live.machine.monitor
-        if live.id in self._incoming:
+        if spec.incoming:
             await migration.export_disks(monitor, live.disks, live.machine.directory)
             return
         try:
@@ -173,14 +166,6 @@ class Checkpoints(CheckpointStore):
                 await live.guest.attach()
         finally:
             live.pausing = False
-
-    @contextmanager
-    def expecting(self, id: str, machine: MachineDescription) -> Iterator[None]:
-        self._incoming[id] = msgspec.json.decode(machine.layout, type=Layout)
-        try:
-            yield
-        finally:
-            del self._incoming[id]
 
     async def accept(self, live: VmHandle, channel: str) -> trio.SocketStream:
         if channel == _MEMORY:

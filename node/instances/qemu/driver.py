@@ -8,7 +8,6 @@ from dataclasses import replace
 import structlog
 import trio
 
-from lxdnode.drivers import console_log
 from lxdnode.drivers.config import is_true, without_empty
 from lxdnode.drivers.devices.device import escape_name
 from lxdnode.drivers.devices.nic import hotplug
@@ -57,7 +56,6 @@ class QemuDriver:
         self._live: dict[str, VmHandle] = {}
         self._machines: dict[str, Machine] = {}
         """By name. QEMU accepts one connection to its monitor, so there must be one object for each process."""
-        self._shifter = shifter
         shifter.track(self._live)
         self._devices = VmDevices(node, storage, shifter)
         self._hypervisor = host.hypervisor()
@@ -86,9 +84,6 @@ class QemuDriver:
     async def maintain(self, update: Callable[[str], object]) -> None:
         """Do nothing, because no device of a virtual machine follows the host's."""
 
-    async def recover(self, running: Collection[str]) -> None:
-        await self.checkpoints.recover(running)
-
     async def validate(self, config: Mapping[str, str]) -> None:
         settings.raw_arguments(config)
 
@@ -107,9 +102,6 @@ class QemuDriver:
                 "This virtual machine image requires an agent:config disk be added. "
                 f"Run: lxc config device add {instance.name} agent disk source=agent:config"
             )
-
-    def check_volume_not_in_use(self, id: str) -> None:
-        self._shifter.check_not_in_use(id)
 
     async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> VmHandle:
         name = instance.qualified_name
@@ -364,12 +356,6 @@ class QemuDriver:
         if live.is_frozen:
             raise Invalid("Instance is frozen: resume the virtual machine to access its files")
         return live.guest.agent.open_sftp()
-
-    async def read_console_log(self, name: str) -> bytes:
-        return await trio.to_thread.run_sync(console_log.read, self._paths(name).console)
-
-    async def clear_console_log(self, name: str) -> None:
-        await trio.to_thread.run_sync(console_log.clear, self._paths(name).console)
 
     def _started(self) -> set[str]:
         """Return the names of the machines that have a runtime directory. Blocks."""

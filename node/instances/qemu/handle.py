@@ -12,6 +12,7 @@ from lxdnode.drivers.config import is_false
 from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.container_stats import Stats
 from lxdnode.drivers.linux.limits import parse_cpus
 from lxdnode.drivers.linux.usage import Usage
@@ -85,16 +86,17 @@ class VmHandle(InstanceHandle):
                 interface.addresses = await addresses.leased(self.guest.node, self.id, interface.name, nic)
         return measured
 
-    def stats(self, mount_points: Iterable[str]) -> Stats:
+    async def stats(self, mount_points: Iterable[str]) -> Stats:
         limit = self.applied.get("limits.cpu") or "1"
-        stats = read_stats(self.machine.process, self._nics, settings.memory(self.applied))
-        return replace(stats, effective_cpus=int(limit) if limit.isdigit() else len(parse_cpus(limit)))
-
-    async def complete_stats(self, measured: Stats) -> Stats:
+        cpus = int(limit) if limit.isdigit() else len(parse_cpus(limit))
+        memory = settings.memory(self.applied)
+        measured = await run_blocking(self.id, read_stats, self.machine.process, self._nics, memory)
         if not self.machine.frozen and not is_false(self.applied.get("security.agent.metrics")):
             with suppress(NodeError, DriverError):
-                return replace(await reports.stats(self.guest.agent), effective_cpus=measured.effective_cpus)
-        return replace(measured, disks=await read_disks(self.machine.monitor, self.attached_devices))
+                return replace(await reports.stats(self.guest.agent), effective_cpus=cpus)
+        return replace(
+            measured, effective_cpus=cpus, disks=await read_disks(self.machine.monitor, self.attached_devices)
+        )
 
     def host_ids(self, user: int, group: int) -> tuple[int, int]:
         raise DriverError("The users of a virtual machine have no IDs on the host")

@@ -25,9 +25,17 @@ from lxdnode.node.errors import NodeError, Unavailable, error_message, first_exc
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import ports, unsupported_keys, volatile
 from lxdnode.node.instances.availability.lease import LeaseHolder
+from lxdnode.node.instances.checkpoint_store import CheckpointStore
 from lxdnode.node.instances.driver.handle import DevlxdHandler, HealthState, InstanceHandle, InstancePaths
 from lxdnode.node.instances.driver.instance import RunningInstance
-from lxdnode.node.instances.driver.interface import CheckpointDriver, Drivers, InstanceDriver, StartSpec
+from lxdnode.node.instances.driver.interface import (
+    CheckpointDriver,
+    Drivers,
+    InstanceDriver,
+    MachineDescription,
+    StartSpec,
+)
+from lxdnode.node.instances.idmap_shift import VolumeShifter
 from lxdnode.node.instances.logs import LogBudget
 from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import FROZEN, HEALTH, RUNNING, STOPPED, Expanded, expand
@@ -41,6 +49,8 @@ from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
+NewDrivers = Callable[[Node, Storage, VolumeShifter], Drivers]
+"""Constructs the instance drivers, which share the shifter of custom volumes."""
 InstanceCallback = Callable[[str, InstanceHandle], Awaitable[None]]
 """Callback that takes the ID and handle of a container that is running or has just exited."""
 _MAX_CONCURRENT_UPDATES, _SLOT_TIMEOUT = 4, 0.5
@@ -125,7 +135,7 @@ class Runner:
         node: Node,
         storage: Storage,
         networks: Networks,
-        drivers: Drivers,
+        drivers: NewDrivers,
         on_end: InstanceCallback,
         reports: StatusWriter,
         lease: LeaseHolder,
@@ -136,7 +146,9 @@ class Runner:
         self._lease = lease
         self._maas = maas
         self._storage = storage
-        self.drivers = drivers
+        self.shifter = VolumeShifter(node, storage)
+        self.drivers = drivers(node, storage, self.shifter)
+        self.checkpoint_store = CheckpointStore(node, storage)
         self._live: dict[str, InstanceHandle] = {}
         self._networks = networks
         self._on_end = on_end
@@ -147,7 +159,7 @@ class Runner:
         """Hook for the health checks, called when an instance has been started, reattached or updated."""
         self.addresses = AddressGuard(node, networks, self._reports, self._live)
         networks.held_addresses = self.addresses.held
-        self.reattacher = Reattacher(node, self, self._reports, drivers)
+        self.reattacher = Reattacher(node, self, self._reports, self.drivers)
         self.discovered = trio.Event()
         self._updates = LiveUpdateQueue(self.apply, self.start_task)
         self.log_budget = LogBudget(node)
@@ -208,12 +220,16 @@ class Runner:
 
     def can_checkpoint(self, type: str) -> bool:
         """Return whether this host can save and restore the running state of instances of a type."""
-        return self.driver(type).checkpoints is not None and self.checkpoints(type).is_available()
+        return self.driver(type).checkpoints is not None and not self.checkpoints(type).obstacle()
+
+    def require_checkpoints(self, type: str, message: str) -> None:
+        """Raise NodeError unless `can_checkpoint`. If the host is the cause, the error starts with `message`."""
+        if obstacle := self.checkpoints(type).obstacle():
+            raise NodeError(f"{message} {obstacle}")
 
     def check_volume_not_in_use(self, id: str) -> None:
         """Raise NodeError if a running or starting instance uses a custom volume."""
-        for driver in self.drivers.values():
-            driver.check_volume_not_in_use(id)
+        self.shifter.check_not_in_use(id)
 
     async def running_names(self) -> set[str]:
         """Return the names of the instances that are running on this host, whether or not they have a record."""
@@ -272,6 +288,7 @@ class Runner:
         stateful: bool = False,
         held: bool = False,
         is_reboot: bool = False,
+        incoming: MachineDescription | None = None,
     ) -> None:
         """Start a stopped container and record its new state.
 
@@ -279,6 +296,7 @@ class Runner:
             stateful: Restore the container from its checkpoint.
             held: Keep it frozen, and do not record the start, until `resume_after_move` is called.
             is_reboot: The guest has rebooted. It can do so indefinitely, so no `@startup` snapshot is taken.
+            incoming: See `StartSpec`.
 
         Raises:
             DriverError: The start failed. No processes are left, and the checkpoint is kept.
@@ -292,30 +310,33 @@ class Runner:
                 await self._reports.report_ready(id, False)
             instance = await self.addresses.allocate(id, in_use=stateful)
             async with self.addresses.starting(instance):
-                await self._start(instance, event, stateful, held, is_reboot, permit)
+                await self._prepare_host(instance)
+                spec = StartSpec(
+                    volume=self._storage.container_path(instance.container.pool, instance.qualified_name),
+                    stateful=stateful,
+                    held=held,
+                    incoming=incoming,
+                    permit=permit,
+                    before_boot=partial(self._before_boot, instance, is_reboot),
+                )
+                await self._start(instance, spec, event)
 
-    async def _start(
-        self, instance: Expanded, event: str, stateful: bool, held: bool, is_reboot: bool, permit: Path | None
-    ) -> None:
-        async def before_boot() -> Expanded:
-            if self.before_start and not is_reboot:
-                await self.before_start(instance)
-            return self._reports.expand_with_pending(instance.id)
+    async def _before_boot(self, instance: Expanded, is_reboot: bool) -> Expanded:
+        if self.before_start and not is_reboot:
+            await self.before_start(instance)
+        return self._reports.expand_with_pending(instance.id)
 
+    async def _start(self, instance: Expanded, spec: StartSpec, event: str) -> None:
         id = instance.id
-        driver = self.driver(instance.type)
-        await self._prepare_host(instance)
-        volume = self._storage.container_path(instance.container.pool, instance.qualified_name)
-        spec = StartSpec(volume=volume, stateful=stateful, held=held, permit=permit, before_boot=before_boot)
-        live = await driver.start(instance, spec, self._supervise)
+        live = await self.driver(instance.type).start(instance, spec, self._supervise)
         self._apply_missed_changes(instance)
-        if driver.checkpoints and _has_checkpoint(volume):
-            await driver.checkpoints.delete(id)
+        if _has_checkpoint(spec.volume):
+            await self.checkpoint_store.delete(id)
         current_map = instance.idmap if instance.type == CONTAINER else None
         report = partial(
             self._reports.report, id, RUNNING, event, started=True, idmap=current_map, host_names=live.host_names
         )
-        if held:
+        if spec.held:
             live.held = report
         else:
             await report()

@@ -110,7 +110,7 @@ async def read_log(runner: Runner, instance: Expanded) -> bytes:
         NodeError: The container has never run.
     """
     try:
-        return await runner.driver(instance.type).read_console_log(instance.qualified_name)
+        return await trio.to_thread.run_sync(console_log.read, runner.paths(instance.qualified_name).console)
     except FileNotFoundError:
         raise NodeError(f"{instance.qualified_name} has no console log: it never ran") from None
 
@@ -149,6 +149,6 @@ async def clear_log(runner: Runner, instance: Expanded) -> None:
         NodeError: The log does not exist.
     """
     try:
-        await runner.driver(instance.type).clear_console_log(instance.qualified_name)
+        await trio.to_thread.run_sync(console_log.clear, runner.paths(instance.qualified_name).console)
     except FileNotFoundError:
         raise NodeError(f"{instance.qualified_name} has no console log: it never ran") from None

@@ -133,7 +133,7 @@ class Snapshots:
         live = self._containers.runner.live(container)
         if live is None:
             raise NodeError("Unable to create a stateful snapshot. The instance isn't running")
-        self._containers.runner.checkpoints(live.type).require("Unable to create a stateful snapshot.")
+        self._containers.runner.require_checkpoints(live.type, "Unable to create a stateful snapshot.")
         return live
 
     @asynccontextmanager
@@ -213,7 +213,7 @@ class Snapshots:
             if stateful and not snapshot_db.get(self._node.store.view(), container, id).stateful:
                 raise NodeError(_NO_STATE)
             if stateful:
-                self._containers.runner.checkpoints(owner.type).require("Failed to restore container state.")
+                self._containers.runner.require_checkpoints(owner.type, "Failed to restore container state.")
             await self._node.store.dry_run_pure(
                 lambda tx: instance_db.restore_snapshot(tx, container, id, self._containers.host)
             )
@@ -267,8 +267,8 @@ class Snapshots:
         lost = self._snapshots_destroyed_by_restore(container, owner, id)
         await self._volumes.restore(owner.pool, owner.qualified_name, snapshot.name, owner.volume)
         await self._node.local_state.delete(SHIFTS, container)
-        if not stateful and (checkpoints := self._containers.runner.driver(owner.type).checkpoints):
-            await checkpoints.delete(container)
+        if not stateful:
+            await self._containers.runner.checkpoint_store.delete(container)
 
         def write(tx: Tx) -> None:
             # That report describes the previous files and their ID map.

@@ -20,6 +20,7 @@ from lxdnode.node import daemon
 from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle, InstancePaths
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import Drivers, StartSpec, Supervise
+from lxdnode.node.instances.idmap_shift import VolumeShifter
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -48,7 +49,7 @@ class _Running:
     frozen = is_start_incomplete = False
     has_cgroups = True
     wait_for_cgroups = _skip_async
-    freeze = while_frozen = _refuse
+    freeze = _refuse
 
     @property
     def pid(self) -> int:
@@ -82,7 +83,7 @@ class _Handle(InstanceHandle):
     def usage(self) -> Usage:
         return Usage(memory=int(self.applied.get("user.memory", 0)), processes=1)
 
-    def stats(self, mount_points: Iterable[str]) -> Stats:
+    async def stats(self, mount_points: Iterable[str]) -> Stats:
         return Stats({}, {}, {}, {}, {}, processes=1)
 
 
@@ -93,10 +94,10 @@ class _Driver:
     version = "1"
     raw_key = "raw.qemu"
     checkpoints = None
-    maintain = recover = validate = check_next_start = _skip_async
+    maintain = validate = check_next_start = _skip_async
     update_devices = detach_unconfigured = post_stop = clean_confinement = _skip_async
-    check_host = check_volume_not_in_use = clean_devices = remove_files = _skip
-    cgroup_name = open_files = open_sftp = read_console_log = clear_console_log = _refuse
+    check_host = clean_devices = remove_files = _skip
+    cgroup_name = open_files = open_sftp = _refuse
 
     async def run(self, devlxd: DevlxdHandler, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
@@ -148,7 +149,7 @@ def register() -> None:
     """Make the daemon run instances of the type `virtual-machine` with this driver."""
     builtin = daemon.instance_drivers
 
-    def instance_drivers(node: Node, storage: Storage) -> Drivers:
-        return {**builtin(node, storage), VIRTUAL_MACHINE: _Driver(node.directory)}
+    def instance_drivers(node: Node, storage: Storage, shifter: VolumeShifter) -> Drivers:
+        return {**builtin(node, storage, shifter), VIRTUAL_MACHINE: _Driver(node.directory)}
 
     daemon.instance_drivers = instance_drivers

@@ -32,7 +32,7 @@ async def test_host_is_watched_again_after_an_error(
     node = MagicMock(tasks=TaskRunner(), directory=tmp_path)
     other = MagicMock()
     with trio.move_on_after(100):
-        await runner.Runner(node, other, other, {"container": driver}, other, other, other, other).run(other)
+        await runner.Runner(node, other, other, lambda *_: {"container": driver}, other, other, other, other).run(other)
     assert driver.maintain.await_count == 2
 
 
