@@ -27,7 +27,7 @@ GROUP = f"lxdn-fence-{os.getpid()}"
 def fence(tmp_path: Path) -> Iterator[Fence]:
     yield (created := Fence(tmp_path))
     created.stop()
-    within(scaled_timeout(10), "the fence has exited", lambda: not pids(created))
+    within(30, "the fence has exited", lambda: not pids(created))
 
 
 @pytest.fixture
@@ -63,10 +63,10 @@ async def test_each_process_replaces_the_other_and_kills_at_the_deadline(
     await fence.start("")
     await fence.set_deadline(now() + 1000)
     permit = fence.arm("id", GROUP)
-    within(scaled_timeout(10), "the fence is a pair", lambda: len(pids(fence)) == 2)
+    within(30, "the fence is a pair", lambda: len(pids(fence)) == 2)
     for pid in pids(fence):
         os.kill(pid, signal.SIGKILL)
-        within(scaled_timeout(10), "it is replaced", lambda pid=pid: len(pids(fence) - {pid}) == 2)
+        within(30, "it is replaced", lambda pid=pid: len(pids(fence) - {pid}) == 2)
     assert guest.poll() is None and permit.exists()
     await fence.set_deadline(now() + 0.1)
     assert guest.wait(scaled_timeout(10)) == -signal.SIGKILL
@@ -90,7 +90,7 @@ async def test_terminated_fence_kills_first(fence: Fence, guest: subprocess.Pope
     await fence.start("")
     await fence.set_deadline(now() + 1000)
     fence.arm("id", GROUP)
-    within(scaled_timeout(10), "the fence is a pair", lambda: len(pids(fence)) == 2)
+    within(30, "the fence is a pair", lambda: len(pids(fence)) == 2)
     for pid in pids(fence):
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
@@ -106,7 +106,7 @@ async def test_process_that_cannot_exit_loses_its_network(fence: Fence, guest: s
     await fence.start("")
     fence.arm("id", GROUP)
     show = ("nsenter", f"--target={guest.pid}", "--net", "ip", "link", "show", "up")
-    within(scaled_timeout(10), "its interface is down", lambda: not run(*show))
+    within(30, "its interface is down", lambda: not run(*show))
 
 
 async def test_fencing_does_not_depend_on_the_scan_of_proc(

@@ -7,8 +7,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,6 +19,7 @@ from lxdnode.drivers.network import addresses, interfaces, leases
 from lxdnode.drivers.network.dnsmasq import StaticLease
 from lxdnode.drivers.network.firewall import table
 from lxdnode.drivers.network.network import Network
+from tests.harness.daemons import within
 from tests.harness.namespaces import run
 from tests.harness.run_in_netns import run_in_netns
 
@@ -93,13 +93,6 @@ def is_alive(pid: int) -> bool:
         return "Z" not in Path(f"/proc/{pid}/stat").read_text().split()[2]
     except (FileNotFoundError, ProcessLookupError):
         return False
-
-
-def within(seconds: float, condition: Callable[[], bool]) -> None:
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, f"not within {seconds} seconds"
-        time.sleep(0.02)
 
 
 def test_client_gets_lease_dns_name_and_gateway(lab: Lab) -> None:
@@ -201,7 +194,7 @@ def test_owned_firewall_table_error_suggests_command(lab: Lab) -> None:
         owner.stdin.write("add table inet firewalld { flags owner; }\n")
         owner.stdin.write("add chain inet firewalld input { type filter hook input priority 10; policy drop; }\n")
         owner.stdin.flush()
-        within(20, lambda: "policy drop" in lab.rules())
+        within(20, "the policy is set", lambda: "policy drop" in lab.rules())
         with pytest.raises(DriverError, match="network manually: firewall-cmd --permanent --zone=trusted .*=br0 &&"):
             run_in_netns(lab.host, lab.network(ipv4__address="10.99.1.1/24").open_firewalls)
         owner.stdin.close()
@@ -212,7 +205,7 @@ def test_dead_dnsmasq_is_restarted_and_stale_pid_is_ignored(lab: Lab) -> None:
     lab.start(network)
     first = lab.dnsmasq()
     os.kill(first, signal.SIGKILL)
-    within(20, lambda: not is_alive(first))
+    within(20, "dnsmasq has exited", lambda: not is_alive(first))
     (lab.state / "networks/br0/dnsmasq.pid").write_text(str(os.getpid()))  # The PID now belongs to another process.
     lab.start(network)
     assert lab.dnsmasq() not in (first, os.getpid()) and is_alive(lab.dnsmasq())
@@ -292,7 +285,7 @@ def test_nat_and_routing_follow_config(lab: Lab, outside: str) -> None:
     subnet = {"ipv4__address": "10.99.1.1/24"}
     lab.start(lab.network(**subnet, ipv4__nat="true"))
     lab.attach()
-    within(20, lambda: reaches(lab, outside))  # The kernel activates a new link asynchronously.
+    within(20, "the kernel has activated the new link", lambda: reaches(lab, outside))
     lab.start(lab.network(**subnet, ipv4__nat="true", ipv4__nat__order="after"))
     assert reaches(lab, outside)
     lab.start(lab.network(**subnet, ipv4__nat="true", ipv4__firewall="false"))
@@ -314,7 +307,8 @@ def test_bridge_mtu_and_hwaddr_survive_adding_a_port(lab: Lab) -> None:
 def test_ipv6_addresses_are_advertised(lab: Lab) -> None:
     lab.start(lab.network(ipv6__address="fd42:1::1/64"))
     lab.attach()
-    within(30, lambda: "fd42:1:" in run("ip", "-n", lab.client, "-6", "addr", "show", "eth0", "scope", "global"))
+    show = ("ip", "-n", lab.client, "-6", "addr", "show", "eth0", "scope", "global")
+    within(30, "the client has an IPv6 address", lambda: "fd42:1:" in run(*show))
 
 
 def test_automatic_subnet_avoids_existing_routes(lab: Lab) -> None:

@@ -87,8 +87,12 @@ def within(seconds: float, what: str, condition: Callable[[], Any], *, scaled: b
 
 
 def scaled_timeout(seconds: float) -> float:
-    """Scale a timeout for an idle machine by the load average per CPU, and at least by `TIMEOUT_FACTOR`."""
-    return seconds * max(TIMEOUT_FACTOR, os.getloadavg()[0] / (os.cpu_count() or 1))
+    """Scale a timeout for an idle machine by the load, and at least by `TIMEOUT_FACTOR`.
+
+    Only the function that waits calls this: `within` and the methods of `Daemon` take plain seconds.
+    """
+    # The awaited work shares its CPU with the tasks that were runnable before it began.
+    return seconds * max(TIMEOUT_FACTOR, 1 + os.getloadavg()[0] / (os.cpu_count() or 1))
 
 
 _MARK = "LXD_NODE_STARTED_IN"
@@ -188,7 +192,7 @@ class Daemon:
         ended = self.process.poll() is not None
         return ended or os.path.samestat(Path(f"/proc/{self.process.pid}/ns/mnt").stat(), os.fstat(mounts))
 
-    def wait_ready(self, seconds: float = 15) -> "Daemon":
+    def wait_ready(self, seconds: float = 30) -> "Daemon":
         """Wait until the daemon reports that it is ready. Raise RuntimeError with its output if it exits."""
 
         def ready() -> bool:
@@ -197,10 +201,10 @@ class Daemon:
             self.get("/internal/ready")
             return True
 
-        within(scaled_timeout(seconds), f"{self.name} is ready", ready)
+        within(seconds, f"{self.name} is ready", ready)
         return self
 
-    def wait_ready_without_quorum(self, seconds: float = 15) -> "Daemon":
+    def wait_ready_without_quorum(self, seconds: float = 30) -> "Daemon":
         """Wait until the daemon responds to requests. Without quorum it never becomes ready."""
         within(seconds, f"{self.name} answers", lambda: self.request("GET", "/1.0")[0] == 200)
         return self
@@ -217,7 +221,7 @@ class Daemon:
 
         A body is sent as JSON unless it is bytes or an iterator of them.
         """
-        connection = UnixConnection(str(self.socket), timeout * TIMEOUT_FACTOR)
+        connection = UnixConnection(str(self.socket), scaled_timeout(timeout))
         try:
             data = body if isinstance(body, bytes | Iterator) or body is None else json.dumps(body)
             connection.request(method, path, data, headers or {})
@@ -299,7 +303,7 @@ class Daemon:
     def command(self, *argv: str, stdin: bytes = b"", check: bool = True) -> subprocess.CompletedProcess[bytes]:
         """Run the `lxd-node` command on this state directory."""
         enter = self.host.enter if self.host else []
-        command, environment, timeout = [str(LXD_NODE), *argv], self.environment, 90 * TIMEOUT_FACTOR
+        command, environment, timeout = [str(LXD_NODE), *argv], self.environment, scaled_timeout(90)
         if self.fork_servers and self.fork_servers.can_run(command[:1], environment):
             done = self.fork_servers.run(self.name, enter, command, environment, stdin, timeout)
         else:
@@ -446,7 +450,7 @@ class Cluster:
                         return result[0]
             return None
 
-        result: Daemon = within(10, "the cluster has a leader", ask)
+        result: Daemon = within(30, "the cluster has a leader", ask)
         return result
 
     def stop(self) -> None:

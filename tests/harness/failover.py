@@ -14,7 +14,7 @@ from lxdnode.drivers.fence.control import Fence
 from lxdnode.drivers.linux import cgroup
 from lxdnode.drivers.linux.netlink import network_namespace
 from lxdnode.drivers.network.external.announcement import SavedAnnouncements
-from tests.harness.daemons import Cluster, Daemon, processes_of, scaled_timeout, within
+from tests.harness.daemons import Cluster, Daemon, processes_of, within
 from tests.harness.servers import BRIDGE, PROFILE, host_of
 
 THRESHOLD = 5
@@ -51,7 +51,7 @@ def wait_for_voters(cluster: Cluster) -> None:
         members = cluster[1].get("/internal/cluster/status")["members"]
         return all(member["role"] != "spare" and member["heartbeat_age"] < 1 for member in members)
 
-    within(scaled_timeout(30), "all members vote", all_vote)
+    within(30, "all members vote", all_vote)
 
 
 def set_threshold(member: Daemon, seconds: int) -> bool:
@@ -70,7 +70,7 @@ def shorten_lease(api: Daemon, member: Daemon) -> None:
         leases = [change["after"] for change in changes if change["key"] == f"leases//{member.name[1:]}"]
         return bool(leases) and leases[-1]["duration"] == THRESHOLD
 
-    within(scaled_timeout(10), "the lease is short", is_short)
+    within(30, "the lease is short", is_short)
 
 
 def forget_orphans(member: Daemon) -> None:
@@ -79,7 +79,7 @@ def forget_orphans(member: Daemon) -> None:
             member.post("/internal/unknown/forget", {"names": names})
         return not names
 
-    within(scaled_timeout(20), "the orphans are deleted", forget)
+    within(30, "the orphans are deleted", forget)
 
 
 def status(member: Daemon, name: str) -> dict[str, Any]:
@@ -95,7 +95,7 @@ def wait_protected(member: Daemon, name: str, timeout: float = 30) -> dict[str, 
         assert current["status"] == "Protected", current
         return current
 
-    result: dict[str, Any] = within(scaled_timeout(timeout), f"{name} is protected", protected)
+    result: dict[str, Any] = within(timeout, f"{name} is protected", protected)
     return result
 
 
@@ -110,7 +110,7 @@ def wait_running(member: Daemon, name: str, *, not_on: Daemon | None = None) -> 
         assert member.get(f"/1.0/instances/{name}/state")["status"] == "Running"
         return str(instance["location"])
 
-    return str(within(scaled_timeout(FAILOVER_TIMEOUT), f"{name} runs", location))
+    return str(within(FAILOVER_TIMEOUT, f"{name} runs", location))
 
 
 def fence_processes(member: Daemon) -> list[int]:
@@ -136,7 +136,7 @@ def power_off(member: Daemon) -> None:
             announcement.withdraw()
         saved.remove(address)
     member.clean_up()
-    within(scaled_timeout(10), f"nothing runs on {member.name}", lambda: not processes_of(member.directory))
+    within(30, f"nothing runs on {member.name}", lambda: not processes_of(member.directory))
 
 
 def running_copies(name: str) -> set[str]:

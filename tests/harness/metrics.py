@@ -35,7 +35,7 @@ class Scrape:
 
 def scrape(member: Daemon, query: str = "") -> Scrape:
     """Scrape a daemon over its Unix socket."""
-    status, _headers, body = member.request("GET", f"/1.0/metrics{query}", timeout=scaled_timeout(60))
+    status, _headers, body = member.request("GET", f"/1.0/metrics{query}", timeout=60)
     assert status == 200, body
     return Scrape(body)
 

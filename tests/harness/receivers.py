@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.harness.certificates import authority, issued
-from tests.harness.daemons import scaled_timeout, within
+from tests.harness.daemons import within
 from tests.harness.namespaces import Host
 
 USER = "mailer"
@@ -45,7 +45,7 @@ class Receivers:
 
     def wait(self, inbox: str, type: str, count: int = 1) -> list[Any]:
         """Wait until `items` has at least `count` entries, and return them."""
-        within(scaled_timeout(45), f'{count} of "{type}" have arrived', lambda: len(self.items(inbox, type)) >= count)
+        within(45, f'{count} of "{type}" have arrived', lambda: len(self.items(inbox, type)) >= count)
         return self.items(inbox, type)
 
     @contextmanager

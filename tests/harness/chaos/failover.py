@@ -21,7 +21,7 @@ from tests.harness import external_addresses, failover
 from tests.harness.chaos.faults import CLOCK_OFFSETS, drop_packets
 from tests.harness.chaos.preload_faults import PreloadFaults, build
 from tests.harness.crash.points import ROOT
-from tests.harness.daemons import Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.external_addresses import SEGMENT6, AnswerObserver, Neighbor
 
 End = Callable[[], object]
@@ -63,7 +63,7 @@ class FailoverChaos:
         rng, first = Random(seed), self._cluster[1]
         owner = self._settle()
         first.call("POST", f"/1.0/instances/{self._name}/files?path=/root/seed", str(seed).encode())
-        within(scaled_timeout(30), "a replication", lambda: first.post(f"/1.0/instances/{self._name}/replica", {}))
+        within(30, "a replication", lambda: first.post(f"/1.0/instances/{self._name}/replica", {}))
         for address in _ADDRESSES:
             external_addresses.move(first, address, owner.name)
         others = rng.sample([member for member in self._cluster.members if member is not owner], 2)
@@ -99,11 +99,11 @@ class FailoverChaos:
     def _settle(self) -> Daemon:
         """Wait until the cluster is healthy and one protected copy runs, and return its member."""
         for member in self._cluster.members:
-            member.wait_ready(30)
+            member.wait_ready()
         failover.wait_for_voters(self._cluster)
         failover.wait_protected(self._cluster[1], self._name, 60)
         location = failover.wait_running(self._cluster[1], self._name)
-        within(scaled_timeout(10), "one copy runs", lambda: len(failover.running_copies(self._name)) == 1)
+        within(30, "one copy runs", lambda: len(failover.running_copies(self._name)) == 1)
         for address in _ADDRESSES:
             external_addresses.wait_status(self._cluster[1], address, "Protected")
         within(30, "each address has an answer", lambda: all(map(self._neighbor.answering, _ADDRESSES)))

@@ -23,7 +23,7 @@ from tests.harness.chaos.preload_faults import PreloadFaults, build
 from tests.harness.chaos.workload import Client
 from tests.harness.crash.lossy_disk import LossyDisk
 from tests.harness.crash.points import ROOT
-from tests.harness.daemons import Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.linearizability import Operation, violations
 from tests.harness.namespaces import HostError
 
@@ -82,7 +82,7 @@ class Chaos:
         try:
             self._set_up()
             self._inject_faults(seconds)
-            within(scaled_timeout(HEALTHY_WITHIN), f"seed {self.report.seed}: all members are well", self._is_healthy)
+            within(HEALTHY_WITHIN, f"seed {self.report.seed}: all members are well", self._is_healthy)
             self.report.healthy = time.monotonic() - self._last_fault_end
             self._check_history()
             return self.report
@@ -190,7 +190,7 @@ class Chaos:
         reader = Client(self._cluster.members, CLIENTS, self.report.seed)
         with closing(reader):
             for key in sorted(keys):
-                within(scaled_timeout(HEALTHY_WITHIN), f"{key} is read", lambda key=key: reader.try_read(key))
+                within(HEALTHY_WITHIN, f"{key} is read", lambda key=key: reader.try_read(key))
         return reader.history
 
     def _tear_down(self) -> None:

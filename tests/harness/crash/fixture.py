@@ -25,7 +25,7 @@ from tests.harness.crash.points import (
     set_crash_point,
 )
 from tests.harness.crash.state_snapshot import StateSnapshot, capture_state
-from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.namespaces import Host
 
 FILES = (
@@ -362,7 +362,7 @@ class CrashFixture:
             since = since if seen == before else time.monotonic()
             return time.monotonic() - since > _SETTLE_TIME
 
-        within(scaled_timeout(20), "the state is stable", rests)
+        within(30, "the state is stable", rests)
         return seen
 
     def _wait_for_state(self, what: str, *wanted: StateSnapshot) -> StateSnapshot:
@@ -376,7 +376,7 @@ class CrashFixture:
             return seen in wanted
 
         try:
-            within(scaled_timeout(20), what, is_wanted)
+            within(30, what, is_wanted)
         except AssertionError as error:
             raise AssertionError(f"not {what}: {min((_difference(seen, one) for one in wanted), key=len)}") from error
         return seen

@@ -26,7 +26,7 @@ from tests.harness.crash.points import (
     scratch_directory,
     set_crash_point,
 )
-from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.namespaces import run
 
 POOL = {"name": "default", "driver": "dir"}
@@ -143,7 +143,7 @@ class MembershipFixture:
         self._check_agreement(self.members)
         for member in self.members:
             assert _is_untrusted(self.guest, member), f"{member.name} still trusts the guest"
-        within(scaled_timeout(15), "the guest is standalone", lambda: not self.guest.get("/1.0/cluster")["enabled"])
+        within(30, "the guest is standalone", lambda: not self.guest.get("/1.0/cluster")["enabled"])
         assert self.guest.get("/1.0/storage-pools") == []
         assert f"/1.0/networks/{BRIDGE['name']}" not in self.guest.get("/1.0/networks")
 
@@ -154,14 +154,14 @@ class MembershipFixture:
         """
         names = {member.name for member in members}
         for member in members:
-            within(scaled_timeout(15), f"{member.name} knows {names}", lambda member=member: _is_settled(member, names))
+            within(30, f"{member.name} knows {names}", lambda member=member: _is_settled(member, names))
             for other in members:
                 within(
-                    scaled_timeout(10),
+                    30,
                     f"{member.name} can reach {other.name}",
                     lambda a=member, b=other: _can_forward(a, b),
                 )
-        within(scaled_timeout(10), "the database digests match", lambda: _digests_match(members))
+        within(30, "the database digests match", lambda: _digests_match(members))
         view = View(recovery.read(members[0].directory / "raft").state)
         serving = {str(member.number) for _id, member in view.all(MEMBERS) if member.phase == "member"}
         for _id, definition in (*view.all(POOLS), *view.all(NETWORKS)):

@@ -23,7 +23,7 @@ from tests.harness.crash.points import (
     set_crash_point,
 )
 from tests.harness.crash.state_snapshot import StateSnapshot, capture_disk_state
-from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.workloads.boot_log import BootLog
 
 C1 = "/1.0/containers/c1"
@@ -102,7 +102,7 @@ class MoveFixture:
         move.join()
         self._check()
         if self._holder() is source:
-            within(scaled_timeout(20), "the retried move succeeds", self._move_again)
+            within(30, "the retried move succeeds", self._move_again)
             self._check()
         return died
 
@@ -132,10 +132,10 @@ class MoveFixture:
 
     def _check(self) -> None:
         """Assert that the container starts on its recorded member and left nothing on the other."""
-        within(scaled_timeout(20), "the container starts", self._use)
+        within(30, "the container starts", self._use)
         for member in self.cluster.members:
             within(
-                scaled_timeout(20),
+                30,
                 f"{member.name} has the expected state",
                 lambda member=member: self._is_right(member),
             )

@@ -173,7 +173,7 @@ def has_died(daemon: Daemon) -> bool:
 def restart_if_crashed(daemon: Daemon) -> bool:
     """Restart the daemon if it crashed, otherwise disarm it. Return whether it crashed."""
     if has_died(daemon):
-        daemon.start().wait_ready(30)
+        daemon.start().wait_ready()
         return True
     set_crash_point(daemon, "")
     return False

@@ -11,7 +11,7 @@ from tests.harness.crash.fixture import CrashFixture, Scenario
 from tests.harness.crash.lossy_disk import LossyDisk
 from tests.harness.crash.points import END, CrashPoint, has_died
 from tests.harness.crash.state_snapshot import container_cgroups
-from tests.harness.daemons import processes_of, scaled_timeout, within
+from tests.harness.daemons import processes_of, within
 from tests.harness.namespaces import run
 
 _SIZE = "4G"
@@ -70,8 +70,8 @@ class PowerLossFixture(CrashFixture):
         _kill(processes_of(self.server.directory))
         self.halt()
         self._disk.unmount()
-        within(scaled_timeout(20), "no pool is in use", lambda: not pools & _loops().keys())
-        within(scaled_timeout(20), "the cgroups are removed", self._remove_cgroups)
+        within(30, "no pool is in use", lambda: not pools & _loops().keys())
+        within(30, "the cgroups are removed", self._remove_cgroups)
         for path in Path(self.server.extra["TMPDIR"]).iterdir():
             shutil.rmtree(path) if path.is_dir() else path.unlink()
         self._disk.thaw()

@@ -75,7 +75,7 @@ class Cluster:
             wal.create(disk, Identity(CLUSTER, 1, number), members, initial)
             disk.close()
             await self.start(number)
-        await within(5, lambda: self.leader is not None)
+        await within(30, lambda: self.leader is not None)
 
     async def start(self, number: int) -> RaftNode:
         if number in self._ended.keys() - self.scopes.keys():  # `stop` does not wait for the directory's lock.

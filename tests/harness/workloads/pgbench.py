@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tests.harness.daemons import Daemon, scaled_timeout, within
+from tests.harness.daemons import Daemon, within
 
 _POSTGRES = ("runuser", "-u", "postgres", "--")
 _SUMS = """
@@ -32,9 +32,7 @@ class PgbenchDatabase:
         self._member.lxc("start", self.name)
         arguments = ("exec", "-T", self.name, "--", "systemctl", "is-system-running", "--wait")
         # systemctl prints nothing until D-Bus is available.
-        state = within(
-            scaled_timeout(60), f"{self.name} has booted", lambda: self._member.lxc(*arguments, check=False).stdout
-        )
+        state = within(60, f"{self.name} has booted", lambda: self._member.lxc(*arguments, check=False).stdout)
         assert state == b"running\n", (state, self.run("systemctl", "--failed"))
 
     def initialize(self) -> None:
@@ -51,7 +49,7 @@ class PgbenchDatabase:
         before = self.transaction_count()
         options = ("--quiet", "--unit=clients", "--uid=postgres", "--property=RuntimeMaxSec=20")
         self.run("systemd-run", *options, "sh", "-c", _CLIENTS)
-        within(scaled_timeout(10), "pgbench commits transactions", lambda: self.transaction_count() > before)
+        within(30, "pgbench commits transactions", lambda: self.transaction_count() > before)
         yield
         self.run("systemctl", "stop", "clients")
 

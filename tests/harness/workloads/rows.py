@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Self
 
 from lxdnode.drivers.linux.netlink import network_namespace
-from tests.harness.daemons import Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.servers import host_of
 
 _PORT = 5432
@@ -58,7 +58,7 @@ class Writer:
         """Wait until `count` more rows have been acknowledged, the last one on the named member."""
         wanted = len(self.acknowledged) + count
         within(
-            scaled_timeout(60),
+            60,
             f"{member} stores rows",
             lambda: len(self.acknowledged) >= wanted and self._served_by == member,
         )

@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Self
 
 from tests.harness import failover
-from tests.harness.daemons import Cluster, scaled_timeout, within
+from tests.harness.daemons import Cluster, within
 from tests.harness.debian import debian
 from tests.harness.workloads.pgbench import PgbenchDatabase
 
@@ -71,7 +71,7 @@ class Service:
     def wait_for_rows(self) -> float:
         """Wait until more rows are committed, and return the time of the last one."""
         count = len(self.acknowledged)
-        within(scaled_timeout(90), "the client commits rows", lambda: len(self.acknowledged) > count + 10)
+        within(90, "the client commits rows", lambda: len(self.acknowledged) > count + 10)
         return max(self.acknowledged.copy().values())
 
     def longest_gap(self, since: float) -> float:

@@ -42,7 +42,7 @@ def test_snapshots_and_backups_have_the_shape_of_their_path(api: Daemon) -> None
     assert old["backups"][0]["creation_date"] == backup["created_at"]
     assert api.request("GET", f"{NEW}/backups/b0/export")[2].startswith(b"\x1f\x8b")
     api.post(f"{NEW}/backups", {"name": "expired", "instance_only": True, "expires_at": "2000-01-01T00:00:00Z"})
-    within(scaled_timeout(20), "the backup expires", lambda: api.get(f"{NEW}/backups") == [f"{NEW}/backups/b0"])
+    within(30, "the backup expires", lambda: api.get(f"{NEW}/backups") == [f"{NEW}/backups/b0"])
     api.delete(f"{NEW}/backups/b0")
 
 
@@ -183,7 +183,7 @@ def test_shutdown_waits_for_operations_unless_forced_or_timed_out(server: Daemon
     server.post("/1.0/instances", {"name": "c1", "source": {"type": "none"}})
     operation = start_operation()
     server.put("/internal/shutdown", None)
-    within(scaled_timeout(10), "the daemon waits", is_waiting)
+    within(30, "the daemon waits", is_waiting)
     assert server.get(operation)["status"] == "Running"
     server.delete(operation)
     assert server.process is not None

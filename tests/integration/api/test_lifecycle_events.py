@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from lxdnode.node.tls import keypair
-from tests.harness.daemons import Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.monitor import Monitor
 from tests.harness.servers import host_of
 from tests.harness.tls_clients import curl
@@ -32,7 +32,7 @@ def mark(member: Daemon, monitors: list[Monitor]) -> str:
         member.call("POST", f"/1.0/instances/marker/files?path=/{name}", b"")
         return all(len({one["action"] for one in each.events() if name in json.dumps(one)}) == 2 for each in monitors)
 
-    within(scaled_timeout(30), "the marks arrive", arrived)
+    within(30, "the marks arrive", arrived)
     return name
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.harness.daemons import Cluster, scaled_timeout, within
+from tests.harness.daemons import Cluster, within
 from tests.harness.monitor import Monitor
 
 pytestmark = pytest.mark.slow
@@ -21,12 +21,12 @@ def test_warning_of_an_orphaned_volume_from_new_to_deleted(cluster: Cluster) -> 
         return [one for one in warnings if one["type"] == "Orphaned volume"]
 
     def state() -> tuple[str, int]:
-        [warning] = within(scaled_timeout(60), "the warning is listed", lambda: listed("--all"))
+        [warning] = within(60, "the warning is listed", lambda: listed("--all"))
         assert warning["uuid"] == id
         return warning["status"], warning["count"]
 
     volume.mkdir(parents=True)
-    [warning] = within(scaled_timeout(60), "a warning", listed)
+    [warning] = within(60, "a warning", listed)
     id = warning["uuid"]
     assert (warning["location"], warning["status"], warning["severity"]) == ("m2", "new", "low")
     assert f"/1.0/warnings/{id}" in cluster[3].get("/1.0/warnings?filter=location+eq+m2")
@@ -50,7 +50,7 @@ def test_warning_of_an_orphaned_volume_from_new_to_deleted(cluster: Cluster) -> 
 
     with Monitor(owner, "lifecycle", lambda: other.put(f"/1.0/warnings/{id}", {"status": "new"})) as monitor:
         other.lxc("warning", "delete", id)
-        within(scaled_timeout(60), "events", lambda: actions() >= {"warning-reset", "warning-deleted"})
+        within(60, "events", lambda: actions() >= {"warning-reset", "warning-deleted"})
     assert listed("--all") == []
     for missing in (id, "nonsense"):
         assert other.request("GET", f"/1.0/warnings/{missing}")[0] == 404

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.harness import failover, vms
-from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.instance_health import STRICT, wait_health
 from tests.harness.oci_images import PGDATA, OciImage, entry, postgres, shell
 from tests.harness.programs import patched_daemon
@@ -57,7 +57,7 @@ class Application:
         return vms.run(self.api, self.name, script)
 
     def update(self, **body: object) -> Any:
-        return self.api.call("POST", f"{self.url}/update", body, timeout=scaled_timeout(120))["metadata"]
+        return self.api.call("POST", f"{self.url}/update", body, timeout=120)["metadata"]
 
     def begin_update(self) -> str:
         return str(json.loads(self.api.request("POST", f"{self.url}/update", {})[2])["operation"])

@@ -100,7 +100,7 @@ def test_cluster_certificate_is_replaced_while_leader_is_offline(three: Cluster,
     here[0].lxc("cluster", "update-certificate", *save_pair(tmp_path, pair))
     within(5, "the other member presents the certificate", lambda: presented_fingerprint(here[1]) == pair.fingerprint)
     assert here[1].get(f"/1.0/cluster/members/{here[0].name}")["status"] == "Online"
-    away.start().wait_ready(30)
+    away.start().wait_ready()
     wait_all_present(three, pair.fingerprint)
     all_write(three, "after-lxc")
 
@@ -119,7 +119,7 @@ def test_member_with_lost_database_rejoins_after_replacement(three: Cluster, tmp
     pair = generate()
     output = three[1].command("cluster", "certificate", *save_pair(tmp_path, pair)).stdout.decode()
     assert output == "The cluster's certificate was replaced\n"
-    lost.start().wait_ready(30)
+    lost.start().wait_ready()
     wait_all_present(three, pair.fingerprint)
     all_write(three, "after-loss")
     for argv in (["store", "dump"], ["history", "--diff", "--since", "0"]):
@@ -133,7 +133,7 @@ def test_members_agree_after_crash_during_certificate_replacement(three: Cluster
     dying, pair = three[2], generate()
     before = presented_fingerprint(three[1])
     kill_during(dying, "/1.0/cluster/certificate", body(pair), delay)
-    dying.start().wait_ready(30)
+    dying.start().wait_ready()
     agreed = within(
         10,
         "all members present the same certificate",
@@ -201,7 +201,7 @@ def test_member_key_is_replaced_through_another_member(three: Cluster, tmp_path:
     wait_all_present(three, shared)
     all_write(three, "after-own")
     member.kill()
-    member.start().wait_ready(30)
+    member.start().wait_ready()
     all_write(three, "after-own-restart")
 
 
@@ -235,7 +235,7 @@ def test_member_key_is_not_replaced_while_peer_is_offline(three: Cluster) -> Non
         lambda: away in three[2].request("PUT", "/internal/certificate", wanted)[2].decode(),
     )
     assert (three[2].directory / "server.crt").read_text() == before
-    three[3].start().wait_ready(30)
+    three[3].start().wait_ready()
     all_write(three, "after-away")
 
 
@@ -261,7 +261,7 @@ def test_crash_during_key_replacement_leaves_old_or_new_key(three: Cluster, dela
     member, pair = three[2], generate()
     before = keypair.load(member.directory, "server")
     kill_during(member, "/internal/certificate", {"certificate": pair.certificate, "key": pair.key}, delay)
-    member.start().wait_ready(30)
+    member.start().wait_ready()
     assert keypair.load(member.directory, "server") in (before, pair)
     all_write(three, f"after-own-{delay}")
     three[1].put("/internal/certificate?target=m2", {"certificate": pair.certificate, "key": pair.key})
@@ -283,7 +283,7 @@ def test_expired_certificates_only_cause_warnings(directory: Path) -> None:
             assert "the cluster's certificate: expired" in member.command("cluster", "status").stdout.decode()
             assert "a certificate must be replaced" in member.output()
         first.kill()
-        first.start().wait_ready(30)
+        first.start().wait_ready()
         all_write(created, "old")
         good = generate()
         second.put("/1.0/cluster/certificate", body(good))
@@ -385,7 +385,7 @@ def test_removed_member_cannot_impersonate_a_member(directory: Path, tmp_path: P
         second.kill()
         argv = [*host_of(second).enter, sys.executable, "-c", _POSE, second.address.removesuffix(":8443"), str(keys)]
         assert subprocess.run(argv, capture_output=True, text=True, timeout=60).stdout == ""
-        second.start().wait_ready(30)
+        second.start().wait_ready()
         for member in (first, second):
             within(10, "the member accepts writes", lambda member=member: write(member, {"name": f"by-{member.name}"}))
     finally:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.harness.daemons import Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.projects import create
 from tests.harness.restricted import Client
 
@@ -221,7 +221,7 @@ def test_login_without_quorum_is_local_to_the_member(cluster: Cluster, container
         for other in others:
             other.signal(signal.SIGCONT)
     change = {"description": "forwarded"}
-    within(scaled_timeout(30), "quorum", lambda: browser.request(member, "PATCH", container, change)[0] == 200)
+    within(30, "quorum", lambda: browser.request(member, "PATCH", container, change)[0] == 200)
     assert not is_trusted(browser, cluster[1])
     with browser.events(member, "") as events:
         member.command("ui", "revoke", "--all")

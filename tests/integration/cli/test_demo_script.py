@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import Daemon, processes_of, scaled_timeout, within
+from tests.harness.daemons import Daemon, processes_of, within
 
 pytestmark = pytest.mark.release
 
@@ -53,7 +53,7 @@ def test_stop_leaves_another_demo_running(directory: Path) -> None:
         assert namespace.exists()
         assert Daemon(running / "m1").lxc("exec", "demo2", "hostname").stdout == b"demo2\n"
         ping = ("exec", "demo1", "--", "ping", "-c", "1", "-w", "5", "demo2.lxd")
-        within(scaled_timeout(20), "demo1 reaches demo2 by name", lambda: Daemon(running / "m1").lxc(*ping))
+        within(30, "demo1 reaches demo2 by name", lambda: Daemon(running / "m1").lxc(*ping))
     finally:
         demo(running, "--stop")
     assert not namespace.exists() and not processes_of(running / "relay")

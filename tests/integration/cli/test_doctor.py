@@ -82,11 +82,11 @@ def expect(member: Daemon, check: str, *texts: str) -> Any:
         assert matches, current
         return matches[0]
 
-    return within(scaled_timeout(PATIENCE), f"{check} finds {texts}", matching)
+    return within(PATIENCE, f"{check} finds {texts}", matching)
 
 
 def expect_passed(member: Daemon, check: str) -> None:
-    within(scaled_timeout(PATIENCE), f"{check} passes", lambda: check in member.get("/internal/doctor")["passed"])
+    within(PATIENCE, f"{check} passes", lambda: check in member.get("/internal/doctor")["passed"])
 
 
 def offline_doctor(directory: Path, fault: str = "true", *prefix: str) -> list[Any]:
@@ -106,7 +106,7 @@ def test_healthy_host_has_no_findings_until_lxcfs_dies(cluster: Cluster, tmp_pat
     with own_lxcfs(member, tmp_path) as process, ExitStack() as stack:
         for counter in filter(Path.exists, HOST_COUNTERS):
             stack.enter_context(mounted(counter, "--bind", "/dev/null", enter=inside(member)))
-        within(scaled_timeout(PATIENCE), "no findings", lambda: member.command("doctor").stdout.endswith(b"passed.\n"))
+        within(PATIENCE, "no findings", lambda: member.command("doctor").stdout.endswith(b"passed.\n"))
         process.kill()
         process.wait()
         done = cluster[2].command("doctor", "--target", "m1", check=False)
@@ -132,7 +132,7 @@ def test_expiring_certificates(cluster: Cluster) -> None:
     cluster[1].post("/1.0/certificates", body)
     expect(cluster[2], "certificates", '"ci" expires in 4 days', f"trust remove {client.fingerprint[:12]}")
     listing = f"/1.0/warnings?filter=status+eq+new+and+entity_url+eq+/1.0/certificates/{client.fingerprint}"
-    within(scaled_timeout(PATIENCE), "only one member warns", lambda: len(cluster[2].get(listing)) == 1)
+    within(PATIENCE, "only one member warns", lambda: len(cluster[2].get(listing)) == 1)
     cluster[1].delete(f"/1.0/certificates/{client.fingerprint}")
     cluster[2].put("/internal/certificate", {"certificate": own.certificate, "key": own.key})
     expect(cluster[2], "certificates", "server.crt expires in 9 days")
@@ -233,11 +233,11 @@ def test_offline_members_and_lost_quorum(cluster: Cluster) -> None:
         expect(cluster[1], "members", "cannot commit changes without these voters: m2, m3")
         cluster[2].signal(signal.SIGCONT)
         expect(cluster[1], "members", "Member m3 is offline", "lxd-node cluster remove m3 --force")
-        within(scaled_timeout(PATIENCE), "one warning", lambda: offline() == ["/1.0/cluster/members/m3"])
+        within(PATIENCE, "one warning", lambda: offline() == ["/1.0/cluster/members/m3"])
     finally:
         for member in cluster.members[1:]:
             member.signal(signal.SIGCONT)
-    within(scaled_timeout(PATIENCE), "the warning is resolved", lambda: offline() == [])
+    within(PATIENCE, "the warning is resolved", lambda: offline() == [])
 
 
 def test_docker_while_the_daemon_is_down(cluster: Cluster) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.images import start_operation
 from tests.harness.monitor import Monitor
 from tests.harness.namespaces import run
@@ -38,7 +38,7 @@ class Members:
         return self.api.lxc("exec", "-T", name, "--", "sh", "-ec", script).stdout.decode()
 
     def change(self, action: str, **fields: str) -> Any:
-        return self.api.call("POST", STATE, {"action": action, **fields}, timeout=scaled_timeout(120))
+        return self.api.call("POST", STATE, {"action": action, **fields}, timeout=120)
 
     def states(self) -> dict[str, tuple[bool, str]]:
         """Return whether each container is on m1, and its status."""
@@ -79,7 +79,7 @@ def test_containers_leave_and_return(cluster: Cluster, members: Members) -> None
             members.api.lxc("cluster", "evacuate", "m1", "--force")
         members.api.lxc("config", "set", "bound", "cluster.evacuate=stop")
         members.api.lxc("cluster", "evacuate", "m1", "--force")
-        within(scaled_timeout(10), "the event arrives", lambda: "cluster-member-evacuated" in str(monitor.events()))
+        within(30, "the event arrives", lambda: "cluster-member-evacuated" in str(monitor.events()))
     evacuated = {"moved": (False, "Running"), "bound": (True, "Stopped"), "idle": (False, "Stopped")}
     assert (members.status(), members.states()) == ("Evacuated", evacuated)
     assert members.api.get(f"{INSTANCES}/moved")["config"][ORIGIN] == "m1"
@@ -87,7 +87,7 @@ def test_containers_leave_and_return(cluster: Cluster, members: Members) -> None
         members.api.put(f"{INSTANCES}/bound/state", {"action": "start"})
     cluster[1].terminate()
     cluster[1].start().wait_ready()
-    within(scaled_timeout(10), "m1 is reachable and has started nothing", lambda: members.states() == evacuated)
+    within(30, "m1 is reachable and has started nothing", lambda: members.states() == evacuated)
 
     assert "in project" in members.change("restore")["metadata"]["evacuation_progress"]
     assert (members.status(), members.states()) == ("Online", before)
@@ -147,16 +147,16 @@ def test_evacuation_is_finished_after_a_daemon_was_killed(cluster: Cluster, memb
     members.api.call("POST", f"{INSTANCES}/c/files?path=/sbin/init", SLOW_INIT, {"X-LXD-mode": "0755"})
     members.api.lxc("start", "c")
     volume = "storage-pools/default/containers/c/rootfs/root"
-    within(scaled_timeout(20), "the guest has booted", (cluster[1].directory / volume / "booted").exists)
+    within(30, "the guest has booted", (cluster[1].directory / volume / "booted").exists)
     operation = start_operation(cluster[1], STATE, {"action": "evacuate"})
-    within(scaled_timeout(60), "the guest shuts down", (cluster[1].directory / volume / "stopping").exists)
+    within(60, "the guest shuts down", (cluster[1].directory / volume / "stopping").exists)
     [target] = (member for member in cluster.members[1:] if (member.directory / volume).exists())
     killed = cluster[1] if victim == "source" else target
     killed.kill()
     killed.start().wait_ready()
     (cluster[1].directory / volume / "booted").unlink()
     (cluster[1].directory / volume / "go").touch()
-    assert cluster[1].call("GET", f"{operation}/wait", timeout=scaled_timeout(60))["status"] == "Failure"
+    assert cluster[1].call("GET", f"{operation}/wait", timeout=60)["status"] == "Failure"
     within(60, "the guest has booted again", (cluster[1].directory / volume / "booted").exists)
     within(30, "the status", lambda: members.states() == {"c": (True, "Running")})
     members.change("evacuate")
@@ -199,7 +199,7 @@ def test_processes_move_if_they_can_be_checkpointed(members: Members) -> None:
         members.change("restore", mode="live-migrate")
     assert members.states() == {"c": (True, "Running"), "intercepted": (False, "Running")}
     body = {"migration": True, "live": True, "allow_inconsistent": True}
-    members.api.call("POST", f"{INSTANCES}/c?target=m3", body, timeout=scaled_timeout(120))
+    members.api.call("POST", f"{INSTANCES}/c?target=m3", body, timeout=120)
     counter.wait_until_past(counter.count())
     assert members.run("c", "cat /root/all").split().count("1") == 1, "the counter was restarted"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness import failover, snapshot_history
-from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.failover import PATIENT, forget_orphans, shorten_lease
 from tests.harness.receivers import receivers
 from tests.harness.servers import PREFIX
@@ -38,8 +38,8 @@ def web(cluster: Cluster) -> Iterator[Daemon]:
     for url in api.get("/1.0/instances"):
         api.lxc("delete", "--force", url.rpartition("/")[2])
     for member in cluster.members:
-        within(scaled_timeout(30), f"{member.name} has no replica", lambda member=member: not replica_data(member))
-        within(scaled_timeout(30), "the fence has exited", lambda member=member: not failover.fence_processes(member))
+        within(30, f"{member.name} has no replica", lambda member=member: not replica_data(member))
+        within(30, "the fence has exited", lambda member=member: not failover.fence_processes(member))
 
 
 def replica_data(member: Daemon) -> list[Path]:
@@ -151,11 +151,11 @@ def check_diverged_data(old: Daemon) -> None:
         assert len(names) == 4 and all("-diverged-" in name for name in names), names
         return names
 
-    within(scaled_timeout(20), "the diverged data is set aside", orphans)
+    within(30, "the diverged data is set aside", orphans)
     assert "-diverged-" in warnings(old)
     [name] = [orphan.rpartition("/")[2] for orphan in orphans() if "/containers/" in orphan]
     volume = "data" + name.removeprefix(NAME)
-    within(scaled_timeout(20), "adoption", lambda: old.command("adopt", "--yes", name, f"default_{volume}"))
+    within(30, "adoption", lambda: old.command("adopt", "--yes", name, f"default_{volume}"))
     [backup] = (old.directory / "backups" / name).glob("nightly.*")
     assert tarfile.is_tarfile(backup)
     old.lxc("start", name)
@@ -204,7 +204,7 @@ def test_protection_is_refused_with_the_reason(cluster: Cluster, web: Daemon) ->
         failover.set_threshold(web, 4)
     failover.set_threshold(web, 0)
     assert "cluster.healing_threshold is not set" in warnings(web)
-    within(scaled_timeout(20), "the fence has exited", lambda: not failover.fence_processes(cluster[1]))
+    within(30, "the fence has exited", lambda: not failover.fence_processes(cluster[1]))
     assert web.get(f"{URL}/state")["status"] == "Running"
     web.lxc("delete", "--force", NAME)
     web.delete(VOLUME)
@@ -214,7 +214,7 @@ def check_unusable_standby(api: Daemon) -> None:
     """An evacuated standby is replaced long before the interval ends. Without a replacement, the status says why."""
 
     def wait_for(**expected: str) -> None:
-        within(scaled_timeout(30), str(expected), lambda: expected.items() <= failover.status(api, NAME).items())
+        within(30, str(expected), lambda: expected.items() <= failover.status(api, NAME).items())
 
     wait_for(status="Protected", standby="m2")
     api.post("/1.0/cluster/members/m2/state", {"action": "evacuate"})
@@ -236,7 +236,7 @@ def test_offline_standby_is_reported(cluster: Cluster, web: Daemon) -> None:
     cluster[2].kill()
     try:
         offline = "its standby m2 is offline"
-        within(scaled_timeout(30), offline, lambda: failover.status(owner, NAME)["message"] == offline)
+        within(30, offline, lambda: failover.status(owner, NAME)["message"] == offline)
     finally:
         cluster[2].start().wait_ready()
         owner.lxc("config", "unset", "cluster.offline_threshold")
@@ -252,7 +252,7 @@ def test_restart_and_election_cause_no_failover(cluster: Cluster, web: Daemon) -
     owner.terminate()
     with pytest.raises(AssertionError):
         within(12, "the container is killed", lambda: not Path(f"/proc/{pid}").exists(), scaled=False)
-    within(scaled_timeout(20), "a commit", lambda: failover.set_threshold(web, PATIENT))
+    within(30, "a commit", lambda: failover.set_threshold(web, PATIENT))
     owner.start().wait_ready()
     failover.wait_for_voters(cluster)
     (leader := cluster.leader()).kill()
@@ -270,7 +270,7 @@ def test_without_quorum_only_protected_containers_stop(cluster: Cluster, web: Da
     for other in cluster.members[1:]:
         other.signal(signal.SIGSTOP)
     try:
-        within(scaled_timeout(20), "it is fenced", lambda: owner.get(f"{URL}/state")["status"] == "Stopped")
+        within(30, "it is fenced", lambda: owner.get(f"{URL}/state")["status"] == "Stopped")
         assert owner.get("/1.0/instances/plain/state")["status"] == "Running"
         with pytest.raises(ApiError, match=r"this member has no lease \(this member cannot reach a quorum\)"):
             owner.put(f"{URL}/state", {"action": "start"})
@@ -292,9 +292,9 @@ def test_replica_of_a_forcibly_removed_member_can_be_adopted(cluster: Cluster, w
     failover.wait_protected(web, "blocked")
     (containers := cluster[2].mounted / "storage-pools/default/containers").joinpath("blocked").mkdir(parents=True)
     failover.power_off(cluster[1])
-    within(scaled_timeout(30), "m1 is removed", lambda: web.delete("/1.0/cluster/members/m1?force=1") or True)
+    within(30, "m1 is removed", lambda: web.delete("/1.0/cluster/members/m1?force=1") or True)
     del cluster.members[0]
     standby = cluster.members[0]
-    within(scaled_timeout(30), "adoption", lambda: standby.command("adopt", "--yes", NAME))
+    within(30, "adoption", lambda: standby.command("adopt", "--yes", NAME))
     assert read(standby, "/root/note") == "replicated"
-    within(scaled_timeout(30), "a replica whose name is taken is kept", lambda: list(containers.glob("blocked-div*")))
+    within(30, "a replica whose name is taken is kept", lambda: list(containers.glob("blocked-div*")))

@@ -178,7 +178,7 @@ def test_history_is_complete_after_all_members_crash(cluster: Cluster) -> None:
     for member in cluster.members:
         member.start()
     for member in cluster.members:
-        member.wait_ready(30)
+        member.wait_ready()
     wanted = [None, "", *map(str, range(20))]
     for member in cluster.members:
         rows = history(member, "--object", "/1.0/profiles/before-the-kill", "--since", "0")
@@ -202,7 +202,7 @@ def test_returning_member_backfills_history(cluster: Cluster) -> None:
     for number in range(50):  # More than the Raft log retains after a snapshot.
         cluster[1].put("/1.0/profiles/large", {"config": {"user.large": f"{number} " + "x" * 200_000}})
         cluster[1].patch("/1.0/containers/away", {"config": {"user.step": str(number)}})
-    cluster[3].start().wait_ready(30)
+    cluster[3].start().wait_ready()
     within(30, "m3 has the full history", lambda: newest(cluster[3]) >= newest(cluster[1]))
     events = listen(cluster[3], str(since), 50)
     assert {event["type"] for event in events} == {"lifecycle"}

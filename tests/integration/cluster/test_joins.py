@@ -95,7 +95,7 @@ def test_member_votes_again_after_failed_removal(directory: Path, tmp_path: Path
         with pytest.raises(ApiError, match="Remove it with force"):
             first.delete("/1.0/cluster/members/m3")
         assert {one["phase"] for one in first.get("/internal/cluster/status")["members"]} == {"member"}
-        third.start().wait_ready(30)
+        third.start().wait_ready()
         within(15, "all members are voters again", lambda: len(voters()) == 3)
     finally:
         created.stop()
@@ -111,7 +111,7 @@ def test_join_survives_leader_crash(two: Cluster, delay: float) -> None:
     time.sleep(delay)
     leader.kill()
     time.sleep(0.5)
-    leader.start().wait_ready(30)
+    leader.start().wait_ready()
     thread.join()
     if not joiner.get("/1.0/cluster")["enabled"]:
         joiner.put("/1.0/cluster", wanted)
@@ -135,7 +135,7 @@ def test_member_changes_port_live(two: Cluster) -> None:
     info = two[1].get("/1.0/cluster/members/m2")
     assert info["url"] == f"https://{moved}"
     two[1].kill()
-    two[1].start().wait_ready(30)
+    two[1].start().wait_ready()
     within(10, "the members are connected", lambda: not joiner.get("/internal/cluster/status")["missing"])
     joiner.post("/1.0/profiles", {"name": "moved"})
     assert "/1.0/profiles/moved" in two[1].get("/1.0/profiles")

@@ -94,7 +94,7 @@ def test_members_use_cluster_address_and_clients_use_either(two: Cluster) -> Non
     two[2].kill()
     address = ["10.101.0.2/24", "dev", "eth0"]
     run("ip", "-n", host_of(two[2]).namespace, "addr", "del", *address)
-    two[2].start().wait_ready(30)
+    two[2].start().wait_ready()
     within(5, "m2 listens on its cluster address", lambda: responds(two[1], internal_address(two[2])))
     assert not responds(two[1], two[2].address)
     run("ip", "-n", host_of(two[2]).namespace, "addr", "add", *address)
@@ -118,7 +118,7 @@ def test_cluster_address_changes_live_through_another_member(two: Cluster) -> No
     assert urls(two[1])[1] == f"https://{moved}"
     assert responds(two[1], moved) and not responds(two[1], two[2].address)
     two[1].kill()
-    two[1].start().wait_ready(30)
+    two[1].start().wait_ready()
     profile = {"name": "and-back"}
     within(10, "the members reconnect", lambda: two[2].request("POST", "/1.0/profiles", profile)[0] == 201)
     assert "/1.0/profiles/and-back" in two[1].get("/1.0/profiles")

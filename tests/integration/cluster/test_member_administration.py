@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.programs import clustering, patched_daemon
 from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
 
@@ -43,7 +43,7 @@ def api(servers: Cluster) -> Iterator[Daemon]:
     """The member m2. Containers, groups and member settings are reset afterwards."""
     member = servers[2]
     within(
-        scaled_timeout(30),
+        30,
         "the witness is one of three voters",
         lambda: len(now := voters(member)) == 3 and "m4" in now,
     )
@@ -99,7 +99,7 @@ def test_join_token_admits_one_server(servers: Cluster, api: Daemon) -> None:
     api.patch("/1.0", {"config": {"cluster.join_token_expiry": "1S"}})
     expired = api.join_token("m5")
     api.patch("/1.0", {"config": {"cluster.join_token_expiry": ""}})
-    within(scaled_timeout(10), "the token expires", lambda: not api.lxc("cluster", "list-tokens", "-f", "csv").stdout)
+    within(30, "the token expires", lambda: not api.lxc("cluster", "list-tokens", "-f", "csv").stdout)
     assert "Token has expired" in failed_join(expired)
 
     token = api.join_token("m5")
@@ -108,7 +108,7 @@ def test_join_token_admits_one_server(servers: Cluster, api: Daemon) -> None:
     servers[5].command("init", stdin="\n".join([*answers, ""]).encode())
     assert api.get(f"{MEMBERS}/m5")["status"] == "Online", "a failed join does not use up the token"
     api.lxc("cluster", "remove", "m5")
-    within(scaled_timeout(30), "m5 is standalone", lambda: not servers[5].get("/1.0/cluster")["enabled"])
+    within(30, "m5 is standalone", lambda: not servers[5].get("/1.0/cluster")["enabled"])
     assert "the token is unknown" in failed_join(token)
 
 
@@ -255,7 +255,7 @@ def test_roles_show_the_voters_and_standbys(api: Daemon) -> None:
         return sorted(role for one in api.get(f"{MEMBERS}?recursion=1") for role in one["roles"])
 
     expected = [*["database"] * 3, "database-leader", "database-standby", "witness"]
-    within(scaled_timeout(10), "all roles are taken", lambda: roles() == expected)
+    within(30, "all roles are taken", lambda: roles() == expected)
     api.patch("/1.0", {"config": {"cluster.max_standby": "0"}})
     assert "database-standby" not in roles()
     api.patch("/1.0", {"config": {"cluster.max_standby": ""}})
@@ -268,8 +268,8 @@ def test_voters_spread_over_domains_and_hand_over_at_shutdown(servers: Cluster, 
 
     for name, domain in {"m1": "a", "m2": "a", "m3": "b", "m4": "c"}.items():
         api.patch(f"{MEMBERS}/{name}", {"failure_domain": domain})
-    within(scaled_timeout(30), "each domain has a voter", lambda: spares() in (["m1"], ["m2"]))
+    within(30, "each domain has a voter", lambda: spares() in (["m1"], ["m2"]))
     servers[3].command("shutdown")
-    within(scaled_timeout(30), "m3 is replaced", lambda: spares() == ["m3"])
+    within(30, "m3 is replaced", lambda: spares() == ["m3"])
     servers[3].start().wait_ready()
-    within(scaled_timeout(30), "m3 votes again", lambda: spares() in (["m1"], ["m2"]))
+    within(30, "m3 votes again", lambda: spares() in (["m1"], ["m2"]))

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from tests.harness import failover
-from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.servers import PREFIX
 
 pytestmark = pytest.mark.slow
@@ -145,7 +145,7 @@ def test_failover_follows_the_group(cluster: Cluster, api: Daemon) -> None:
     api.lxc("init", "--empty", "peer", "--target=m2", JOIN)
     api.lxc("start", "grouped")
     api.command("failover", "replicate", "grouped")
-    within(scaled_timeout(30), "m3 is the standby", lambda: failover.status(api, "grouped")["standby"] == "m3")
+    within(30, "m3 is the standby", lambda: failover.status(api, "grouped")["standby"] == "m3")
     api.command("failover", "force", "--yes", "grouped")
     assert failover.wait_running(api, "grouped", not_on=cluster[1]) == "m3"
     failover.wait_protected(api, "grouped")

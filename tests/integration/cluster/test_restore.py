@@ -12,7 +12,7 @@ import pytest
 
 from lxdnode.drivers.fence.control import Fence
 from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
-from tests.harness.daemons import Cluster, Daemon, scaled_timeout, short_name, within
+from tests.harness.daemons import Cluster, Daemon, short_name, within
 from tests.harness.debian import debian
 from tests.harness.failover import set_threshold, wait_for_voters, wait_protected
 from tests.harness.manual import code_blocks, shell
@@ -70,7 +70,7 @@ def members(member: Daemon) -> dict[str, str]:
 
 def sql(member: Daemon, query: str) -> str:
     psql = ("exec", "db", "--project=shop", "--cwd=/", "--", "runuser", "-u", "postgres", "--", "psql", "-qtAc")
-    within(scaled_timeout(60), "PostgreSQL accepts connections", lambda: member.lxc(*psql, "select 1"))
+    within(60, "PostgreSQL accepts connections", lambda: member.lxc(*psql, "select 1"))
     return member.lxc(*psql, query).stdout.decode().strip()
 
 
@@ -264,7 +264,7 @@ def test_restore_on_standby_keeps_newest_replica(hosts: Cluster, tmp_path: Path)
         rows = map(json.loads, standby.command("store", "dump").stdout.splitlines())
         return any(row["table"] == "replicas" and row["value"].get("taken_at", 0) > written_at for row in rows)
 
-    within(scaled_timeout(30), "the replica is newer than the backup", is_replicated)
+    within(30, "the replica is newer than the backup", is_replicated)
     standby.lxc("profile", "create", "barrier")  # The dump includes entries that are not applied yet.
     hosts[1].kill()
     hosts[3].kill()

@@ -65,7 +65,7 @@ def test_no_committed_row_is_lost(cluster: Cluster, tmp_path: Path) -> None:
 
         def wait_for_rows() -> None:
             count = len(acknowledged)
-            within(scaled_timeout(120), "rows are committed", lambda: len(acknowledged) > count + BATCH)
+            within(120, "rows are committed", lambda: len(acknowledged) > count + BATCH)
 
         for member, other in zip(cluster.members, [*cluster.members[1:], cluster[1]], strict=True):
             wait_for_rows()
@@ -82,7 +82,7 @@ def test_no_committed_row_is_lost(cluster: Cluster, tmp_path: Path) -> None:
             member.process.wait(scaled_timeout(60))
             wait_for_rows()
             member.extra["PYTHONPATH"] = str(upgrade / "src")
-            member.start().wait_ready(scaled_timeout(60))
+            member.start().wait_ready(60)
             assert member.get(f"/1.0/cluster/members/{member.name}")["version"] == NEXT_VERSION
             other.lxc("cluster", "restore", member.name, "--force", timeout=600)
             assert other.get("/1.0/instances/bank")["location"] == member.name

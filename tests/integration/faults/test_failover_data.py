@@ -19,7 +19,7 @@ from lxdnode.drivers.fence.control import Fence
 from lxdnode.drivers.storage.btrfs import subvolumes
 from tests.harness import failover
 from tests.harness.crash.disk_faults import fill
-from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.metrics import scrape
 from tests.harness.namespaces import run
 from tests.harness.servers import PREFIX
@@ -80,12 +80,12 @@ class Service:
             assert current["status"] == status and text in current["message"], current
             return True
 
-        within(scaled_timeout(failover.FAILOVER_TIMEOUT), text, matches)
+        within(failover.FAILOVER_TIMEOUT, text, matches)
 
     def missing_on(self, member: str) -> set[int]:
         """Wait until the service stores rows on a member, and return the acknowledged ones that it lacks."""
         self.writer.wait_for_rows(member)
-        within(scaled_timeout(30), "it is running", lambda: self.api.get(url())["status"] == "Running")
+        within(30, "it is running", lambda: self.api.get(url())["status"] == "Running")
         return self.writer.missing(self.api, NAME, PROJECT)
 
     def command(self, *argv: str) -> str:
@@ -120,7 +120,7 @@ def service(cluster: Cluster) -> Iterator[Service]:
     if len(cluster.members) == 3:
         configure(api, threshold=failover.PATIENT, boot_grace=0, restart_grace=120)
         wait_for_cleanup(cluster)
-        within(scaled_timeout(30), "deletion", lambda: api.lxc("delete", "--force", "--project", PROJECT, NAME))
+        within(30, "deletion", lambda: api.lxc("delete", "--force", "--project", PROJECT, NAME))
         api.delete(f"{VOLUMES}/data?project={PROJECT}")
         for member in cluster.members:
             failover.forget_orphans(member)
@@ -128,7 +128,7 @@ def service(cluster: Cluster) -> Iterator[Service]:
 
 def configure(api: Daemon, **seconds: int) -> None:
     config = {f"cluster.healing_{key}": str(value) for key, value in seconds.items()}
-    within(scaled_timeout(30), "a commit", lambda: api.patch("/1.0", {"config": config}) or True)
+    within(30, "a commit", lambda: api.patch("/1.0", {"config": config}) or True)
 
 
 def make_large_change(api: Daemon) -> None:
@@ -144,7 +144,7 @@ def wait_for_cleanup(cluster: Cluster) -> list[str]:
         pools = [member.mounted / "storage-pools/default" for member in cluster.members]
         return all(sum((pool / path).exists() for pool in pools) == 1 for path in paths)
 
-    within(scaled_timeout(60), "the old data is deleted or set aside", is_clean)
+    within(60, "the old data is deleted or set aside", is_clean)
     return [item["name"] for member in cluster.members for item in member.get("/internal/unknown")]
 
 
@@ -182,12 +182,12 @@ def read_only_pool(member: Daemon, *, is_readable: bool) -> Iterator[None]:
         return bool(os.statvfs(pool).f_flag & os.ST_RDONLY)
 
     try:
-        within(scaled_timeout(30), "the pool is read-only", is_read_only)
+        within(30, "the pool is read-only", is_read_only)
         yield
     finally:
         failover.power_off(member)
         run("chattr", "-i", file)
-        within(scaled_timeout(30), "the kernel has released the pool", lambda: not in_kernel.exists())
+        within(30, "the kernel has released the pool", lambda: not in_kernel.exists())
 
 
 def test_leader_with_a_full_disk_keeps_its_container_or_gives_it_up_with_all_rows(
@@ -205,10 +205,10 @@ def test_leader_with_a_full_disk_keeps_its_container_or_gives_it_up_with_all_row
             make_large_change(service.api)
             return service.api.get("/internal/cluster/status")["leader"] in ("m2", "m3")
 
-        within(scaled_timeout(30), "m1 gives up its leadership", is_deposed)
+        within(30, "m1 gives up its leadership", is_deposed)
         configure(service.api, threshold=failover.PATIENT + 1)
         deadline = fence.deadline
-        within(scaled_timeout(30), "m1 renews its lease", lambda: fence.deadline > deadline + 2)
+        within(30, "m1 renews its lease", lambda: fence.deadline > deadline + 2)
         service.writer.wait_for_rows("m1")
         assert "with all of its data" in service.command("force", "--yes")
         assert not service.missing_on("m2")
@@ -223,7 +223,7 @@ def test_member_that_cannot_get_a_lease_still_serves_its_rows(cluster: Cluster, 
             make_large_change(service.api)
             return cluster[1].request("GET", "/readyz")[2] == b"disk full\n"
 
-        within(scaled_timeout(30), "m1 is full", is_full)
+        within(30, "m1 is full", is_full)
         cluster[1].signal(signal.SIGSTOP)
         try:
             service.wait_for_status("Failing over", "does not renew its lease")
@@ -280,13 +280,13 @@ def test_container_runs_again_if_its_daemon_dies_during_a_handover(cluster: Clus
         api.put(url("/state"), {"action": "restart", "force": True})
     with pytest.raises(ApiError, match="is failing over"):
         api.post(f"{VOLUMES}/data/snapshots?project={PROJECT}", {"name": "late"})
-    within(scaled_timeout(30), "the guest shuts down", (cluster[1].mounted / volume / "stopping").exists)
+    within(30, "the guest shuts down", (cluster[1].mounted / volume / "stopping").exists)
     cluster[1].kill()
     cluster[1].start().wait_ready()
     failover.wait_protected(api, NAME)
     pid = api.get(url("/state"))["pid"]
     (cluster[1].mounted / volume / "linger").unlink()
-    within(scaled_timeout(30), "it has started again", lambda: api.get(url("/state"))["pid"] not in (0, pid))
+    within(30, "it has started again", lambda: api.get(url("/state"))["pid"] not in (0, pid))
     assert not service.missing_on("m1")
 
 
@@ -413,13 +413,13 @@ def test_removed_member_does_not_start_what_has_failed_over(cluster: Cluster, se
     failover.power_off(removed)
     configure(api, threshold=failover.PATIENT)
     service.writer.wait_for_rows("m2")
-    within(scaled_timeout(30), "m1 is removed", lambda: api.delete("/1.0/cluster/members/m1?force=1") or True)
+    within(30, "m1 is removed", lambda: api.delete("/1.0/cluster/members/m1?force=1") or True)
     del cluster.members[0]
     try:
         removed.start()
-        within(scaled_timeout(60), "m1 leaves", lambda: removed.command("cluster", "leave"))
+        within(60, "m1 leaves", lambda: removed.command("cluster", "leave"))
         removed.wait_ready()
-        within(scaled_timeout(30), "the fence has exited", lambda: not failover.fence_processes(removed))
+        within(30, "the fence has exited", lambda: not failover.fence_processes(removed))
         failover.power_off(removed)
         removed.start().wait_ready()
         assert removed.get("/1.0/instances/plain/state")["status"] == "Running"

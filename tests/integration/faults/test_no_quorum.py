@@ -36,7 +36,7 @@ def lonely(cluster: Cluster, image: bytes) -> Iterator[Daemon]:
         yield first
     finally:
         bring_back(others)
-        first.wait_ready(30)
+        first.wait_ready()
         first.lxc("delete", "--force", "alone")
         first.delete(f"/1.0/images/{fingerprint}")
 
@@ -46,7 +46,7 @@ def bring_back(members: list[Daemon]) -> None:
         if member.process is None or member.process.poll() is not None:
             member.start()
     for member in members:
-        member.wait_ready(30)
+        member.wait_ready()
 
 
 def change(member: Daemon, action: str) -> None:
@@ -110,7 +110,7 @@ def test_member_started_without_quorum_manages_containers(cluster: Cluster, lone
         lonely.post("/1.0/containers/alone/snapshots", {"name": "none"})
 
     bring_back(cluster.members[1:])
-    lonely.wait_ready(30)
+    lonely.wait_ready()
     assert lonely.get("/1.0/containers/alone")["status"] == "Stopped"  # It was stopped on purpose.
     change(lonely, "start")
     within(5, "m2 sees the container running", lambda: cluster[2].get("/1.0/containers/alone")["status"] == "Running")

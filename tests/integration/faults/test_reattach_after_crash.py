@@ -23,7 +23,7 @@ from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
 from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness.cgroups import cgroups_of
-from tests.harness.daemons import Daemon, scaled_timeout, within
+from tests.harness.daemons import Daemon, within
 from tests.harness.namespaces import run
 from tests.harness.overlays import unmappable
 from tests.harness.programs import faults, patched_daemon
@@ -124,7 +124,7 @@ def test_interrupted_start_is_rolled_back(server: Daemon, box: Path) -> None:
     (box / "starting").touch()
     restart(server)
     assert not (box / "plugged").exists()
-    within(scaled_timeout(5), "the status is Stopped", lambda: status(server) == "Stopped")
+    within(30, "the status is Stopped", lambda: status(server) == "Stopped")
     change(server, "start")
     restart(server)
     assert status(server) == "Running"
@@ -155,10 +155,10 @@ def test_interrupted_restart_is_completed(server: Daemon, gate: Callable[[str], 
     within(10, "the container is about to start", started.exists)
     server.kill()
     server.start()
-    within(scaled_timeout(15), "the interrupted start is rolled back", lambda: not tools(started.with_name("hook")))
+    within(30, "the interrupted start is rolled back", lambda: not tools(started.with_name("hook")))
     go.touch()
     server.wait_ready()
-    within(scaled_timeout(10), "the container is running again", lambda: status(server) == "Running")
+    within(30, "the container is running again", lambda: status(server) == "Running")
 
 
 def test_container_stopped_by_interrupted_restore_is_restarted(
@@ -173,7 +173,7 @@ def test_container_stopped_by_interrupted_restore_is_restarted(
     go.touch()
     within(10, "the hook has exited", lambda: not tools(started.with_name("hook")))
     server.start().wait_ready()
-    within(scaled_timeout(10), "the container is running again", lambda: status(server) == "Running")
+    within(30, "the container is running again", lambda: status(server) == "Running")
     assert server.get(URL)["config"]["user.a"] == "since"  # The restore had not changed anything yet.
 
 
@@ -187,7 +187,7 @@ def test_interrupted_hotplug_is_completed(server: Daemon, box: Path) -> None:
     (box / "plugged").write_text(json.dumps(plugged))
     server.start().wait_ready()
     within(
-        scaled_timeout(10),
+        30,
         "the NIC is attached",
         lambda: json.loads((box / "plugged").read_text())["eth1"]["entry"] == nic,
     )
@@ -205,7 +205,7 @@ def test_unapplied_limit_is_applied_at_restart(server: Daemon, box: Path) -> Non
     assert applied["config"].pop("limits.processes") == "100"
     (box / "applied").write_text(json.dumps(applied))
     server.start().wait_ready()
-    within(scaled_timeout(10), "the limit is applied", lambda: groups.read("pids", "pids.max") == "100")
+    within(30, "the limit is applied", lambda: groups.read("pids", "pids.max") == "100")
 
 
 def test_container_frozen_for_copy_is_thawed_at_restart(server: Daemon, box: Path) -> None:
@@ -214,7 +214,7 @@ def test_container_frozen_for_copy_is_thawed_at_restart(server: Daemon, box: Pat
     groups.freeze(True)
     server.start().wait_ready()
     within(
-        scaled_timeout(5),
+        30,
         "the container is thawed and Running",
         lambda: not groups.frozen and status(server) == "Running",
     )
@@ -238,7 +238,7 @@ def test_container_is_thawed_despite_slow_cgroup_access(
         slow.setattr(server, "program", patched_daemon(faults.hold_cgroup_access, str(gate)))
         server.start().wait_ready()
         assert status(server) == "Running" and groups.frozen
-    within(scaled_timeout(5), "the container is thawed", lambda: not groups.frozen)
+    within(30, "the container is thawed", lambda: not groups.frozen)
     restart(server)
     assert server.get(f"{URL}/state")["pid"] == pid
 

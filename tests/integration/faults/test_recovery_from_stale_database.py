@@ -30,7 +30,7 @@ def three(directory: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
 def recover(member: Daemon) -> None:
     member.start().wait_ready_without_quorum()
     member.command("cluster", "recover", "--yes")
-    member.wait_ready(30)
+    member.wait_ready()
 
 
 def make_volume(member: Daemon) -> None:
@@ -125,4 +125,4 @@ def test_restore_from_database_backup_keeps_its_containers(three: Cluster, tmp_p
         make(member, "later")
     member.start().wait_ready_without_quorum()
     member.command("cluster", "restore", "--yes", str(tmp_path / "backup"))
-    assert member.wait_ready(30).get("/1.0/containers") == [URL]
+    assert member.wait_ready().get("/1.0/containers") == [URL]

@@ -60,7 +60,7 @@ def alone(three: Cluster, member: Daemon) -> Iterator[None]:
         if one is not member:
             one.start()
     for one in three.members:
-        one.wait_ready(30)
+        one.wait_ready()
 
 
 @pytest.mark.parametrize("autostart", ["", "false"])
@@ -216,7 +216,7 @@ def test_recovery_does_not_start_files_under_stale_namesake_record(directory: Pa
             create(member)
         member.start().wait_ready_without_quorum()
         assert f"container c of {member.name}" in member.command("cluster", "recover", "--yes").stdout.decode()
-        assert member.wait_ready(30).get("/1.0/containers") == []
+        assert member.wait_ready().get("/1.0/containers") == []
         assert not runs(member) and (member.mounted / "storage-pools/default/containers/c/rootfs").is_dir()
         member.command("adopt", "--yes")
         assert "security.privileged" not in member.get(URL)["expanded_config"]
@@ -244,7 +244,7 @@ def test_recovery_does_not_shift_files_twice(directory: Path, image: bytes) -> N
                 owners = owners_after_a_start()
             member.start().wait_ready_without_quorum()
             member.command("cluster", "recover", "--yes")
-            member.wait_ready(30).command("adopt", "--yes")
+            member.wait_ready().command("adopt", "--yes")
             member.patch(URL, disk)
             assert owners_after_a_start() == owners and all(owners) and len(owners) == 2
 
@@ -266,7 +266,7 @@ def test_recovery_does_not_finish_delete_on_recreated_container(directory: Path)
             make(member, "c")
         member.start().wait_ready_without_quorum()
         member.command("cluster", "recover", "--yes")
-        member.wait_ready(30)
+        member.wait_ready()
         assert mark(member, "c").exists() and mark(member, "c/s").exists()
 
 
@@ -284,7 +284,7 @@ def test_recovery_does_not_make_recreated_container_ephemeral(directory: Path, i
             start(member)
         member.start().wait_ready_without_quorum()
         member.command("cluster", "recover", "--yes")
-        member.wait_ready(30).command("adopt", "--yes")
+        member.wait_ready().command("adopt", "--yes")
         member.put(f"{URL}/state", {"action": "stop", "force": True})
         assert mark(member, "c").with_name("rootfs").is_dir()
 
@@ -319,7 +319,7 @@ def test_member_with_full_disk_stops_containers_without_quorum(three: Cluster, m
         within(20, "the daemon reattaches to the container", lambda: pid_of(member) == pid)
         member.put(f"{URL}/state", {"action": "stop", "force": True})
     for one in [one if one is member else one.start() for one in three.members]:
-        one.wait_ready(30)
+        one.wait_ready()
     within(10, "the stop is reported", lambda: not any((member.directory / "notes/unreported").iterdir()))
 
 
@@ -333,7 +333,7 @@ def test_member_with_full_disk_stops_containers_after_catching_up(three: Cluster
         member.start().wait_ready_without_quorum()
         within(20, "the daemon reattaches to the container", lambda: pid_of(member) == pid)
         member.put(f"{URL}/state", {"action": "stop", "force": True})
-    member.wait_ready(30)
+    member.wait_ready()
     within(10, "the stop is reported", lambda: not any((member.directory / "notes/unreported").iterdir()))
 
 
@@ -370,10 +370,10 @@ def test_unreported_running_container_is_not_deleted_before_reattach(three: Clus
     pid = start(member)
     member.kill()
     for one in [one.start() for one in others]:
-        one.wait_ready(30)
+        one.wait_ready()
     with ThreadPoolExecutor() as pool, at(member, "mount"):
         member.start().wait_ready_without_quorum()
         wait([pool.submit(member.delete, URL)], timeout=4)
-    if not (kept := member.wait_ready(30).get("/1.0/containers")):
+    if not (kept := member.wait_ready().get("/1.0/containers")):
         os.kill(pid, signal.SIGKILL)
     assert kept and pid_of(member) == pid

@@ -8,7 +8,7 @@ import pytest
 
 from scripts.lib import busybox
 from tests.harness.chaos.preload_faults import PreloadFaults, build
-from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.images import (
     CONTAINERS,
     IMAGES,
@@ -301,12 +301,12 @@ def test_project_overrides_auto_update_and_cache_expiry(other: Daemon, member: D
         new = upload(other, unique_image(2), public="true")
         other.patch(f"{IMAGES}/aliases/edge", {"target": new})
         member.patch("/1.0/projects/p", {"config": {"images.auto_update_interval": "1"}})
-        within(scaled_timeout(30), "the image is updated", lambda: member.get(images) == [f"{IMAGES}/{new}?project=p"])
+        within(30, "the image is updated", lambda: member.get(images) == [f"{IMAGES}/{new}?project=p"])
         assert member.get(IMAGES) == [f"{IMAGES}/{old}"]
         clock.set_clock(2 * 86400)
         try:
             member.patch("/1.0/projects/p", {"config": {"images.remote_cache_expiry": "1"}})
-            within(scaled_timeout(30), "the cached image has expired", lambda: not member.get(images))
+            within(30, "the cached image has expired", lambda: not member.get(images))
         finally:
             clock.set_clock(0)
         assert len(member.get(IMAGES)) == 1

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import IMAGE_COPIES, ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import IMAGE_COPIES, ApiError, Cluster, Daemon, within
 from tests.harness.images import IMAGES, unique_image
 
 pytestmark = [pytest.mark.slow, pytest.mark.extension("clustering_image_replication")]
@@ -15,7 +15,7 @@ def holders(cluster: Cluster, fingerprint: str) -> list[Daemon]:
 
 
 def wait_for_copies(cluster: Cluster, fingerprint: str, count: int) -> None:
-    within(scaled_timeout(30), f"{count} members have the image", lambda: len(holders(cluster, fingerprint)) == count)
+    within(30, f"{count} members have the image", lambda: len(holders(cluster, fingerprint)) == count)
 
 
 def import_image(member: Daemon, seed: int, copies: str) -> str:
@@ -57,10 +57,10 @@ def test_failed_copy_is_reported_and_retried(cluster: Cluster) -> None:
     content = file.read_bytes()
     file.write_bytes(b"damaged")
     cluster[1].patch("/1.0", {"config": {IMAGE_COPIES: "3"}})
-    assert "has not been copied to m" in within(scaled_timeout(10), "a warning appears", warnings)[0]
+    assert "has not been copied to m" in within(30, "a warning appears", warnings)[0]
     file.write_bytes(content)
     wait_for_copies(cluster, fingerprint, 3)
-    within(scaled_timeout(10), "the warning is resolved", lambda: not warnings())
+    within(30, "the warning is resolved", lambda: not warnings())
     cluster[1].delete(f"{IMAGES}/{fingerprint}")
 
 

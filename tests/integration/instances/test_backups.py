@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from scripts.lib.busybox import assemble, find_busybox, unified
-from tests.harness.daemons import ApiError, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Daemon, within
 
 DESCRIPTION = "container: {name: x, profiles: [default]}"
 HEADERS = {"Content-Type": "application/octet-stream"}
@@ -321,7 +321,7 @@ def test_interrupted_import_is_rolled_back_at_restart(server: Daemon, large: str
     volumes = [server.directory / f"storage-pools/default/{kind}/{large}" for kind in ("containers", "snapshots")]
     slow = tarfile.TarInfo("backup/container/rootfs/rewritten").tobuf() * 100_000 + gzip.decompress(content)
     assert server.request("POST", "/1.0/containers", slow, HEADERS)[0] == 202
-    within(scaled_timeout(10), "unpacking", lambda: (volumes[0] / "rootfs").exists())
+    within(30, "unpacking", lambda: (volumes[0] / "rootfs").exists())
     server.kill()
     server.start().wait_ready()
     within(5, "the container is deleted", lambda: server.request("GET", f"/1.0/containers/{large}")[0] == 404)

@@ -110,7 +110,7 @@ def test_user_data_creates_user_ssh_key_and_service(
         # Unlike `cloud-init status --wait`, this starts no interpreter that competes with the boot.
         finished = ("exec", name, "--", "sh", "-c", "until [ -e /run/cloud-init/result.json ]; do sleep 0.2; done")
         client.lxc(*finished, timeout=180)
-        address = within(scaled_timeout(30), "the guest has an address", lambda: _address(client, name))
+        address = within(30, "the guest has an address", lambda: _address(client, name))
         options = ("BatchMode=yes", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "IdentitiesOnly=yes")
         ssh = [*host_of(holder).enter, "ssh", "-F/dev/null", f"-i{key}", *(f"-o{one}" for one in options)]
         command = "whoami; hostname; systemctl is-active demo; cat /run/cloud-init/cloud-id"

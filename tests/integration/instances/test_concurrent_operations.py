@@ -115,7 +115,7 @@ def wait_for_states(servers: Cluster, before: Sequence[set[str]]) -> None:
         assert not any(left.values()), left
         return True
 
-    within(scaled_timeout(10), "cleanup is complete", is_clean)
+    within(30, "cleanup is complete", is_clean)
 
 
 def create(member: Daemon, pool: str, *, running: bool, **fields: Any) -> None:
@@ -150,7 +150,7 @@ def held(member: Daemon, steps: Sequence[str], method: str, path: str, body: obj
     """Start an operation, pause it at one of `steps` during the block, and yield its URL."""
     with closed_gate(member.directory, steps) as reached:
         operation = begin(member, method, path, body)
-        within(scaled_timeout(20), "the operation reaches the gate", reached.exists)
+        within(30, "the operation reaches the gate", reached.exists)
         yield operation
 
 
@@ -237,7 +237,7 @@ def test_command_during_long_operation(member: Daemon, driver: str, name: str, c
         is_stopped = member.get(URL)["status"] == "Stopped"
         if name == "copy-to-member" and command in ("delete", "rename"):
             change_state(member, "stop")  # This aborts the transfer, which releases the container.
-            within(scaled_timeout(20), "the transfer finishes", lambda: "running" not in member.get("/1.0/operations"))
+            within(30, "the transfer finishes", lambda: "running" not in member.get("/1.0/operations"))
         if command in long.allowed:
             COMMANDS[command](member, operation)
         else:
@@ -269,7 +269,7 @@ def held_exec(member: Daemon, command: str) -> Iterator[str]:
     script = "touch /root/started; while [ -e /root/hold ]; do sleep 0.05; done"
     operation = begin(member, "POST", f"{URL}/exec", {"command": ["sh", "-c", script]})
     within(
-        scaled_timeout(20),
+        30,
         "the command runs",
         lambda: member.request("GET", f"{URL}/files?path=/root/started")[0] == 200,
     )
@@ -295,7 +295,7 @@ def held_push(member: Daemon, command: str) -> Iterator[str]:
         connection.putrequest("POST", FILE)
         connection.putheader("Content-Length", str(len(CONTENT)))
         connection.endheaders(CONTENT[:-1])
-        within(scaled_timeout(20), "the file is open", lambda: member.request("GET", FILE)[0] == 200)
+        within(30, "the file is open", lambda: member.request("GET", FILE)[0] == 200)
         yield ""
         if command == "cancel":
             return
@@ -338,7 +338,7 @@ def test_command_during_exec_or_file_transfer(member: Daemon, driver: str, name:
         elif operation:  # A transfer has no operation: the client cancels it by disconnecting.
             with pytest.raises(ApiError, match="This operation can't be cancelled"):
                 member.delete(operation)
-    within(scaled_timeout(10), "the file is closed", lambda: not any("/root/file" in one for one in open_files(member)))
+    within(30, "the file is closed", lambda: not any("/root/file" in one for one in open_files(member)))
     check_containers(member, command)
 
 
@@ -388,7 +388,7 @@ def test_ephemeral_container_stopped_during_a_copy_is_deleted_afterwards(member:
     with held(member, [*COPYING], "POST", "/1.0/instances", COPY) as operation:
         change_state(member, "stop")
     assert error_of(member, operation) == ""
-    within(scaled_timeout(10), "only the copy is left", lambda: member.get("/1.0/instances") == ["/1.0/instances/c2"])
+    within(30, "only the copy is left", lambda: member.get("/1.0/instances") == ["/1.0/instances/c2"])
 
 
 def test_queued_copy_can_be_cancelled(member: Daemon) -> None:
@@ -436,7 +436,7 @@ def test_ctrl_c_cancels_and_cleans_up(servers: Cluster, member: Daemon, tmp_path
     arguments = line.format(tmp=tmp_path).split()
 
     with closed_gate(member.directory, steps) as reached, start_lxc(member, *arguments) as client:
-        within(scaled_timeout(20), "the operation reaches the gate", reached.exists)
+        within(30, "the operation reaches the gate", reached.exists)
         assert "Remote operation canceled by user" in interrupt(member, client)
         # With the gate still closed, this shows that the work was ended and did not just finish. The sender of a move
         # only notices the closed connection when tar writes its next block.
@@ -458,12 +458,12 @@ def test_move_cancelled_by_another_client_keeps_the_source(servers: Cluster, mem
         closed_gate(member.directory, SENDING) as reached,
         start_lxc(member, "move", "c1", "other:", "--mode=push") as client,
     ):
-        within(scaled_timeout(20), "the operation reaches the gate", reached.exists)
+        within(30, "the operation reaches the gate", reached.exists)
         (operation,) = member.get("/1.0/operations")["running"]
         member.delete(operation)
         assert CANCELLED in client.communicate(timeout=scaled_timeout(20))[1]
     assert member.get("/1.0/instances") == [URL]
-    within(scaled_timeout(10), "the target has cleaned up", lambda: servers[3].get("/1.0/instances") == [])
+    within(30, "the target has cleaned up", lambda: servers[3].get("/1.0/instances") == [])
 
 
 @contextmanager
@@ -490,7 +490,7 @@ def interrupt(member: Daemon, client: subprocess.Popen[str]) -> str:
         return seen[-10:] == [seen[-1]] * 10 and "\nState:\tR" not in seen[-1] and "\nState:\tD" not in seen[-1]
 
     member.get("/1.0/operations")  # Both members answer this after what `lxc` has asked them.
-    within(scaled_timeout(20), "lxc is idle", is_idle)
+    within(30, "lxc is idle", is_idle)
     client.send_signal(signal.SIGINT)
     return client.communicate(timeout=scaled_timeout(20))[1]
 

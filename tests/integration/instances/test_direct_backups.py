@@ -36,7 +36,7 @@ def big(cluster: Cluster) -> None:
 
 
 def stream(member: Daemon, url: str, body: object = None) -> bytes:
-    status, headers, data = member.request("POST", url, body or {}, ACCEPT, timeout=scaled_timeout(60))
+    status, headers, data = member.request("POST", url, body or {}, ACCEPT, timeout=60)
     assert (status, headers["content-type"]) == (200, "application/octet-stream"), data
     return data
 
@@ -62,7 +62,7 @@ def connect(member: Daemon) -> socket.socket:
 
 def outcome(member: Daemon, response: HTTPResponse) -> Any:
     url = f"{response.headers['X-LXD-Node-Operation']}/wait?project=shop"
-    return json.loads(member.request("GET", url, timeout=scaled_timeout(60))[2])
+    return json.loads(member.request("GET", url, timeout=60)[2])
 
 
 def assert_nothing_stored(member: Daemon) -> None:
@@ -174,7 +174,7 @@ def test_tenant_needs_the_permission_of_its_project_and_keeps_no_stream_when_rev
 
     with begun(tenant.connect(cluster[2])) as response:
         admin.delete(tenant.url)
-        within(scaled_timeout(30), "m2 knows", lambda: cluster[2].request("GET", tenant.url)[0] == 404)
+        within(30, "m2 knows", lambda: cluster[2].request("GET", tenant.url)[0] == 404)
         with pytest.raises((IncompleteRead, OSError)):
             response.read()
     assert "has stopped reading" in str(outcome(admin, response))

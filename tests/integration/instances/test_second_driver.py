@@ -8,7 +8,7 @@ import pytest
 
 from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.storage import block_volume_files
-from tests.harness.daemons import ApiError, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.programs import patched_daemon, process_driver
 from tests.harness.vms import configure_host
 
@@ -70,7 +70,7 @@ def test_instance_without_rootfs_runs_beside_a_container(api: Daemon, fingerprin
     pid = api.get(f"{GUEST}/state")["pid"]
     assert pid > 0
     os.kill(pid, signal.SIGKILL)
-    within(scaled_timeout(10), "the exit is recorded", lambda: api.get(GUEST)["status"] == "Stopped")
+    within(30, "the exit is recorded", lambda: api.get(GUEST)["status"] == "Stopped")
     api.lxc("delete", "guest")
     assert api.get(INSTANCES) == [CONTAINER] and not disk.parent.exists()
     api.lxc("exec", "c1", "--", "true")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.containers import ContainerFactory, RunningContainer
-from tests.harness.daemons import ApiError, Cluster, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.projects import temporary_project
 from tests.harness.restricted import Client
 from tests.harness.sftp import Sftp, SftpError
@@ -134,7 +134,7 @@ def test_lxc_file_mount(make: ContainerFactory, tmp_path: Path) -> None:
     command = ["lxc", "file", "mount", f"{box.name}/root", str(tmp_path)]
     with subprocess.Popen(command, env=box.api.environment, stdout=subprocess.DEVNULL) as mount:
         try:
-            within(scaled_timeout(10), "the directory is mounted", partial(os.path.ismount, tmp_path))
+            within(30, "the directory is mounted", partial(os.path.ismount, tmp_path))
             (tmp_path / "directory").mkdir()
             (tmp_path / "first").write_bytes(data)
             (tmp_path / "first").rename(tmp_path / "directory/second")

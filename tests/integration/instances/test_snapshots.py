@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from scripts.lib.busybox import assemble, find_busybox, unified
-from tests.harness.daemons import ApiError, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Daemon, within
 
 
 @pytest.fixture(scope="module")
@@ -253,7 +253,7 @@ def test_interrupted_restore_is_completed(server: Daemon, large: str) -> None:
     )
     restart(server)
     within(
-        scaled_timeout(30),
+        30,
         "the container is restarted",
         lambda: server.get(f"/1.0/containers/{large}")["status"] == "Running",
     )

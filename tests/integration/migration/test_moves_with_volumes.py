@@ -11,7 +11,7 @@ import pytest
 
 from tests.harness import failover, versions
 from tests.harness.crash.paused_steps import at
-from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.images import start_operation
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.restricted import Client
@@ -66,7 +66,7 @@ def wait_for_cleanup(cluster: Cluster) -> None:
 
 
 def result_of(api: Daemon, operation: str) -> Any:
-    return api.call("GET", f"{operation}/wait", timeout=scaled_timeout(120))
+    return api.call("GET", f"{operation}/wait", timeout=120)
 
 
 def fill(guest: BootLog) -> str:

@@ -13,7 +13,7 @@ from lxdnode.drivers.linux.container_stats import MAX_INTERFACES
 from lxdnode.node.metrics.definitions import MEMBER_METRICS
 from lxdnode.node.tls.keypair import generate, save
 from tests.harness.containers import RunningContainer, container_factory
-from tests.harness.daemons import ApiError, Cluster, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.metrics import HttpsClient, Scrape, add_certificate, scrape
 from tests.harness.namespaces import run
 
@@ -40,7 +40,7 @@ def keys(cluster: Cluster, directory: Path) -> Path:
     for kind in ("client", "metrics"):
         add_certificate(cluster[1], keys, kind)
     for member in cluster.members:
-        within(scaled_timeout(30), "replicated", lambda member=member: len(member.get("/1.0/certificates")) == 2)
+        within(30, "replicated", lambda member=member: len(member.get("/1.0/certificates")) == 2)
     return keys
 
 
@@ -59,7 +59,7 @@ def test_container_metrics_follow_its_usage(cluster: Cluster, container: Running
     assert metrics.value("lxd_procs_total") >= 1
     assert metrics.value("lxd_memory_MemTotal_bytes", **labels) == 128 * 2**20
     assert metrics.value("lxd_memory_MemFree_bytes", **labels) <= 112 * 2**20
-    within(scaled_timeout(30), "tmpfs counts", lambda: scrape(cluster[1]).value("lxd_memory_Shmem_bytes") > 2**23)
+    within(30, "tmpfs counts", lambda: scrape(cluster[1]).value("lxd_memory_Shmem_bytes") > 2**23)
     space = os.statvfs(cluster[1].directory)
     assert metrics.value("lxd_filesystem_size_bytes", mountpoint="/", device="") == space.f_blocks * space.f_frsize
     assert metrics.value("lxd_node_instances", status="running") == 1
@@ -81,7 +81,7 @@ def test_memory_limit_and_its_victims_are_reported(cluster: Cluster, container: 
 def test_effective_cpus_follow_the_limit(cluster: Cluster, container: RunningContainer) -> None:
     assert scrape(cluster[1]).value("lxd_cpu_effective_total") == int(container.run("nproc"))
     container.api.patch(container.url, {"config": {"limits.cpu": "1"}})
-    within(scaled_timeout(30), "one CPU", lambda: scrape(cluster[1]).value("lxd_cpu_effective_total") == 1)
+    within(30, "one CPU", lambda: scrape(cluster[1]).value("lxd_cpu_effective_total") == 1)
     container.api.lxc("config", "unset", container.name, "limits.cpu")
 
 
@@ -115,7 +115,7 @@ def test_dropped_packets_are_counted(cluster: Cluster, container: RunningContain
         in_network_of(container, "ping -c 1 -W 0.01 -s 1200 192.0.2.2 || true")
         return int(container.network()["lossy"]["counters"]["packets_dropped_outbound"])
 
-    count = within(scaled_timeout(30), "a packet is dropped", dropped)
+    count = within(30, "a packet is dropped", dropped)
     counters = container.network()["lossy"]["counters"]
     assert (counters["errors_received"], counters["errors_sent"], counters["packets_dropped_inbound"]) == (0, 0, 0)
     metrics = scrape(cluster[1])
@@ -149,7 +149,7 @@ def test_member_metrics_describe_the_cluster(cluster: Cluster, container: Runnin
             assert metrics.value("lxd_node_member_online") == metrics.value("lxd_node_raft_voters") == 3
         return True
 
-    within(scaled_timeout(60), "all members report a healthy cluster", check)
+    within(60, "all members report a healthy cluster", check)
     before = scrape(cluster[1])
     with pytest.raises(ApiError, match="already running"):
         cluster[1].put(f"{container.url}/state", {"action": "start"})
@@ -160,7 +160,7 @@ def test_member_metrics_describe_the_cluster(cluster: Cluster, container: Runnin
         "lxd_node_operations_total": {"status": "failure"},
     }.items():
         within(
-            scaled_timeout(30),
+            30,
             f"{metric} grows",
             lambda m=metric, labels=labels: scrape(cluster[1]).value(m, **labels) > before.value(m, **labels),
         )
@@ -212,7 +212,7 @@ def test_authentication_can_be_disabled(cluster: Cluster) -> None:
     anonymous = HttpsClient(cluster[2])
     cluster[1].lxc("config", "set", "core.metrics_authentication", "false")
     try:
-        within(scaled_timeout(30), "metrics are public", lambda: anonymous.status(f"{METRICS}?target=m3") == 200)
+        within(30, "metrics are public", lambda: anonymous.status(f"{METRICS}?target=m3") == 200)
         assert anonymous.status("/1.0/profiles") == 403
     finally:
         cluster[2].lxc("config", "unset", "core.metrics_authentication")

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.harness import offsite
-from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.metrics import scrape
 from tests.harness.namespaces import run
 from tests.harness.receivers import PASSWORD, USER, Receivers, receivers
@@ -54,10 +54,10 @@ def orphan(member: Daemon, name: str) -> Iterator[None]:
     """Give a member a warning of its own, and have it run its checks."""
     volume = member.directory / f"storage-pools/default/custom/default_{name}"
     volume.mkdir(parents=True)
-    within(scaled_timeout(30), "the finding", lambda: name in str(findings(member, ORPHAN)))
+    within(30, "the finding", lambda: name in str(findings(member, ORPHAN)))
     yield
     volume.rmdir()
-    within(scaled_timeout(30), "its end", lambda: name not in str(findings(member, ORPHAN)))
+    within(30, "its end", lambda: name not in str(findings(member, ORPHAN)))
 
 
 def wait_until_recorded(member: Daemon, type: str, count: int) -> None:
@@ -69,7 +69,7 @@ def wait_until_recorded(member: Daemon, type: str, count: int) -> None:
         current = [one for one in records.values() if one and one["type"] == type and not one["ended_at"]]
         return sum(bool(one["sent"]) for one in current) == count
 
-    within(scaled_timeout(30), "the delivery is recorded", is_recorded)
+    within(30, "the delivery is recorded", is_recorded)
 
 
 def assert_no_secret(cluster: Cluster) -> None:
@@ -153,20 +153,18 @@ def test_problem_that_ends_while_the_receiver_is_down_is_still_sent(cluster: Clu
         add_webhook(follower, remote, "down")
         follower.post(CHANNELS, {"name": "spare", "type": "email", "config": mail | PROMPT})
         with orphan(follower, "brief"):
-            [finding] = within(scaled_timeout(30), "doctor knows", lambda: findings(follower, UNDELIVERED))
+            [finding] = within(30, "doctor knows", lambda: findings(follower, UNDELIVERED))
         assert finding["message"].endswith('"down": the webhook responded with status 503')
         assert b"Failing" in follower.command("notification", "list").stdout
         assert scrape(follower).value("lxd_node_notification_channel_up", channel="down") == 0
         assert scrape(cluster.leader()).value("lxd_node_notifications_total", channel="down", status="failure") >= 1
         for text in (finding["message"], f"RESOLVED on {follower.name}"):
-            within(
-                scaled_timeout(30), text, lambda text=text: any(text in one["text"] for one in remote.messages("spare"))
-            )
+            within(30, text, lambda text=text: any(text in one["text"] for one in remote.messages("spare")))
 
     [item] = remote.wait("down", ORPHAN)
     assert (item["status"], item["location"]) == ("resolved", follower.name)
     assert item["started_at"] < item["ended_at"]
-    within(scaled_timeout(30), "doctor is content", lambda: not findings(follower, UNDELIVERED))
+    within(30, "doctor is content", lambda: not findings(follower, UNDELIVERED))
     within(30, "it is up", lambda: scrape(follower).value("lxd_node_notification_channel_up", channel="down") == 1)
     assert_no_secret(cluster)
 
@@ -203,7 +201,7 @@ def test_last_member_reports_the_lost_quorum_once_across_its_restart(cluster: Cl
         assert lost["message"].endswith("No response from m1, m2")
         assert cluster[3].post(f"{CHANNELS}/quorum/test", {}) == {"location": "m3"}
         ledger = cluster[3].directory / "notifications/ledger/quorum"
-        within(scaled_timeout(30), "the delivery is recorded", lambda: b"sent_at" in ledger.read_bytes())
+        within(30, "the delivery is recorded", lambda: b"sent_at" in ledger.read_bytes())
         cluster[3].kill()
         cluster[3].start().wait_ready_without_quorum()
     finally:
@@ -278,7 +276,7 @@ def test_rehearsed_disaster_recovery_is_silent_until_it_is_confirmed(directory: 
             (directory / "key").write_text(offsite.KEY)
             offsite.backup(new, "recover", str(repository), f"--key-file={directory}/key", "--yes")
             with orphan(new, "rehearsed"):
-                within(scaled_timeout(30), "the problem is recorded", lambda: ORPHAN in str(new.get("/1.0/history")))
+                within(30, "the problem is recorded", lambda: ORPHAN in str(new.get("/1.0/history")))
                 time.sleep(3)  # No event shows that nothing is sent.
                 new.post(f"{CHANNELS}/ops/test", {})
                 assert own.items("ops", ORPHAN) == []

@@ -45,9 +45,7 @@ class Prometheus:
 
     def wait_for(self, expression: str) -> None:
         """Wait until a query returns data."""
-        within(
-            scaled_timeout(90), expression, lambda: [one for one in self.query(expression) if "NaN" not in one["value"]]
-        )
+        within(90, expression, lambda: [one for one in self.query(expression) if "NaN" not in one["value"]])
 
 
 @pytest.fixture(scope="module")
@@ -146,11 +144,11 @@ def test_killed_member_fires_an_alert(cluster: Cluster, prometheus: Prometheus) 
 
 def test_monitoring_works_without_quorum(cluster: Cluster, make: ContainerFactory, prometheus: Prometheus) -> None:
     container, anonymous = make(), HttpsClient(cluster[1])
-    within(scaled_timeout(60), "m1 is ready", lambda: anonymous.request("GET", "/readyz") == (200, b"ok\n"))
+    within(60, "m1 is ready", lambda: anonymous.request("GET", "/readyz") == (200, b"ok\n"))
     for member in cluster.members[1:]:
         member.kill()
     try:
-        within(scaled_timeout(60), "no quorum", lambda: anonymous.request("GET", "/readyz") == (503, b"no quorum\n"))
+        within(60, "no quorum", lambda: anonymous.request("GET", "/readyz") == (503, b"no quorum\n"))
         assert anonymous.status("/healthz") == 200
         metrics = scrape(cluster[1])
         assert metrics.value("lxd_node_raft_has_quorum") == 0

@@ -55,7 +55,7 @@ def test_fan_connects_containers_across_members(cluster: Cluster, fan: None, clu
     _check_forward(cluster, result)
     _check_names(cluster, result)
     cluster[3].lxc("delete", "--force", *names)
-    within(scaled_timeout(10), "the names are gone", lambda: not _remote_names(cluster[3]))
+    within(30, "the names are gone", lambda: not _remote_names(cluster[3]))
 
 
 def _check_forward(cluster: Cluster, addresses: dict[str, str]) -> None:
@@ -83,7 +83,7 @@ def _check_names(cluster: Cluster, addresses: dict[str, str]) -> None:
     def resolves(client: str, query: str, expected: str) -> None:
         command = ("exec", "-T", client, "--", "nslookup", query)
         within(
-            scaled_timeout(15),
+            30,
             f"{query} resolves to {expected} in {client}",
             lambda: expected in cluster[1].lxc(*command, check=False).stdout.decode(),
         )
@@ -97,7 +97,7 @@ def _check_names(cluster: Cluster, addresses: dict[str, str]) -> None:
     for client in ("here", "there"):
         resolves(client, "beside.lxd", "240.3.0.")
     within(
-        scaled_timeout(10),
+        30,
         "the old lease is released",
         lambda: (
             [one["location"] for one in cluster[1].get(f"{NETWORKS}/fan0/leases") if one["hostname"] == "beside"]

@@ -418,7 +418,7 @@ def test_restore_that_a_crash_interrupts_leaves_nothing_and_can_be_repeated(clus
 
     server.patch(f"{TARGETS}/vault", {"config": {"limits.download": "2Mbit"}})
     server.request("POST", f"{BACKUPS}/{backups_of(server, 'crash')[0]['id']}/restore", {})
-    within(scaled_timeout(60), "the volume has arrived", lambda: server.get("/1.0/instances/crash"))
+    within(60, "the volume has arrived", lambda: server.get("/1.0/instances/crash"))
     server.kill()
     server.start().wait_ready()
     server.patch(f"{TARGETS}/vault", {"config": {"limits.download": ""}})
@@ -471,7 +471,7 @@ def test_backup_outlasts_a_lock_that_vanishes_while_it_is_read(
     lock.symlink_to("vanished")
     try:
         operation = json.loads(server.request("POST", BACKUPS, {"name": "web"})[2])["operation"]
-        within(scaled_timeout(30), "restic has met the lock", lambda: "a lock has vanished" in server.output())
+        within(30, "restic has met the lock", lambda: "a lock has vanished" in server.output())
     finally:
         lock.unlink()
     assert server.get(f"{operation}/wait")["status"] == "Success"

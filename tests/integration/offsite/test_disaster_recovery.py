@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.fence.control import Fence
-from tests.harness.daemons import Cluster, Daemon, scaled_timeout, short_name, within
+from tests.harness.daemons import Cluster, Daemon, short_name, within
 from tests.harness.failover import failover_cluster
 from tests.harness.manual import code_blocks, shell
 from tests.harness.offsite import KEY, add_target, backup, backups_of, refused, status_of
@@ -214,7 +214,7 @@ def test_database_under_load_returns_from_s3_on_another_driver(directory: Path, 
 
                 assert new.get("/1.0/storage-pools/default")["driver"] == "dir"
                 assert states(new) == {f"default/{NAME}": "Running", "shop/till": "Running"}
-                within(scaled_timeout(120), "the client reaches the database", lambda: answers(service))
+                within(120, "the client reaches the database", lambda: answers(service))
                 assert not service.lost_rows(began)
                 assert service.query("insert into ledger default values returning id")
             finally:

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from lxdnode.node.operations.journal import FILE_NAME
-from tests.harness.daemons import ApiError, Cluster, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.images import unique_image
 from tests.harness.projects import INHERITS_ALL, SHARED_IMAGES, create
 from tests.harness.restricted import Client
@@ -170,7 +170,7 @@ def test_forced_deletion_removes_everything_or_refuses_first(cluster: Cluster, c
         member.delete(f"{url}?force=1")
     assert member.get(url)["used_by"] == before
     member.patch(url, {"config": {"trash.retention": "0d"}})
-    member.call("DELETE", f"{url}?force=1", timeout=scaled_timeout(120))
+    member.call("DELETE", f"{url}?force=1", timeout=120)
     assert member.request("DELETE", f"{url}?force=1")[0] == 404
     pool = cluster[3].mounted / "storage-pools/default"
     within(30, "the volumes and their descriptions are deleted", lambda: not list(pool.glob("*/doomed_*")))
@@ -236,7 +236,7 @@ def test_outcomes_survive_a_killed_daemon(cluster: Cluster, client: Client, tmp_
     within(30, "it is recorded", lambda: running in (owner.directory / FILE_NAME).read_text())
     assert within(30, "it is listed", lambda: history(client).get(running))["status"] == "Running"
     owner.kill()
-    owner.start().wait_ready(scaled_timeout(60))
+    owner.start().wait_ready(60)
 
     result = within(60, "m3 responds", lambda: client.call(member, "GET", f"/1.0/operations/{finished}/wait"))
     assert (result["status"], result["metadata"]) == ("Success", {"return": 3})

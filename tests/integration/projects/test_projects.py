@@ -8,7 +8,7 @@ from urllib.parse import quote
 import pytest
 import yaml
 
-from tests.harness.daemons import ApiError, Cluster, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.images import unique_image
 from tests.harness.monitor import Monitor
 from tests.harness.projects import (
@@ -94,7 +94,7 @@ def test_containers_of_one_name_run_side_by_side_and_survive_a_crash(
             write_note(client, project, "web", project)
         pids = [client.get(f"/1.0/instances/web/state?project={project}")["pid"] for project in projects]
         host.kill()
-        host.start().wait_ready(scaled_timeout(30))
+        host.start().wait_ready()
         for project, pid in zip(projects, pids, strict=True):
             assert host.get(f"/1.0/instances/web/state?project={project}")["pid"] == pid
             assert lxc(client, project, "exec web -- cat /note /proc/sys/kernel/hostname") == f"{project}web\n"
@@ -178,7 +178,7 @@ def test_image_files_stay_until_the_last_project_deletes_the_image(cluster: Clus
         assert all(map(Path.exists, files))
         assert cluster[1].get("/internal/cluster/status")["unknown"] == []
         lxc(cluster[2], "b", "image delete base")
-        within(scaled_timeout(30), "the files are removed", lambda: not any(map(Path.exists, files)))
+        within(30, "the files are removed", lambda: not any(map(Path.exists, files)))
 
 
 @pytest.mark.extension("event_project")
@@ -197,7 +197,7 @@ def test_events_operations_and_history_name_the_project(cluster: Cluster) -> Non
         }
         expected = (operations["blue"], "/1.0/instances/seen?project=blue", "instance-created")
         within(
-            scaled_timeout(30),
+            30,
             "the events arrive",
             lambda: all(text in str(monitor.events()) for text in expected for monitor in (own, everything)),
         )

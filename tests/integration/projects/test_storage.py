@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.harness.daemons import Daemon, scaled_timeout, within
+from tests.harness.daemons import Daemon, within
 from tests.harness.pools import temporary_pool
 from tests.harness.projects import (
     SHARED_IMAGES,
@@ -42,7 +42,7 @@ def test_same_names_in_two_projects(server: Daemon, fingerprint: str, driver: st
             for command in ("rename c1/s_1 c1/s2", "rename c1 c2", "copy c2 c1", "delete c2"):
                 lxc(server, "my-team", command)
             server.kill()
-            server.start().wait_ready(scaled_timeout(30))
+            server.start().wait_ready()
             for project, snapshot in zip(projects, ("s_1", "s2"), strict=True):
                 lxc(server, project, f"restore c1 {snapshot}")
                 lxc(server, project, "start c1")
@@ -69,7 +69,7 @@ def test_orphans_are_adopted_into_their_project(server: Daemon) -> None:
             "/1.0/profiles/default?project=lost",
             "/1.0/storage-pools/default/volumes/custom/data?project=lost",
         ]
-    within(scaled_timeout(10), "the descriptions are deleted too", lambda: not list(pool.glob("*/lost_*")))
+    within(30, "the descriptions are deleted too", lambda: not list(pool.glob("*/lost_*")))
 
 
 @pytest.mark.extension("projects_compression")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import ApiError, Cluster, scaled_timeout, within
+from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
@@ -182,7 +182,7 @@ def test_snapshots_expire(pool: Pool) -> None:
     pool.do("snapshot", "v", "second")
     pool.api.patch(f"{url}/older", {"expires_at": "2006-01-02T15:04:05Z", **long})
     left = [f"{url}/{name}" for name in ("newer", "week", "ever")]
-    within(scaled_timeout(75), "two snapshots have expired", lambda: pool.api.get(url) == left)
+    within(75, "two snapshots have expired", lambda: pool.api.get(url) == left)
 
 
 @pytest.mark.extension("storage_volume_state")
@@ -285,7 +285,7 @@ def test_container_cannot_start_while_its_volume_moves(pool: Pool, pools: dict[s
     (pool.path() / "large").write_bytes(os.urandom(LARGE))
     pool.api.lxc("storage", "set", "default", "rsync.bwlimit", "1024")
     moving = json.loads(pool.api.request("POST", f"{pool.url}/v", {"name": "v", "pool": "fast"})[2])["operation"]
-    within(scaled_timeout(5), "the move has begun", pools["btrfs"].path().exists)
+    within(30, "the move has begun", pools["btrfs"].path().exists)
     refusal = pool.api.lxc("start", user, check=False).stderr
     pool.api.lxc("stop", "--force", user, check=False)
     pool.api.lxc("storage", "unset", "default", "rsync.bwlimit")

@@ -12,7 +12,7 @@ from playwright.sync_api import Browser, expect
 
 from tests.harness import failover
 from tests.harness.browser import Ui, chromium, page_paths
-from tests.harness.daemons import PASSWORD, ApiError, Cluster, scaled_timeout, within
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, within
 from tests.harness.offsite import KEY, TARGETS, backup, create_repository
 from tests.harness.offsite_servers import rest_server, s3_server, sftp_server
 from tests.harness.projects import create, delete_containers, read_note, temporary_project, write_note
@@ -161,7 +161,7 @@ def test_every_page_is_accessible_and_shows_markup_as_text(
     member.post("/1.0/instances/web/snapshots", {"name": "first"})
     member.post("/1.0/storage-pools/default/volumes/custom", {"name": "data", "description": MARKUP})
     member.lxc("exec", "web", "--", "sh", "-c", f"echo '{MARKUP}' > /dev/console")
-    within(scaled_timeout(30), "the log", lambda: b"injected" in member.request("GET", "/1.0/instances/web/console")[2])
+    within(30, "the log", lambda: b"injected" in member.request("GET", "/1.0/instances/web/console")[2])
     Client.generate(tmp_path / "client").trust([member], None)
     with_markup = {"/instances", "/instances/web", "/instances/web/console", "/instances/web/logs", "/volumes"}
     violations = []
@@ -193,9 +193,9 @@ def test_idle_list_makes_no_requests(ui: Ui, cluster: Cluster) -> None:
         ui.page.evaluate("fetch('/1.0?marker').then(() => null)")
         return ui.requests == ["GET /1.0?marker"]
 
-    within(scaled_timeout(20), "ten minutes pass without a request", is_quiet)
+    within(30, "ten minutes pass without a request", is_quiet)
     ui.go("/cluster")
-    within(scaled_timeout(20), "the check notices a page that samples usage", lambda: not is_quiet())
+    within(30, "the check notices a page that samples usage", lambda: not is_quiet())
 
 
 @pytest.mark.slow

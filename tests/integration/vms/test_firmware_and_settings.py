@@ -9,7 +9,7 @@ import pytest
 
 from lxdnode.drivers.qemu import firmware, host
 from tests.harness import vms
-from tests.harness.daemons import ApiError, Daemon, scaled_timeout, within
+from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.projects import delete_containers, temporary_project
 from tests.harness.restricted import Client
 
@@ -143,7 +143,7 @@ def test_profile_limit_that_the_guest_refuses_blocks_no_other_edit(api: Daemon, 
     api.post("/1.0/profiles", {"name": profile, "config": BIOS | {"limits.cpu": "2", "migration.stateful": "true"}})
     create(api, config={}, profiles=["default", profile], start=True)
     api.lxc("profile", "set", profile, f"{key}={lower}", check=False)
-    api.call("PATCH", URL, {"config": {"limits.cpu.priority": "5"}}, timeout=scaled_timeout(120))
+    api.call("PATCH", URL, {"config": {"limits.cpu.priority": "5"}}, timeout=120)
     assert f"{key} has changed".encode() in api.lxc("stop", "--stateful", "v1", check=False).stderr
     if key == "limits.cpu":  # An edit of the VM's own limit is still refused.
         api.patch(URL, {"config": {key: "2"}})

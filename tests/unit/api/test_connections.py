@@ -14,6 +14,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.server import listener
 from lxdnode.api.server.listener import bind_unix
 from lxdnode.node.errors import NodeError
+from tests.harness.daemons import scaled_timeout
 from tests.harness.inprocess_api import ApiMember, Client, node_of, route, routes_of, single_member
 from tests.harness.loop_lag import assert_loop_responsive
 from tests.harness.raft.cluster import within
@@ -173,7 +174,7 @@ async def test_stalled_untrusted_uploads_do_not_block_other_clients(tmp_path: Pa
             outsider = await site.connect_tls()
             headers = [("host", "l"), ("content-length", "10")]
             await outsider.send(h11.Request(method="POST", target="/guest", headers=headers))
-        with trio.fail_after(2):
+        with trio.fail_after(scaled_timeout(2)):
             assert (await site.request("POST", "/guest", {})).status == 200
 
 
@@ -263,7 +264,7 @@ async def test_keep_alive_and_pipelining(tmp_path: Path) -> None:
         one = b"GET / HTTP/1.1\r\nhost: l\r\n\r\n"
         await client.stream.send_all(one * 3)
         data = b""
-        with trio.fail_after(2):
+        with trio.fail_after(scaled_timeout(2)):
             while data.count(b"HTTP/1.1 200") < 3:
                 data += await client.stream.receive_some(65536)
         other = await site.connect()
@@ -280,7 +281,7 @@ async def test_drain_closes_idle_connections_and_finishes_requests(tmp_path: Pat
         await within(2, lambda: seen == ["began"])
         async with trio.open_nursery() as nursery:
             nursery.start_soon(site.server.drain, 5.0)
-            with trio.fail_after(2):
+            with trio.fail_after(scaled_timeout(2)):
                 assert await resting.stream.receive_some(1) == b""
             site.node.gate.set()  # type: ignore[attr-defined]
             assert (await working.read_response()).status == 200

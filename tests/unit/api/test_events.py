@@ -23,6 +23,7 @@ from lxdnode.node.operations.operations import Operation
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import KeyPair, generate
 from lxdnode.raft.fsm import watch
+from tests.harness.daemons import scaled_timeout
 from tests.harness.inprocess_api import ApiMember, cluster, single_member
 
 
@@ -252,7 +253,7 @@ async def test_disconnected_listener_is_removed(tmp_path: Path) -> None:
             begin(site)
             await ear.receive()
             assert site.parts.events.has_clients
-        with trio.fail_after(2):
+        with trio.fail_after(scaled_timeout(2)):
             while site.parts.events.has_clients:
                 await site.parts.events.changed.wait()
 
@@ -286,7 +287,7 @@ async def test_forwarded_events_are_not_forwarded_again(tmp_path: Path) -> None:
 
 async def test_no_feed_is_opened_without_listeners(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as (a, b):
-        with trio.fail_after(1):
+        with trio.fail_after(scaled_timeout(1)):
             await a.parts.event_forwarder.wait_until_ready(2)
         assert not b.parts.events._listeners
 

@@ -23,6 +23,7 @@ from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.tls.keypair import KeyPair, generate
 from lxdnode.node.tls.stream import TLSStream
 from tests.harness.certificates import authority, issued, pair_with_invalid_version
+from tests.harness.daemons import scaled_timeout
 from tests.harness.inprocess_api import client_context, free_port, single_member
 from tests.harness.raft.cluster import within
 
@@ -100,7 +101,7 @@ async def test_garbage_is_rejected_and_tls_1_2_is_accepted(tmp_path: Path) -> No
             stream = await trio.open_tcp_stream(host, int(port))
             await stream.send_all(garbage)
             await stream.send_eof()
-            with trio.fail_after(3):
+            with trio.fail_after(scaled_timeout(3)):
                 while await stream.receive_some(1000):
                     pass
             await stream.aclose()
@@ -119,7 +120,7 @@ async def test_stalled_handshakes_time_out_without_blocking_others(
     async with single_member(tmp_path) as site:
         host, _, port = min(site.network.addresses).rpartition(":")
         stalled = [await trio.open_tcp_stream(host, int(port)) for _ in range(40)]
-        with trio.fail_after(8):
+        with trio.fail_after(scaled_timeout(8)):
             assert (await (await site.connect_tls()).request("GET", "/")).status == 200
             for stream in stalled:
                 assert await stream.receive_some(1) == b""
@@ -141,7 +142,7 @@ async def test_handshakes_from_one_address_do_not_block_other_addresses(
         host, port = parse_address(min(site.network.addresses))
         for _ in range(200):
             crowd.enter_context(socket.create_connection((host, port), source_address=("127.0.0.2", 0)))
-        with trio.fail_after(2):
+        with trio.fail_after(scaled_timeout(2)):
             assert (await (await site.connect_tls()).request("GET", "/")).status == 200
 
 
@@ -210,7 +211,7 @@ async def test_accept_continues_while_handshakes_are_queued(tmp_path: Path, monk
         first = await crowd.enter_async_context(await trio.open_tcp_stream(*address))
         for one in range(50):
             crowd.enter_context(socket.create_connection(address, source_address=(f"127.0.1.{one + 1}", 0)))
-        with trio.fail_after(2):
+        with trio.fail_after(scaled_timeout(2)):
             assert await first.receive_some() == b""
 
 
@@ -221,7 +222,7 @@ async def test_fragmented_handshake_is_disconnected(tmp_path: Path) -> None:
         await trio.open_tcp_stream(*parse_address(min(site.network.addresses))) as raw,
     ):
         await raw.send_all(b"".join(b"\x16\x03\x01\x00\x01" + bytes([one]) for one in hello))
-        with trio.fail_after(2), suppress(trio.BrokenResourceError):
+        with trio.fail_after(scaled_timeout(2)), suppress(trio.BrokenResourceError):
             assert await raw.receive_some() == b""
 
 

@@ -6,6 +6,7 @@ import trio.testing
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.instances.running.runner import LiveUpdateQueue
+from tests.harness.daemons import scaled_timeout
 
 
 async def test_stalled_updates_do_not_block_others_or_lose_requests(
@@ -23,7 +24,7 @@ async def test_stalled_updates_do_not_block_others_or_lose_requests(
         updates.schedule(str(number))
     await trio.testing.wait_all_tasks_blocked()
     assert len(started) == 4
-    with trio.fail_after(2):
+    with trio.fail_after(scaled_timeout(2)):
         await updates.schedule("other").wait()
     again = updates.schedule("0")
     assert updates.schedule("0") is again

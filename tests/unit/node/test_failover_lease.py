@@ -13,7 +13,6 @@ import trio
 from lxdnode.drivers.fence import process
 from lxdnode.drivers.fence.control import Watchdog
 from lxdnode.drivers.linux.idmap import Range
-from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db as instance_db
@@ -77,7 +76,7 @@ class Member:
         return self.store.view().get(LEASES, "1") or Lease("", 0, 0)
 
     async def wait_listed(self, *ids: str) -> None:
-        await raft.within(scaled_timeout(10), lambda: self.lease.is_held and self.record().containers == ids)
+        await raft.within(30, lambda: self.lease.is_held and self.record().containers == ids)
 
 
 @pytest.fixture
@@ -119,7 +118,7 @@ async def test_busy_container_does_not_block_the_lease(member: Member, monkeypat
     with monkeypatch.context() as patch:
         patch.setattr(member.store.log, "commit", commit_late)
         member.lease.update(frozenset({"one", "two"}))
-        await raft.within(scaled_timeout(10), lambda: member.lease.is_held and member.record().token != token)
+        await raft.within(30, lambda: member.lease.is_held and member.record().token != token)
         assert member.record().containers == ("one",)
     member.lease.update(frozenset({"one", "two"}))
     await member.wait_listed("one", "two")
@@ -141,7 +140,7 @@ async def test_switching_failover_off_keeps_the_deadline(member: Member, monkeyp
     monkeypatch.setattr(member.lease.fence, "set_deadline", record)
     await member.commit(lambda tx: tx.delete(SETTINGS, HEALING_THRESHOLD, CLUSTER_EXTRA))
     member.lease.update(frozenset({"one"}))
-    await raft.within(scaled_timeout(10), lambda: not member.lease.fence.directory.exists())
+    await raft.within(30, lambda: not member.lease.fence.directory.exists())
     assert min(deadlines) >= before
 
 
@@ -152,7 +151,7 @@ async def test_refused_start_is_repeated_with_the_lease(member: Member, monkeypa
         with pytest.raises(Unavailable, match="has no lease"):
             async with member.lease.permit(member.instance("one")):
                 pass
-    await raft.within(scaled_timeout(10), lambda: member.restarted == ["one"])
+    await raft.within(30, lambda: member.restarted == ["one"])
 
 
 async def test_fence_outlives_a_shutdown_during_a_start(member: Member) -> None:

@@ -16,6 +16,7 @@ from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls import keypair
 from lxdnode.raft.fsm.state import State
+from tests.harness.daemons import scaled_timeout
 
 
 @pytest.mark.parametrize("address", ["", "192.0.2.1", "192.0.2.1:x"])
@@ -26,7 +27,10 @@ async def test_invalid_member_address_error_names_remedy(tmp_path: Path, address
 
 async def test_refused_connection_fails_immediately(tmp_path: Path) -> None:
     keypair.load_or_generate(tmp_path, "server")
-    with trio.fail_after(2), pytest.raises(Unavailable, match=r"^Unable to connect to: 127\.0\.0\.1:1: "):
+    with (
+        trio.fail_after(scaled_timeout(2)),
+        pytest.raises(Unavailable, match=r"^Unable to connect to: 127\.0\.0\.1:1: "),
+    ):
         await dial(tmp_path, "127.0.0.1:1", {"00"})
 
 

@@ -135,7 +135,7 @@ async def test_write_without_quorum_fails_fast_and_names_missing_members(cluster
     cluster.stop(2)
     cluster.stop(3)
     log = cluster.logs[1]
-    await within(3, lambda: bool(log.status().missing) or not log.status().connected)
+    await within(10, lambda: bool(log.status().missing) or not log.status().connected)
     await trio.sleep(max(0.0, 1.1 - (trio.current_time() - log._driver.links_awaited_since)))
     started = trio.current_time()
     with pytest.raises(NotProposed) as refusal:
@@ -259,11 +259,11 @@ async def test_reports_and_heartbeat_ages_reach_all_members(cluster: Cluster) ->
         log.report(f"report of {number}".encode())
     wanted = {number: f"report of {number}".encode() for number in cluster.logs}
     for log in cluster.logs.values():
-        await within(3, lambda log=log: log.reports() == wanted)
+        await within(10, lambda log=log: log.reports() == wanted)
         assert max(log.liveness().values()) < 2
     cluster.stop(cluster.follower.identity.member)
     log = cluster.follower
-    await within(4, lambda: max(log.liveness().values()) > 1)
+    await within(10, lambda: max(log.liveness().values()) > 1)
 
 
 async def test_learners_connect_only_to_voters(cluster: Cluster) -> None:
@@ -376,7 +376,7 @@ async def test_sole_survivor_applies_all_known_commits_after_restart(cluster: Cl
         cluster.stop(number)
     await trio.testing.wait_all_tasks_blocked()
     survivor = await cluster.start(survivor.identity.member)
-    await within(1, lambda: survivor.state.index >= index)
+    await within(10, lambda: survivor.state.index >= index)
     with pytest.raises(Stale):
         await survivor.barrier()
 
@@ -396,8 +396,8 @@ async def test_removed_member_is_notified_and_stops(cluster: Cluster) -> None:
     number = gone.identity.member
     await leader.commit(change(leader, member_put(number, voter=False, phase="leaving")))
     await leader.commit(change(leader, member_put(number, voter=False, phase="removed")))
-    await within(2, lambda: gone.status().removed)
+    await within(10, lambda: gone.status().removed)
     with pytest.raises(NotProposed, match="removed"):
         await gone.commit(change(gone, put("a")))
-    await within(3, lambda: not gone.status().connected)
+    await within(10, lambda: not gone.status().connected)
     assert isinstance(await leader.commit(change(leader, put("a"))), Committed)

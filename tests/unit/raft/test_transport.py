@@ -18,6 +18,7 @@ from lxdnode.raft.transport import (
     Transport,
     encode,
 )
+from tests.harness.daemons import scaled_timeout
 from tests.harness.loop_lag import assert_loop_responsive
 
 
@@ -311,7 +312,7 @@ async def test_stream_for_former_member_number_does_not_replace_link(nursery: tr
     await _connect(nursery, one, other, _pair())
     mine, theirs = _pair()
     await theirs.send_all(encode({"type": "hello", "cluster": "c", "epoch": 1, "member": 2, "to": 7}))
-    with pytest.raises(HandshakeRejected, match="member 7"), trio.fail_after(1):
+    with pytest.raises(HandshakeRejected, match="member 7"), trio.fail_after(scaled_timeout(1)):
         await one.transport.serve(mine, 2)
     assert one.links == [(2, True)]
     nursery.cancel_scope.cancel()
