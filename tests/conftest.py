@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.linux import cgroup
+from tests.harness import failure_causes
 from tests.harness.daemons import Daemon
 from tests.harness.fork_server import ForkServers
 from tests.harness.namespaces import run
@@ -54,6 +55,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Enable the harness's plugins, and leave the slow tests out of a plain `pytest tests/unit`."""
+    config.pluginmanager.register(failure_causes)
     if config.option.no_skips or config.option.strict_skips:
         config.pluginmanager.register(StrictSkips(is_not_applicable if config.option.no_skips else is_expected))
     if config.option.results:
