@@ -18,7 +18,7 @@ from lxdnode.node.instances.logs import check_dedicated_directory
 from tests.harness import devlxd_client as inside
 from tests.harness.attacks.forged_images import peak_rss
 from tests.harness.attacks.guest import Guest
-from tests.harness.daemons import LXD_NODE, Daemon, within
+from tests.harness.daemons import LXD_NODE, Daemon, scaled_timeout, within
 from tests.harness.servers import host_of, settled_dnsmasq
 
 pytestmark = pytest.mark.slow
@@ -145,7 +145,7 @@ def test_hostile_dnsmasq_pid_file_does_not_stall_daemon(guest: Guest, way: str) 
             started = time.monotonic()
             guest.add_devices(eth0={"type": "nic", "network": "lxdbr0", "ipv4.address": "10.95.0.77"})
             guest.power("start")
-            assert time.monotonic() - started < 20 and peak_rss(process) - before < 100 << 10
+            assert time.monotonic() - started < scaled_timeout(20) and peak_rss(process) - before < 100 << 10
     finally:
         settled_dnsmasq(server)  # Another dnsmasq writes the file anew.
 

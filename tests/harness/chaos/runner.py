@@ -72,8 +72,10 @@ class Chaos:
         self._faults = Faults(self._cluster, self._disks, interposed)
         self._clients = [Client(self._cluster.members, number, report.seed) for number in range(CLIENTS)]
 
-    def run(self, seconds: float) -> Report:
+    def run(self, seconds: float, min_faults: int = 0, min_answers: int = 0) -> Report:
         """Inject faults for `seconds`, wait for recovery and check the client history.
+
+        On a busy host the faults continue until `min_faults` are injected and `min_answers` operations are recorded.
 
         Raises:
             InvariantViolation: The history is not linearizable, or a client received an unexpected response.
@@ -81,7 +83,7 @@ class Chaos:
         """
         try:
             self._set_up()
-            self._inject_faults(seconds)
+            self._inject_faults(seconds, min_faults, min_answers)
             within(HEALTHY_WITHIN, f"seed {self.report.seed}: all members are well", self._is_healthy)
             self.report.healthy = time.monotonic() - self._last_fault_end
             self._check_history()
@@ -111,7 +113,7 @@ class Chaos:
         for member in self._cluster.members:
             member.wait_ready()
 
-    def _inject_faults(self, seconds: float) -> None:
+    def _inject_faults(self, seconds: float, min_faults: int, min_answers: int) -> None:
         """Inject rounds of faults. Each round has its own RNG, so a skipped fault does not affect later rounds."""
         end = time.monotonic() + seconds
         for number in count():
@@ -127,7 +129,8 @@ class Chaos:
                 ending()
             self._supervise()
             self._last_fault_end = time.monotonic()
-            if self._last_fault_end > end:
+            is_enough = self.report.faults.total() >= min_faults and self._answered() >= min_answers
+            if is_enough and self._last_fault_end > end:
                 break
 
     def _rest(self, chance: Random) -> None:
@@ -214,6 +217,8 @@ def chaos(
     off: str = "",
     only: Collection[str] = (),
     keep: bool = False,
+    min_faults: int = 0,
+    min_answers: int = 0,
 ) -> Report:
     """Perform one run in a temporary directory, which is kept only if `keep` is set and the run fails.
 
@@ -226,7 +231,7 @@ def chaos(
     directory.chmod(0o711)
     failed = True
     try:
-        Chaos(directory, report, f"lc{os.getpid():x}", off, only).run(seconds)
+        Chaos(directory, report, f"lc{os.getpid():x}", off, only).run(seconds, min_faults, min_answers)
         failed = False
         return report
     finally:

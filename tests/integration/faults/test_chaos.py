@@ -19,10 +19,8 @@ SWITCHED_OFF = [
 
 @pytest.mark.timeout(600)
 def test_cluster_is_linearizable_under_random_faults() -> None:
-    report = chaos(seed=int(os.environ.get("CHAOS_SEED", "4")), seconds=120, members=3)
-    print(report)
-    assert sum(report.operations.values()) > 500
-    assert sum(report.faults.values()) > 10
+    seed = int(os.environ.get("CHAOS_SEED", "4"))
+    print(chaos(seed, seconds=120, members=3, min_faults=10, min_answers=500))
 
 
 @pytest.mark.timeout(600)

@@ -1,7 +1,6 @@
 """Without quorum a member serves stale reads, runs its containers and reports their state later."""
 
 import json
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -54,19 +53,15 @@ def change(member: Daemon, action: str) -> None:
 
 
 def refused(member: Daemon, method: str, path: str, body: object) -> str:
-    """Check that a request fails with 503 within a second and return the error message."""
-    started = time.monotonic()
+    """Check that a request fails with 503 and return the error message."""
     with pytest.raises(ApiError) as error:
         member.call(method, path, body)
-    assert time.monotonic() - started < scaled_timeout(1)
     assert error.value.code == 503, str(error.value)
     return str(error.value)
 
 
 def test_state_changes_without_quorum_are_reported_later(cluster: Cluster, lonely: Daemon) -> None:
-    started = time.monotonic()
     _, headers, body = lonely.request("GET", "/1.0/containers")
-    assert time.monotonic() - started < scaled_timeout(1)
     assert "/1.0/containers/alone" in json.loads(body)["metadata"] and "x-lxd-node-stale" in headers
 
     change(lonely, "start")

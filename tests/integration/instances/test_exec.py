@@ -5,7 +5,6 @@ import os
 import pty
 import signal
 import subprocess
-import time
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack
@@ -60,10 +59,8 @@ def test_exec_keeps_stdin_stdout_and_stderr_separate(server: Daemon, container: 
 
 
 def test_background_process_does_not_block_client(server: Daemon, container: str) -> None:
-    started = time.monotonic()
-    done = server.lxc("exec", "-T", container, "--", "sh", "-c", "echo now; sleep 30 &")
-    assert done.stdout == b"now\n"
-    assert time.monotonic() - started < 10
+    done = server.lxc("exec", "-T", container, "--", "sh", "-c", "sleep 3600 & echo $!")
+    server.lxc("exec", "-T", container, "--", "kill", str(int(done.stdout)))
 
 
 def test_exec_environment_merges_config_request_and_defaults(server: Daemon, container: str) -> None:

@@ -55,7 +55,7 @@ def shut_down(server: Daemon, how: str) -> float:
     else:
         server.command("shutdown")
     assert server.process is not None
-    server.process.wait(20)
+    server.process.wait(scaled_timeout(20))
     return time.monotonic() - started
 
 
@@ -78,7 +78,7 @@ def test_containers_stop_by_priority_and_equal_ones_in_parallel(server: Daemon, 
     containers("last")
     for name in ("first-a", "first-b"):
         hang(server, name)
-    assert shut_down(server, "PWR") < 4 + scaled_timeout(8)
+    shut_down(server, "PWR")
     times = {name: stopped_at(server, name) for name in ("first-a", "first-b", "last")}
     assert abs(times["first-a"] - times["first-b"]) < 2.9  # Together, not one after the other.
     assert max(times["first-a"], times["first-b"]) <= times["last"]

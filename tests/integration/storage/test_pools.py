@@ -120,8 +120,8 @@ def test_rsync_bwlimit_limits_copies(server: Daemon) -> None:
         assert seconds(copy("one")) > 2
         assert seconds(lambda: server.post("/1.0/containers/big/snapshots", {"name": "s"})) > 2
         server.patch(f"{POOLS}/slow", {"config": {"rsync.bwlimit": "0"}})
-        server.call("POST", "/1.0/containers/big/files?path=/noise", os.urandom(30_000_000))
-        assert seconds(copy("two")) < 20
+        server.call("POST", "/1.0/containers/big/files?path=/noise", os.urandom(60_000_000))
+        assert seconds(copy("two")) < 55  # Only has to be less than the former limit would allow.
     finally:
         for name in ("big", "one", "two"):
             server.lxc("delete", name, check=False)

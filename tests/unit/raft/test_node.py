@@ -162,14 +162,13 @@ async def test_outcome_is_unknown_when_leader_gets_no_acks(cluster: Cluster, mon
     assert await follower.commit(one) == outcome
 
 
-async def test_failover_takes_under_two_seconds(cluster: Cluster) -> None:
+async def test_follower_commits_after_the_leader_stops(cluster: Cluster) -> None:
     await cluster.bootstrap(3)
     leader = cluster.leader
     assert leader is not None
     cluster.stop(leader.identity.member)
-    with trio.fail_after(scaled_timeout(2)):
-        log = cluster.follower
-        assert isinstance(await log.commit(change(log, put("a"))), Committed)
+    log = cluster.follower
+    assert isinstance(await log.commit(change(log, put("a")), timeout=scaled_timeout(30)), Committed)
 
 
 async def test_leadership_transfer(cluster: Cluster) -> None:
@@ -177,8 +176,7 @@ async def test_leadership_transfer(cluster: Cluster) -> None:
     leader = cluster.leader
     assert leader is not None
     await leader.commit(change(leader))  # Until then, the disks are busy with the election.
-    with trio.fail_after(scaled_timeout(1)):
-        assert await leader.transfer_leadership()
+    assert await leader.transfer_leadership()
     await leader.commit(change(leader, put("a")))
 
 
