@@ -1,10 +1,11 @@
 """Pause or fail chosen steps of container operations in a daemon that is patched with `faults.hold_steps`."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.harness.daemons import Cluster, Daemon
+from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.programs import faults, patched_daemon
 
 
 @contextmanager
@@ -15,6 +16,20 @@ def at(member: Daemon, step: str) -> Iterator[Path]:
         yield flag
     finally:
         flag.unlink()
+
+
+def kill_after_tar(member: Daemon, send_request: Callable[[], object]) -> None:
+    """Kill a daemon when a request has packed or unpacked its first archive, and start the daemon again."""
+    program = member.program
+    member.terminate()
+    member.program = patched_daemon(faults.hold_after_tar)
+    member.start().wait_ready()
+    member.program = program
+    with at(member, "tar") as reached:
+        send_request()
+        within(60, "tar has ended", reached.read_text)
+        member.kill()
+    member.start().wait_ready()
 
 
 def mark(member: Daemon, name: str) -> Path:

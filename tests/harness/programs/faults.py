@@ -13,8 +13,10 @@ from unittest.mock import patch
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.images import unpack
 from lxdnode.drivers.linux import blocking_io, netlink
 from lxdnode.drivers.linux.idmap import supports_idmapped_mount
+from lxdnode.drivers.storage import archive
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.btrfs import streams
 from lxdnode.drivers.storage.dir.driver import Dir
@@ -23,6 +25,7 @@ from lxdnode.node.errors import Unavailable
 from lxdnode.node.images import auto_update
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import idmap_shift, snapshot_db
+from lxdnode.node.instances.backups.manager import Backups
 from lxdnode.node.instances.failover.planned_moves import PlannedMoves
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.moves.combined import CombinedMove
@@ -86,6 +89,14 @@ def hold_steps() -> None:
     Lifecycle._delete = held_once(Lifecycle._delete, "condemn")
     patch.object(idmap_shift, supports_idmapped_mount.__name__, can_map).start()
     _stall_or_fill_log()
+
+
+def hold_after_tar() -> None:
+    """Provide the flag `tar` for `paused_steps.at`: an image or a backup is unpacked or packed, but not recorded."""
+    hold = held_once(trio.lowlevel.checkpoint, "tar")
+    unpack.extract = after(unpack.extract, lambda *_args: hold())
+    archive.unpack = after(archive.unpack, lambda *_args: hold())
+    Backups._write = after(Backups._write, lambda *_args: hold())
 
 
 def hold_volume_restores() -> None:

@@ -1,6 +1,5 @@
 """Creating, exporting and importing container backups, including after a daemon crash."""
 
-import gzip
 import io
 import tarfile
 from collections.abc import Iterator
@@ -10,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from scripts.lib.busybox import assemble, find_busybox, unified
+from tests.harness.crash.paused_steps import kill_after_tar
 from tests.harness.daemons import ApiError, Daemon, within
 
 DESCRIPTION = "container: {name: x, profiles: [default]}"
@@ -288,46 +287,27 @@ def test_import_falls_back_to_default_profile_pool(server: Daemon, name: str) ->
 # Daemon crashes during a backup or an import.
 
 
-@pytest.fixture(scope="module")
-def large(server: Daemon) -> Iterator[str]:
-    """A container large enough to interrupt its backup."""
-    done = server.call("POST", "/1.0/images", unified(assemble(find_busybox(), padding=16)))
-    source = {"type": "image", "fingerprint": done["metadata"]["fingerprint"]}
-    server.post("/1.0/containers", {"name": "large", "source": source})
-    yield "large"
-    server.lxc("delete", "--force", "large", check=False)
-
-
 @pytest.mark.slow
-def test_interrupted_backup_is_deleted_at_restart(server: Daemon, large: str) -> None:
-    server.put(f"/1.0/containers/{large}/state", {"action": "start"})
-    slow = {"name": "cut", "compression_algorithm": "xz"}
-    assert server.request("POST", f"/1.0/containers/{large}/backups", slow)[0] == 202
+def test_interrupted_backup_is_deleted_at_restart(server: Daemon, name: str) -> None:
+    server.put(f"/1.0/containers/{name}/state", {"action": "start"})
+    kill_after_tar(server, lambda: server.request("POST", f"/1.0/containers/{name}/backups", {"name": "cut"}))
     directory = server.directory / "backups"
-    within(10, "packing", lambda: list(directory.iterdir()))
-    server.kill()
-    server.start().wait_ready()
     within(5, "the backup file is deleted", lambda: not list(directory.iterdir()))
-    within(5, "the backup record is deleted", lambda: server.get(f"/1.0/containers/{large}/backups") == [])
-    assert server.get(f"/1.0/containers/{large}/state")["status"] == "Running"
-    server.put(f"/1.0/containers/{large}/state", {"action": "stop", "force": True})
+    within(5, "the backup record is deleted", lambda: server.get(f"/1.0/containers/{name}/backups") == [])
+    assert server.get(f"/1.0/containers/{name}/state")["status"] == "Running"
+    server.put(f"/1.0/containers/{name}/state", {"action": "stop", "force": True})
 
 
 @pytest.mark.slow
-def test_interrupted_import_is_rolled_back_at_restart(server: Daemon, large: str) -> None:
-    server.post(f"/1.0/containers/{large}/snapshots", {"name": "s"})
-    content = export(server, large)
-    server.delete(f"/1.0/containers/{large}")
-    volumes = [server.directory / f"storage-pools/default/{kind}/{large}" for kind in ("containers", "snapshots")]
-    slow = tarfile.TarInfo("backup/container/rootfs/rewritten").tobuf() * 100_000 + gzip.decompress(content)
-    assert server.request("POST", "/1.0/containers", slow, HEADERS)[0] == 202
-    within(30, "unpacking", lambda: (volumes[0] / "rootfs").exists())
-    server.kill()
-    server.start().wait_ready()
-    within(5, "the container is deleted", lambda: server.request("GET", f"/1.0/containers/{large}")[0] == 404)
+def test_interrupted_import_is_rolled_back_at_restart(server: Daemon, name: str) -> None:
+    content = export(server, name)
+    server.delete(f"/1.0/containers/{name}")
+    volumes = [server.directory / f"storage-pools/default/{kind}/{name}" for kind in ("containers", "snapshots")]
+    kill_after_tar(server, lambda: server.request("POST", "/1.0/containers", content, HEADERS))
+    within(5, "the container is deleted", lambda: server.request("GET", f"/1.0/containers/{name}")[0] == 404)
     assert not any(volume.exists() for volume in volumes)
     import_backup(server, content)
-    assert server.get(f"/1.0/containers/{large}/snapshots") == [f"/1.0/containers/{large}/snapshots/s"]
+    assert server.get(f"/1.0/containers/{name}/snapshots") == [f"/1.0/containers/{name}/snapshots/before"]
 
 
 def test_optimized_zfs_import_requires_trust_and_zfs_pool(server: Daemon) -> None:

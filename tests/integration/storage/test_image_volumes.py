@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from scripts.lib.busybox import assemble, find_busybox, unified
+from tests.harness.crash.paused_steps import kill_after_tar
 from tests.harness.daemons import Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow
@@ -60,10 +61,7 @@ def test_concurrent_creates_unpack_image_once(pool: Daemon, large: str) -> None:
 
 
 def test_half_unpacked_image_is_discarded_after_crash(pool: Daemon, large: str) -> None:
-    assert pool.request("POST", "/1.0/containers", _body("c1", large))[0] == 202
-    within(10, "unpacking", lambda: any((pool.mounted / f"storage-pools/fast/images/{large}/rootfs").iterdir()))
-    pool.kill()
-    pool.start().wait_ready()
+    kill_after_tar(pool, lambda: pool.request("POST", "/1.0/containers", _body("c1", large)))
     within(5, "the partial image volume is deleted", lambda: _on_host(pool, "find", ".", "-mindepth", "2") == "")
     assert pool.get(VOLUMES) == []
     pool.post("/1.0/containers", _body("c1", large))
