@@ -64,6 +64,15 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.markexpr = "not slow and not release"
 
 
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Set up the servers and clusters of a module anew for a test marked `own_cluster`, and again after it.
+
+    They all depend on `directory`, and pytest tears a fixture down with its dependents when its parameter changes.
+    """
+    if metafunc.definition.get_closest_marker("own_cluster"):
+        metafunc.parametrize("directory", [metafunc.definition.name], indirect=True, ids=[pytest.HIDDEN_PARAM])
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Leave the cases that a test's `ci_cases` does not name to the release check."""
     if (cases := item.get_closest_marker("ci_cases")) and item.name.partition("[")[2][:-1] not in cases.args:

@@ -19,6 +19,7 @@ def trust(server: Daemon) -> str:
     return f"/1.0/certificates/{pair.fingerprint}"
 
 
+@pytest.mark.own_cluster
 def test_restore_keeps_only_credentials_trusted_then_and_now(server: Daemon, tmp_path: Path) -> None:
     server.patch("/1.0", {"config": {"candid.api.url": "https://login.example", "candid.domains": "a,b"}})
     stays, ended, restricted = trust(server), trust(server), trust(server)
@@ -55,6 +56,7 @@ def test_restore_keeps_revocations_and_blocks(server: Daemon, tmp_path: Path) ->
     assert server.get(f"{mappings}/staff")["groups"] == ["stays"]
 
 
+@pytest.mark.own_cluster
 def test_restore_does_not_bring_back_replaced_cluster_key(server: Daemon, tmp_path: Path) -> None:
     server.put("/1.0/cluster", {"server_name": "only", "enabled": True})
     then, now = generate(), generate()

@@ -105,6 +105,7 @@ def test_ui_follows_the_log_and_shows_the_exit_status(cluster: Cluster, cluster_
         expect(ui.page.locator("dt:text-is('Last exit status') + dd")).to_have_text("143")
 
 
+@pytest.mark.own_cluster
 def test_failover(cluster: Cluster, cluster_registry: Registry) -> None:
     api = cluster[1]
     launch(cluster[3], cluster_registry, "survivor", config=COUNTER, devices=with_volume(cluster, 3, "kept/part"))

@@ -1,4 +1,4 @@
-"""Browser logins and the web UI's responses, on a cluster. The last tests stop and remove members."""
+"""Browser logins and the web UI's responses, on a cluster."""
 
 import json
 import re
@@ -229,6 +229,7 @@ def test_login_without_quorum_is_local_to_the_member(cluster: Cluster, container
     assert not is_trusted(browser, member) and member.get("/1.0/logins") == []
 
 
+@pytest.mark.own_cluster
 def test_forced_removal_and_restore_revoke_all_logins(cluster: Cluster, tmp_path: Path) -> None:
     member, browser = cluster[1], log_in(cluster[3])
     member.command("cluster", "backup", str(tmp_path / "backup"))

@@ -102,6 +102,7 @@ def test_delayed_resync_request_does_not_demote_voter(cluster: Cluster) -> None:
 
 
 @pytest.mark.release
+@pytest.mark.own_cluster
 def test_member_removed_during_resync_logs_remedy(cluster: Cluster) -> None:
     first, _second, lost = cluster.members
     with _held(lost, Resync._dial):

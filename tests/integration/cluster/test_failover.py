@@ -281,8 +281,9 @@ def test_without_quorum_only_protected_containers_stop(cluster: Cluster, web: Da
 
 
 @pytest.mark.slow
+@pytest.mark.own_cluster
 def test_replica_of_a_forcibly_removed_member_can_be_adopted(cluster: Cluster, web: Daemon) -> None:
-    """This test comes last, because it removes a member. The two that remain are too few for the profile's key."""
+    """The two members that remain are too few for the profile's key."""
     web.patch("/1.0/profiles/default", {"config": {"cluster.failover": "true"}})
     web.lxc("config", "unset", NAME, "cluster.failover")
     write(web, "/root/note", "replicated")

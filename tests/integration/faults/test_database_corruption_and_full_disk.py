@@ -180,6 +180,7 @@ def test_sole_server_with_corrupt_database_logs_remedy(directory: Path, clustere
         alone.stop()
 
 
+@pytest.mark.own_cluster
 def test_removed_member_with_corrupt_database_logs_remedy(cluster: Cluster) -> None:
     """Regression: it must not keep asking its former peers forever."""
     removed = next(member for member in cluster.members if member is not cluster.leader())

@@ -403,8 +403,8 @@ def test_container_that_does_not_start_after_a_takeover_moves_on(cluster: Cluste
 
 
 @pytest.mark.release
+@pytest.mark.own_cluster
 def test_removed_member_does_not_start_what_has_failed_over(cluster: Cluster, service: Service) -> None:
-    """This test comes last, because it removes a member."""
     api = service.api
     removed = cluster[1]
     api.lxc("launch", "bb", "plain", "--target", "m1")

@@ -472,8 +472,8 @@ def test_holder_that_loses_the_subnet_passes_the_address_on(site: Site) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.own_cluster
 def test_removed_member_hands_its_addresses_over_and_holds_its_own_when_standalone(site: Site) -> None:
-    """This leaves the cluster with two members, so it must stay last."""
     site.hold_on_m3(failover.PATIENT)
     site.api.lxc("cluster", "remove", "m3")
     for address in PUBLIC.values():

@@ -52,8 +52,8 @@ def test_witness_is_off_limits_and_has_no_tunnel(servers: Cluster) -> None:
     assert "10.94.0.3" not in router.run("bridge fdb")
 
 
+@pytest.mark.own_cluster
 def test_address_has_one_holder_after_recover_leave_and_restore(servers: Cluster, tmp_path: Path) -> None:
-    """This dissolves the cluster, so it must stay last."""
     first, second, witness = servers.members
     neighbor = Neighbor(servers)
     web = booted(first, "web", has_ipv6=False)

@@ -24,7 +24,7 @@ URL = "/1.0/instances/v1"
 
 @pytest.fixture(scope="module", params=["incus-agent", pytest.param("lxd-agent", marks=pytest.mark.release)])
 def members(request: pytest.FixtureRequest, directory: Path) -> Iterator[Cluster]:
-    """Two members, of which the first runs v1. The last tests restart the daemon, end the agent and stop v1."""
+    """Two members, of which the first runs v1."""
     cluster = Cluster(directory / request.param, 2, PREFIX + "a")
     if request.param == "lxd-agent":
         (directory / "bin").mkdir()
@@ -47,7 +47,14 @@ def members(request: pytest.FixtureRequest, directory: Path) -> Iterator[Cluster
 
 @pytest.fixture
 def api(members: Cluster) -> Daemon:
-    return members[2]
+    """The second member. If a test has stopped v1 or its agent, v1 is started again."""
+    member = members[2]
+    if member.get(f"{URL}/state")["processes"] <= 0:
+        member.lxc("stop", "--force", "v1", check=False)
+        member.lxc("start", "v1")
+        vms.wait_for_agent(member, "v1")
+        vms.install_request(member, "v1")
+    return member
 
 
 def terminal(api: Daemon, script: str) -> closing[Client]:

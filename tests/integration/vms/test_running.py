@@ -36,6 +36,14 @@ def api(vm_cluster: Cluster, directory: Path) -> Daemon:
     return member
 
 
+@pytest.fixture(autouse=True)
+def _running(api: Daemon) -> None:
+    """Start v1 again if a test has stopped it."""
+    if api.get(f"{URL}/state")["status"] == "Stopped":
+        api.lxc("start", "v1")
+        vms.wait_for_agent(api, "v1")
+
+
 def run(api: Daemon, script: str) -> str:
     return vms.run(api, "v1", script)
 
@@ -102,6 +110,7 @@ def test_config_share_is_read_only_over_virtiofs(api: Daemon) -> None:
 
 
 @pytest.mark.release
+@pytest.mark.own_cluster
 def test_removed_directory_is_taken_from_the_running_guest(api: Daemon, directory: Path) -> None:
     api.lxc("config", "device", "remove", "v1", "host")
     (directory / "shared/later").write_text("secret")

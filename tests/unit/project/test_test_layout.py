@@ -1,6 +1,8 @@
 """The layout of the test suite: shared code is in tests/harness."""
 
 import ast
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -24,3 +26,31 @@ def test_every_form_of_import_is_detected() -> None:
 def test_no_module_imports_a_test_module_or_conftest() -> None:
     result = [f"{path}: {line}" for path in TESTS.rglob("*.py") for line in imported_test_modules(path.read_text())]
     assert result == [], "Move shared code to tests/harness"
+
+
+_OWN_CLUSTER_SAMPLE = """
+import pytest
+
+@pytest.fixture(scope="module")
+def cluster(directory):
+    return ["m1", "m2"]
+
+def test_before(cluster): cluster.append("m3")
+
+@pytest.mark.own_cluster
+def test_own(cluster): assert cluster.pop() == "m2"
+
+@pytest.mark.own_cluster
+def test_own_too(cluster): assert cluster.pop() == "m2"
+
+def test_after(cluster): assert cluster[:2] == ["m1", "m2"]
+"""
+
+
+def test_own_cluster_is_shared_with_no_other_test(tmp_path: Path) -> None:
+    sample = tmp_path / "test_sample.py"
+    sample.write_text(_OWN_CLUSTER_SAMPLE)
+    options = ["-c", "pyproject.toml", "-p", "tests.conftest", "-p", "no:cacheprovider", "--verbose"]
+    command = [sys.executable, "-m", "pytest", *options, str(sample)]
+    done = subprocess.run(command, cwd=TESTS.parent, capture_output=True, text=True)
+    assert done.returncode == 0 and "::test_own PASSED" in done.stdout, done.stdout
