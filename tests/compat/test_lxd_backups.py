@@ -78,6 +78,7 @@ def optimized(peers: dict[str, Daemon], tmp_path_factory: pytest.TempPathFactory
     lxd.lxc("storage", "delete", "fast")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("driver", ["btrfs", "dir"])
 def test_optimized_backup_from_lxd_is_imported(peers: dict[str, Daemon], optimized: Path, driver: str) -> None:
     server = peers["lxd-node"]
@@ -111,6 +112,7 @@ def quick(peers: dict[str, Daemon]) -> Iterator[str]:
         server.lxc("storage", "delete", "quick")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("reader", ["lxd", "lxd-node"])
 def test_optimized_backup_is_imported_by_both_servers(
     peers: dict[str, Daemon], quick: str, tmp_path: Path, reader: str
@@ -143,6 +145,7 @@ def tank(peers: dict[str, Daemon]) -> Iterator[str]:
         server.lxc("storage", "delete", "tank")
 
 
+@pytest.mark.release
 @pytest.mark.lab
 def test_optimized_zfs_backup_round_trips_with_lxd(peers: dict[str, Daemon], tank: str, tmp_path: Path) -> None:
     lxd, server = peers["lxd"], peers["lxd-node"]
@@ -166,6 +169,7 @@ def test_optimized_zfs_backup_round_trips_with_lxd(peers: dict[str, Daemon], tan
             one.lxc("delete", f"sent/s{moment}")
 
 
+@pytest.mark.release
 @pytest.mark.lab
 def test_zfs_streams_are_sent_to_lxd_and_accepted_only_if_trusted(
     peers: dict[str, Daemon], tank: str, tmp_path: Path
@@ -194,6 +198,7 @@ def test_zfs_streams_are_sent_to_lxd_and_accepted_only_if_trusted(
         server.lxc("delete", f"sent/s{moment}")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("driver", ["btrfs", "dir"])
 def test_crash_during_optimized_import_leaves_nothing_behind(
     peers: dict[str, Daemon], optimized: Path, driver: str

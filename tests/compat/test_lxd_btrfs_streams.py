@@ -10,7 +10,7 @@ from tests.harness.btrfs_subvolumes import NESTED, create_nested_subvolumes, sub
 from tests.harness.daemons import PASSWORD, Daemon
 from tests.harness.lxd import InteropPair, Lxd
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 LARGE = os.urandom(20 << 20)
 
@@ -45,7 +45,6 @@ def read(server: Daemon, name: str) -> bytes:
 
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
 @pytest.mark.parametrize("runs", [False, True], ids=["stopped", "running"])
-@pytest.mark.ci_cases("stopped-lxd-lxd-node", "running-lxd-node-lxd")
 def test_snapshots_share_data_on_target(peers: dict[str, Daemon], source: str, target: str, runs: bool) -> None:
     here, present, client = peers[source], peers[target], peers["lxd-node"]
     here.lxc("init", "bb", "c", "--storage", "fast")
@@ -82,7 +81,6 @@ def volumes(server: Daemon, pool: str = "fast") -> tuple[Path, Path]:
 
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
 @pytest.mark.parametrize("way", ["copy", "backup"])
-@pytest.mark.ci_cases("copy-lxd-lxd-node", "backup-lxd-node-lxd")
 def test_nested_subvolumes_are_preserved(
     peers: dict[str, Daemon], tmp_path: Path, source: str, target: str, way: str
 ) -> None:

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 IMAGES = "/1.0/images"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")], ids=["from LXD", "to LXD"])
 @pytest.mark.parametrize("kind", ["unified", "split", "private"])
 def test_image_is_downloaded(neighbours: InteropPair, tmp_path: Path, source: str, target: str, kind: str) -> None:

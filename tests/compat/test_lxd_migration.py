@@ -38,16 +38,16 @@ def test_copy_is_identical_on_target(matrix: Matrix, way: Scenario) -> None:
     assert matrix.run_scenario(way) == "equal"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("killed", ["source", "target"])
-@pytest.mark.ci_cases("target")
 def test_interrupted_copy_leaves_source_unchanged(matrix: Matrix, killed: str) -> None:
     result = matrix.run_scenario(Scenario("container", "stopped", "lxd", "pull", killed))
     assert result == "nothing left, the source as it was; again: equal"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["instance", "volume"])
 @pytest.mark.parametrize("driver", ["dir", "btrfs"])
-@pytest.mark.ci_cases("dir-volume", "btrfs-instance")
 def test_snapshots_from_lxd_are_exact_and_sent_once(neighbours: InteropPair, kind: str, driver: str) -> None:
     """LXD compares only sizes and times, by which the snapshots' file `version` is unchanged."""
     lxd = neighbours.lxd
@@ -76,6 +76,7 @@ def test_snapshots_from_lxd_are_exact_and_sent_once(neighbours: InteropPair, kin
     ours.lxc("storage", "delete", name)
 
 
+@pytest.mark.release
 def test_container_that_ran_on_lxd_starts_on_lxd_node(peers: dict[str, Daemon]) -> None:
     """Its files are shifted, and only their owner can traverse its volume."""
     lxd, ours, name = peers["lxd"], peers["lxd-node"], "has-run"
@@ -88,6 +89,7 @@ def test_container_that_ran_on_lxd_starts_on_lxd_node(peers: dict[str, Daemon]) 
     assert ours.lxc("exec", "-T", name, "--", "stat", "-c", "%u", "/root").stdout == b"0\n"
 
 
+@pytest.mark.release
 @requires_criu
 def test_stateful_snapshot_is_copied_to_lxd(peers: dict[str, Daemon]) -> None:
     """The other direction does not work: CRIU may not look up LXD's own mounts on this host."""
@@ -103,6 +105,7 @@ def test_stateful_snapshot_is_copied_to_lxd(peers: dict[str, Daemon]) -> None:
     assert (lxd.directory / f"storage-pools/default/containers-snapshots/{name}/s/state/inventory.img").exists()
 
 
+@pytest.mark.release
 def test_volume_shifted_by_lxd_has_correct_owners(peers: dict[str, Daemon]) -> None:
     """LXD shifts the volume's files and records that in its configuration."""
     lxd, ours, name = peers["lxd"], peers["lxd-node"], "has-volume"
@@ -124,6 +127,7 @@ def test_volume_shifted_by_lxd_has_correct_owners(peers: dict[str, Daemon]) -> N
     ours.lxc("storage", "volume", "delete", "default", "used")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
 def test_block_volume_is_copied_with_snapshot(peers: dict[str, Daemon], source: str, target: str) -> None:
     here, present = (partial(peers[server].lxc, "storage", "volume") for server in (source, target))
@@ -174,6 +178,7 @@ def test_volume_is_copied_with_snapshots_and_refreshed(peers: dict[str, Daemon],
         volume("delete", "default", "kept")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
 def test_running_container_is_refreshed(peers: dict[str, Daemon], source: str, target: str) -> None:
     origin, server = peers[source], peers[target]

@@ -50,6 +50,7 @@ def test_volume_backup_is_imported(
     check_volume(peers[target], "default", "data")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("driver", ["btrfs", pytest.param("zfs", marks=pytest.mark.lab)])
 def test_optimized_volume_backup_is_small_and_round_trips(
     peers: dict[str, Daemon], tmp_path: Path, driver: str
@@ -89,6 +90,7 @@ def test_optimized_volume_backup_is_small_and_round_trips(
         server.lxc("storage", "delete", "cow")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("driver", ["dir", "btrfs"])
 def test_pool_of_lxd_is_recovered(
     request: pytest.FixtureRequest, neighbours: InteropPair, peers: dict[str, Daemon], tmp_path: Path, driver: str

@@ -13,7 +13,7 @@ from lxdnode.node.migration.messages import BLOCK, Header, Snapshot, encode_head
 from tests.harness.daemons import Daemon
 from tests.harness.fakes.migration_peer import operation_websockets
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 DISK = f"{VOLUMES}/disk"
 SIZE = 8192

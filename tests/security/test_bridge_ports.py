@@ -125,6 +125,7 @@ def tunnel(guest: Guest) -> Iterator[None]:
     guest.server.lxc("network", "delete", "far")
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("tunnel")
 def test_host_ignores_router_advertisement_sent_through_tunnel(guest: Guest) -> None:
     guest.add_devices(eth0=BRIDGED_NIC)
@@ -137,6 +138,7 @@ def test_host_ignores_router_advertisement_sent_through_tunnel(guest: Guest) -> 
     assert run(*enter_command(guest), "ip", "-6", "route", "show", "default") == ""
 
 
+@pytest.mark.release
 def test_failed_hotplug_leaves_no_unfiltered_nic(guest: Guest) -> None:
     guest.power("start")
     before = run(*enter_command(guest), "bridge", "link").count("\n")

@@ -66,6 +66,7 @@ def test_foreign_subvolume_cannot_be_deleted_by_id(guest: Guest, other: Guest, i
     assert guest.run("touch /srv/f; chown 7:8 /srv/f; stat -c %u:%g /srv /srv/f") == (0, "0:0\n7:8\n")
 
 
+@pytest.mark.release
 def test_volume_made_read_only_by_ioctl_stays_usable(guest: Guest, other: Guest) -> None:
     """Regression: shifting the volume always failed, so it could be neither attached nor copied."""
     guest.add_devices(data=DISK)
@@ -85,6 +86,7 @@ def test_read_only_btrfs_volume_cannot_be_remounted_writable(guest: Guest, other
         assert "Read-only file system" in guest.run(f"mount -o remount,bind,rw {path}; touch {path}/f")[1]
 
 
+@pytest.mark.release
 def test_foreign_subvolume_cannot_be_deleted_through_shifted_root(guest: Guest, other: Guest, fingerprint: str) -> None:
     """LXD's root volumes are already shifted, and any backup can claim to be."""
     server, number = guest.server, _victim(other)
@@ -102,6 +104,7 @@ def test_foreign_subvolume_cannot_be_deleted_through_shifted_root(guest: Guest, 
     assert "not supported" in refusal
 
 
+@pytest.mark.release
 def test_foreign_subvolume_cannot_be_deleted_through_dir_volume(guest: Guest, other: Guest, tmp_path: Path) -> None:
     """This is the case of a `dir` pool on a host whose file system is btrfs."""
     server, number = guest.server, _victim(other)

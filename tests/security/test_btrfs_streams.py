@@ -62,6 +62,7 @@ def test_backup_stream_cannot_write_outside_volume(server: Daemon, pool: str, ou
     server.delete("/1.0/containers/thief")
 
 
+@pytest.mark.release
 def test_block_volume_stream_must_hold_a_regular_file_of_its_size(server: Daemon, outside: Outside) -> None:
     """The daemon reads and writes the disk image when it migrates or refreshes the volume."""
     url, number = "/1.0/storage-pools/default/volumes/custom", struct.Struct("<Q").pack
@@ -76,6 +77,7 @@ def test_block_volume_stream_must_hold_a_regular_file_of_its_size(server: Daemon
     server.delete(f"{url}/disk")
 
 
+@pytest.mark.release
 def test_backup_stream_cannot_substitute_other_container_for_snapshot(server: Daemon, guest: Guest) -> None:
     """The host looks up received subvolumes by name, and a stream can rename those received before it."""
     server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
@@ -159,6 +161,7 @@ def fast(server: Daemon) -> Iterator[Path]:
     server.delete("/1.0/storage-pools/fast")
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("fast")
 def test_truncated_migration_creates_no_container(server: Daemon) -> None:
     whole = stream()
@@ -183,6 +186,7 @@ def test_migration_stream_cannot_write_outside_volume(server: Daemon, outside: O
     server.delete("/1.0/containers/thief")
 
 
+@pytest.mark.release
 def test_migration_stream_cannot_substitute_other_container_for_snapshot(
     server: Daemon, guest: Guest, fast: Path
 ) -> None:
@@ -196,6 +200,7 @@ def test_migration_stream_cannot_substitute_other_container_for_snapshot(
     server.delete("/1.0/containers/victim")
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("fast")
 def test_migrated_nested_subvolume_cannot_escape_through_symlink(server: Daemon, outside: Outside) -> None:
     """The source chooses both the subvolume's path and the files along that path."""
@@ -212,6 +217,7 @@ def test_migrated_nested_subvolume_cannot_escape_through_symlink(server: Daemon,
         assert outside.is_untouched()
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("fast")
 def test_out_of_range_idmap_does_not_prevent_daemon_startup(server: Daemon) -> None:
     """At startup, the daemon resumes an ownership shift that the previous process did not finish."""
@@ -224,6 +230,7 @@ def test_out_of_range_idmap_does_not_prevent_daemon_startup(server: Daemon) -> N
         server.delete("/1.0/containers/thief")
 
 
+@pytest.mark.release
 @requires_criu
 @pytest.mark.usefixtures("fast")
 def test_migrated_snapshot_checkpoint_must_be_regular_files(server: Daemon, outside: Outside) -> None:

@@ -53,6 +53,7 @@ def is_writing(pid: int) -> bool:
     return Path(f"/proc/{pid}/wchan").read_text().startswith(("wait_woken", "do_sys_poll", "poll_schedule_timeout"))
 
 
+@pytest.mark.release
 def test_full_console_does_not_block_after_client_disconnects(guest: Guest, monitor: int) -> None:
     """Regression: the monitor blocked forever writing to the client, so exec and stop both hung."""
     flood(guest, monitor).close()
@@ -74,6 +75,7 @@ def attach_raw_console(guest: Guest) -> Client:
     return client
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("monitor")
 def test_unread_console_input_does_not_block_monitor(guest: Guest) -> None:
     """Regression: the monitor blocked forever writing the input, even after the client disconnected."""
@@ -85,6 +87,7 @@ def test_unread_console_input_does_not_block_monitor(guest: Guest) -> None:
     assert lxc(guest, "stop", "--timeout", "20", guest.name).returncode == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("raw", ["", "lxc.tty.max = 2", "lxc.pty.max = 0"])
 def test_large_paste_is_delivered_completely(guest: Guest, raw: str) -> None:
     """The container was started by a previous daemon process, and its monitor may have other terminals."""
@@ -100,6 +103,7 @@ def test_large_paste_is_delivered_completely(guest: Guest, raw: str) -> None:
         client.read_until(hashlib.md5(text).hexdigest().encode())
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("monitor")
 def test_unread_console_input_leaks_no_connection(guest: Guest) -> None:
     """Regression: the daemon never released the websocket and its buffered messages."""

@@ -29,6 +29,7 @@ def test_unplugged_device_is_denied_even_if_unmount_fails(guest: Guest, node: Pa
     within(10, "device access is denied", lambda: guest.run(": </dev/kept/stick")[0] != 0)
 
 
+@pytest.mark.release
 def test_unplugged_device_is_denied_despite_failed_disk_unmount(guest: Guest, profile: str, node: Path) -> None:
     guest.add_devices(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"})
     guest.power("start")
@@ -50,6 +51,7 @@ def test_unplugged_device_is_denied_despite_failed_limit_update(guest: Guest, pr
     within(10, "device access is denied", lambda: guest.run(": </dev/stick")[0] != 0)
 
 
+@pytest.mark.release
 def test_old_numbers_are_denied_after_device_is_replaced(guest: Guest, node: Path) -> None:
     """The device is replaced between two checks, and root in any container can delay those checks."""
     guest.add_devices(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"})
@@ -61,6 +63,7 @@ def test_old_numbers_are_denied_after_device_is_replaced(guest: Guest, node: Pat
     within(10, "the new device is readable", lambda: guest.run("head -c 1 /dev/stick") == (0, "\0"))
 
 
+@pytest.mark.release
 def test_removed_device_is_denied_despite_failed_disk_unmount(guest: Guest, profile: str, node: Path) -> None:
     """A device that is no longer in the configuration is not watched."""
     stick = ("stick", "unix-char", f"source={node}", "path=/dev/stick", "required=false")
@@ -72,6 +75,7 @@ def test_removed_device_is_denied_despite_failed_disk_unmount(guest: Guest, prof
     assert guest.run(": </kept")[0] != 0
 
 
+@pytest.mark.release
 def test_unplugged_device_is_denied_despite_hung_fuse(guest: Guest, node: Path, fuse: None) -> None:
     """Unmounting the first node blocks on FUSE, and so does all other work on the container's devices."""
     other = node.with_name("other")
@@ -135,6 +139,7 @@ def bus(guest: Guest, profile: str) -> Iterator[Bus]:
         yield Bus(Path(f"/proc/{pid}/root"))
 
 
+@pytest.mark.release
 def test_device_rule_is_not_restored_for_different_usb_device(guest: Guest, profile: str, bus: Bus) -> None:
     """The failed disk unmount keeps the first USB device in the container's list of attached devices."""
     bus.plug_in("1a2b")
@@ -161,6 +166,7 @@ def test_device_unplugged_while_liblxc_is_blocked_is_denied_later(guest: Guest, 
     within(15, "device access is denied", lambda: guest.run(": </dev/stick")[0] != 0)
 
 
+@pytest.mark.release
 def test_unplugged_device_is_denied_when_symlink_to_it_remains(guest: Guest, node: Path, outside: Outside) -> None:
     (link := outside.path / "link").symlink_to(node)
     guest.add_devices(stick={"type": "unix-char", "source": str(link), "path": "/dev/stick", "required": "false"})
@@ -171,6 +177,7 @@ def test_unplugged_device_is_denied_when_symlink_to_it_remains(guest: Guest, nod
     within(10, "device access is denied", lambda: guest.run(": </kept")[0] != 0)
 
 
+@pytest.mark.release
 def test_device_rejected_while_liblxc_is_blocked_stays_denied(guest: Guest, node: Path) -> None:
     """Regression: liblxc added the rule after the daemon had timed out, so the rule was untracked."""
     stick = {"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"}
@@ -184,6 +191,7 @@ def test_device_rejected_while_liblxc_is_blocked_stays_denied(guest: Guest, node
     assert guest.run(": </kept")[0] != 0
 
 
+@pytest.mark.release
 def test_reverting_failed_profile_update_removes_device(
     guest: Guest, profile: str, node: Path, fingerprint: str
 ) -> None:
@@ -202,6 +210,7 @@ def test_reverting_failed_profile_update_removes_device(
         guest.server.lxc("delete", "--force", other.name)
 
 
+@pytest.mark.release
 def test_profile_device_is_denied_despite_hung_fuse(guest: Guest, profile: str, node: Path, fuse: None) -> None:
     """The preceding update is blocked on FUSE, but the client still gets a response."""
     guest.server.lxc("profile", "device", "add", profile, "stick", "unix-char", f"source={node}", "path=/dev/stick")
@@ -213,6 +222,7 @@ def test_profile_device_is_denied_despite_hung_fuse(guest: Guest, profile: str, 
         assert guest.run(": </kept")[0] != 0
 
 
+@pytest.mark.release
 def test_mount_thread_imports_modules_from_host(guest: Guest) -> None:
     """Python can collect garbage in any thread, and imports codecs to print errors that occur during that."""
     guest.power("start")

@@ -38,6 +38,7 @@ def test_hotplug_rejects_disk_source_symlink_in_pool(guest: Guest, given: Path, 
         guest.add_devices(given={"type": "disk", "source": str(outside.path / "own" / "secret"), "path": "/disk"})
 
 
+@pytest.mark.release
 def test_disk_source_symlink_outside_pool_is_followed(guest: Guest, outside: Outside) -> None:
     (guest.rootfs / "plain").write_text("seen\n")
     (outside.path / "pool").symlink_to(guest.rootfs / "plain")
@@ -63,6 +64,7 @@ def test_proxy_does_not_connect_through_symlink_in_pool(guest: Guest) -> None:
         assert talk(inside, "tcp:127.0.0.1:8080", "hello").endswith(" hello")
 
 
+@pytest.mark.release
 def test_proxy_does_not_listen_through_symlink_in_pool(guest: Guest, given: Path, outside: Outside) -> None:
     """The proxy could replace any host socket of that name."""
     with pytest.raises(ApiError, match="given is a symlink inside a storage pool"):
@@ -72,6 +74,7 @@ def test_proxy_does_not_listen_through_symlink_in_pool(guest: Guest, given: Path
     assert (guest.rootfs / "app").is_socket()
 
 
+@pytest.mark.release
 def test_unix_device_source_in_pool_is_rejected(guest: Guest, given: Path, outside: Outside) -> None:
     """Otherwise the container could choose which host device it gets."""
     (outside.path / "node").symlink_to("/dev/loop-control")
@@ -88,6 +91,7 @@ def symlink_to_hung_fuse(guest: Guest) -> Iterator[None]:
         yield
 
 
+@pytest.mark.release
 def test_config_update_does_not_stat_disk_source_in_pool(guest: Guest, fuse: None) -> None:
     """Regression: checking whether a recursive disk's source is a directory blocked the daemon."""
     guest.power("start")
@@ -99,6 +103,7 @@ def test_config_update_does_not_stat_disk_source_in_pool(guest: Guest, fuse: Non
         assert guest.server.request("PATCH", guest.url, {"config": {"user.any": "1"}}, timeout=5)[0] == 200
 
 
+@pytest.mark.release
 def test_optional_unix_device_in_pool_is_not_watched(guest: Guest, fuse: None) -> None:
     """Regression: the daemon blocked as soon as the symlink appeared."""
     guest.power("start")
@@ -111,6 +116,7 @@ def test_optional_unix_device_in_pool_is_not_watched(guest: Guest, fuse: None) -
         guest.add_devices(node=node)
 
 
+@pytest.mark.release
 def test_start_of_other_container_does_not_block_on_symlink(guest: Guest, fingerprint: str, fuse: None) -> None:
     """Regression: checking whether the source exists blocked forever."""
     guest.power("start")
@@ -124,6 +130,7 @@ def test_start_of_other_container_does_not_block_on_symlink(guest: Guest, finger
         guest.server.lxc("delete", "--force", "other", check=False)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("swap", ["", "ln -s /proc /given"])
 @pytest.mark.cgroup("io")
 def test_io_limits_apply_after_disk_source_is_moved(guest: Guest, swap: str) -> None:
@@ -138,6 +145,7 @@ def test_io_limits_apply_after_disk_source_is_moved(guest: Guest, swap: str) -> 
     assert "7777777" in (groups.read("blkio", "blkio.throttle.read_bps_device") or groups.read("io", "io.max") or "")
 
 
+@pytest.mark.release
 def test_profile_unix_device_in_pool_is_not_watched(guest: Guest, fuse: None) -> None:
     """A profile keeps an update that one of its containers rejects. Regression: the daemon then blocked."""
     guest.server.post("/1.0/profiles", {"name": "nodes"})

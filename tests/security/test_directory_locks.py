@@ -14,7 +14,7 @@ from tests.harness.attacks.hung_mounts import assert_responsive, hung_fuse_mount
 from tests.harness.daemons import Daemon, within
 from tests.harness.namespaces import run
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 URL, VOLUMES = "/1.0/containers", "/1.0/storage-pools/apart/volumes/custom"
 
 

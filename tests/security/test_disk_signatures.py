@@ -79,6 +79,7 @@ async def test_btrfs_pool_mounts_despite_forged_raid_superblock(
         await pool.delete()
 
 
+@pytest.mark.release
 async def test_multi_device_btrfs_is_detected_despite_forged_superblock(device: Path, tmp_path: Path) -> None:
     """The pool uses a pre-existing file system on two devices."""
     (tmp_path / "state").mkdir()
@@ -93,6 +94,7 @@ async def test_multi_device_btrfs_is_detected_despite_forged_superblock(device: 
             await pool.delete()
 
 
+@pytest.mark.release
 async def test_volume_group_is_detected_despite_forged_raid_superblock(
     device: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,6 +112,7 @@ async def test_volume_group_is_detected_despite_forged_raid_superblock(
     await group.remove()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
 async def test_block_volume_mounts_despite_forged_raid_superblock(device: Path, tmp_path: Path, kind: str) -> None:
     """A failure would also affect the volume's snapshots and other containers that use it."""

@@ -11,7 +11,7 @@ from tests.harness.attacks.guest import Guest, inside, restart_daemon
 from tests.harness.daemons import Daemon, within
 from tests.harness.servers import settled_dnsmasq
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 _HOLD = """\
 import socket, sys

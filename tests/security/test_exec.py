@@ -66,6 +66,7 @@ def test_file_api_does_not_open_fuse_files(guest: Guest, fuse: None) -> None:
         assert b"overlay" in response.read()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", ["-T", "-t"])
 def test_hung_write_to_exec_output_does_not_block_daemon(guest: Guest, fuse: None, way: str) -> None:
     """A write from a hung FUSE mapping holds a lock that reading the pipe or closing the terminal needs."""
@@ -82,6 +83,7 @@ def test_hung_write_to_exec_output_does_not_block_daemon(guest: Guest, fuse: Non
             client.kill()
 
 
+@pytest.mark.release
 def test_hung_listing_of_devlxd_directory_does_not_block_startup(guest: Guest, fuse: None) -> None:
     """The daemon creates a socket in that directory at startup."""
     guest.power("start")
@@ -91,6 +93,7 @@ def test_hung_listing_of_devlxd_directory_does_not_block_startup(guest: Guest, f
         guest.server.start().wait_ready(8)
 
 
+@pytest.mark.release
 @pytest.mark.cgroup("memory")
 def test_hung_listing_of_cgroup_does_not_block_limit_update(guest: Guest, fuse: None) -> None:
     """Container root can see the cgroup directory that holds the limits."""
@@ -101,6 +104,7 @@ def test_hung_listing_of_cgroup_does_not_block_limit_update(guest: Guest, fuse: 
         guest.server.request("GET", "/1.0", timeout=5)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("controller", ["freezer", "memory"])
 @pytest.mark.cgroup("memory")
 def test_hung_listing_of_cgroup_does_not_block_uncached_lookups(guest: Guest, fuse: None, controller: str) -> None:
@@ -124,6 +128,7 @@ def find(command: bytes) -> int | None:
     return None
 
 
+@pytest.mark.release
 def test_recorded_exec_output_is_limited(guest: Guest) -> None:
     """The limit also applies to a background process that keeps the output open."""
     guest.power("start")
@@ -136,6 +141,7 @@ def test_recorded_exec_output_is_limited(guest: Guest) -> None:
     assert sum(path.stat().st_size for path in logs.glob("exec_*")) <= 64 * 2**20
 
 
+@pytest.mark.release
 def test_exec_does_not_start_in_inaccessible_directory(guest: Guest, outside: Outside) -> None:
     """Host root, which starts the command, can enter the directory."""
     closed = outside.path / "closed"
@@ -167,12 +173,14 @@ def _child(pid: int) -> int:
     return int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
 
 
+@pytest.mark.release
 def test_process_with_locked_memory_does_not_block_startup(server: Daemon, locked: int) -> None:
     """At startup the daemon scans all processes for running containers and leftover external commands."""
     server.kill()
     server.start().wait_ready(8)
 
 
+@pytest.mark.release
 def test_locked_process_with_stale_dnsmasq_pid_does_not_block_startup(server: Daemon, locked: int) -> None:
     """PIDs are reused, after a reboot at the latest."""
     note = settled_dnsmasq(server)

@@ -47,6 +47,7 @@ def test_container_that_blocks_snapshot_can_be_stopped(server: Daemon, guest: Gu
     assert (arriving / "1").stat().st_size == 4 << 20 and (arriving / "2").is_fifo()
 
 
+@pytest.mark.release
 def test_container_that_blocks_remote_copy_can_be_stopped(pair: tuple[Daemon, Daemon]) -> None:
     one, other = pair
     one.lxc("launch", "bb", "evil")
@@ -72,6 +73,7 @@ def waits_at_pipe(guest: Guest) -> bool:
     )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("action", ["start", "restart", "reboot"])
 def test_container_that_blocks_its_start_can_be_stopped(server: Daemon, guest: Guest, action: str) -> None:
     """liblxc opens each mount point. Regression: the container could not be stopped, changed or deleted."""
@@ -95,6 +97,7 @@ def test_container_that_blocks_its_start_can_be_stopped(server: Daemon, guest: G
     guest.power("start")  # The physical NIC has returned to the host.
 
 
+@pytest.mark.release
 def test_blocked_start_is_aborted_after_daemon_restart(server: Daemon, guest: Guest, outside: Outside) -> None:
     """Regression: the container was considered running while its init still had the host's root directory."""
     subprocess.run([*host_of(server).enter, "ip", "link", "add", "outlasts", "type", "veth"], check=True)
@@ -115,6 +118,7 @@ def test_blocked_start_is_aborted_after_daemon_restart(server: Daemon, guest: Gu
     guest.power("start")  # The physical NIC has returned to the host.
 
 
+@pytest.mark.release
 def test_start_with_dead_init_is_aborted_after_daemon_restart(server: Daemon, guest: Guest) -> None:
     """Regression: the monitor waited forever, and no container of that name could start.
 

@@ -34,6 +34,7 @@ while True:
 """
 
 
+@pytest.mark.release
 def test_huge_forged_response_does_not_crowd_out_honest_members(cluster: Cluster) -> None:
     """Decoding the response would take longer than the timeout for the other members' responses."""
     _assert_forged_database_rejected(cluster, patched_daemon(clustering.answer_resync_late), ballast=3 << 20)

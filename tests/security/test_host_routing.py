@@ -86,6 +86,7 @@ def quiet(guest: Guest) -> Iterator[list[str]]:
     run(*enter, "sysctl", "-w", "net.ipv4.ip_forward=1")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("nic", [{"nictype": "bridged", "parent": "lxdbr0"}, {"nictype": "p2p"}])
 @pytest.mark.parametrize("moment", ["from the start", "plugged"])
 def test_host_ignores_icmp_redirects_from_container(
@@ -104,6 +105,7 @@ def test_host_ignores_icmp_redirects_from_container(
     assert "via 192.0.2.254" in run(*quiet, "ip", "route", "get", "198.51.100.1")
 
 
+@pytest.mark.release
 def test_host_ignores_router_advertisements_after_mtu_increase(guest: Guest) -> None:
     """Below an MTU of 1280 an interface has no IPv6 settings, and it gets the defaults when the MTU grows."""
     assert guest.server.host is not None

@@ -40,6 +40,7 @@ def test_exec_is_rejected_if_init_has_no_mount_namespace(guest: Guest, init: int
     assert done.stdout == b"" and b"init" in done.stderr
 
 
+@pytest.mark.release
 @pytest.mark.cgroup("memory")
 def test_state_is_reported_after_init_main_thread_exits(guest: Guest, init: int) -> None:
     lose_namespaces(init, signal.SIGUSR1)
@@ -47,6 +48,7 @@ def test_state_is_reported_after_init_main_thread_exits(guest: Guest, init: int)
     assert guest.server.get(f"{guest.url}/state")["memory"]["usage"] > 0
 
 
+@pytest.mark.release
 def test_restarted_daemon_finds_init_whose_main_thread_exited(guest: Guest, init: int) -> None:
     """Regression: the container was reported as stopped. A physical NIC also requires its network namespace."""
     subprocess.run([*host_of(guest.server).enter, "ip", "link", "add", "lent", "type", "veth"], check=True)
@@ -62,6 +64,7 @@ def test_restarted_daemon_finds_init_whose_main_thread_exited(guest: Guest, init
         raise
 
 
+@pytest.mark.release
 def test_exec_leaves_no_child_in_shared_fork_server(guest: Guest, init: int, fingerprint: str) -> None:
     """An unreaped child would keep its container from stopping while another container's command runs."""
     guest.server.lxc("launch", fingerprint, "other")
@@ -113,6 +116,7 @@ def test_sibling_process_is_not_mistaken_for_init(guest: Guest, init: int, outsi
         assert Process.open(init) is None
 
 
+@pytest.mark.release
 def test_init_traced_by_monitor_can_be_stopped(guest: Guest, init: int) -> None:
     with killed_on_exit(init):
         os.kill(init, signal.SIGALRM)
@@ -121,6 +125,7 @@ def test_init_traced_by_monitor_can_be_stopped(guest: Guest, init: int) -> None:
     start(guest)
 
 
+@pytest.mark.release
 def test_no_process_survives_stop_by_delaying_init_exit(guest: Guest, init: int) -> None:
     """Regression: with cgroup v2, other processes kept running in a container that was reported as stopped."""
     os.kill(init, signal.SIGTERM)
@@ -132,6 +137,7 @@ def test_no_process_survives_stop_by_delaying_init_exit(guest: Guest, init: int)
         assert (guest.server.get(guest.url)["status"], Process.open(child), stopped.returncode) == ("Stopped", None, 0)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("what", "status"), [("signal", 128 + signal.SIGTERM), ("thread", 0)])
 def test_command_traced_by_fork_server_exits(guest: Guest, init: int, what: str, status: int) -> None:
     """Regression: a command with a traced thread never exited, and neither did its container."""

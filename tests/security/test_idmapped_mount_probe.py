@@ -10,7 +10,7 @@ import pytest
 from tests.harness.namespaces import run
 from tests.harness.programs import isolated, python_call
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def answers(program: list[str]) -> list[str]:

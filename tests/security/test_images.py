@@ -32,6 +32,7 @@ def test_split_rootfs_is_not_unpacked_through_metadata_symlink(
     assert server.request("GET", "/1.0/containers/halves")[0] == 404
 
 
+@pytest.mark.release
 def test_split_image_with_empty_rootfs_in_metadata_is_accepted(server: Daemon, tmp_path: Path) -> None:
     metadata = tarball([member("metadata.yaml", content=METADATA), member("rootfs", kind=tarfile.DIRTYPE)])
     launch(server, tmp_path, "honest", metadata, split(assemble(find_busybox()))[1])
@@ -66,6 +67,7 @@ def launch_with_template(server: Daemon, folder: Path, name: str, template: byte
     launch(server, folder, name, metadata, split(assemble(find_busybox()))[1])
 
 
+@pytest.mark.release
 def test_template_with_slow_regex_input_does_not_block_daemon(server: Daemon, tmp_path: Path) -> None:
     """Regular expression matching holds the GIL."""
     launch_with_template(server, tmp_path, "tedious", b'{{ "x"|stringformat:"%s%%s" }}' % (b"v" * 50_000))
@@ -76,6 +78,7 @@ def test_template_with_slow_regex_input_does_not_block_daemon(server: Daemon, tm
     server.lxc("delete", "--force", "tedious")
 
 
+@pytest.mark.release
 def test_template_filter_arguments_count_toward_step_limit(server: Daemon, tmp_path: Path) -> None:
     loops = b'{% for a in "x"|ljust:250 %}{% for b in "x"|ljust:250 %}{{ 1|pluralize:long }}{% endfor %}{% endfor %}'
     launch_with_template(server, tmp_path, "endless", b'{% set long="' + b"s" * 500_000 + b'" %}' + loops)
@@ -102,6 +105,7 @@ def test_template_memory_use_is_limited(server: Daemon, tmp_path: Path, way: str
     server.lxc("delete", way)
 
 
+@pytest.mark.release
 def test_container_in_reboot_loop_can_be_stopped(server: Daemon, tmp_path: Path) -> None:
     """With slow templates the container is rarely running, so a stop could fail with "already stopped"."""
     loops = b'{% for a in "x"|ljust:300 %}{% for b in "x"|ljust:300 %}{% endfor %}{% endfor %}'
@@ -114,6 +118,7 @@ def test_container_in_reboot_loop_can_be_stopped(server: Daemon, tmp_path: Path)
     server.delete("/1.0/containers/again")
 
 
+@pytest.mark.release
 def test_number_of_templates_is_limited(server: Daemon, tmp_path: Path) -> None:
     """Containers start in sequence after a reboot, and ten thousand slow templates would take hours."""
     names = "".join(f"  /t{number}: {{when: [start], template: t}}\n" for number in range(2000))
@@ -129,6 +134,7 @@ def test_number_of_templates_is_limited(server: Daemon, tmp_path: Path) -> None:
     server.lxc("delete", "busy")
 
 
+@pytest.mark.release
 def test_huge_tar_file_name_does_not_exhaust_memory(server: Daemon) -> None:
     """tar keeps a name in memory, and gigabytes of one character compress to almost nothing."""
     name = tarfile.TarInfo("././@LongLink")
@@ -138,6 +144,7 @@ def test_huge_tar_file_name_does_not_exhaust_memory(server: Daemon) -> None:
         server.call("POST", "/1.0/images", image, {"Content-Type": "application/octet-stream"})
 
 
+@pytest.mark.release
 def test_tar_warnings_do_not_exhaust_memory(server: Daemon, tmp_path: Path) -> None:
     """tar prints every unknown PAX keyword to stderr."""
     entry, _ = member("rootfs", kind=tarfile.DIRTYPE)

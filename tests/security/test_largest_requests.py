@@ -31,10 +31,9 @@ def timed(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
         created.stop()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("stride", [4, 1], ids=["sample", "all"])
-@pytest.mark.ci_cases("sample")
 def test_largest_input_of_each_route_leaves_event_loop_responsive(
     timed: Daemon, tmp_path: Path, image: bytes, stride: int
 ) -> None:

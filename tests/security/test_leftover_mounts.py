@@ -39,6 +39,7 @@ def test_failed_nic_cleanup_does_not_delete_disk_contents(guest: Guest, outside:
     within(10, "its device files are deleted", lambda: not (guest.server.mounted / "devices" / guest.name).exists())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("work", [("delete",), ("move", "renamed")])
 def test_leftover_mounts_are_unmounted_before_removal(guest: Guest, outside: Outside, work: tuple[str, ...]) -> None:
     """Two starts have left two stacked mounts."""
@@ -96,6 +97,7 @@ async def test_tree_removal_does_not_follow_symlinks(
     assert not (tmp_path / "volume").exists()
 
 
+@pytest.mark.release
 def test_files_mounted_in_volume_are_not_shifted(guest: Guest, outside: Outside) -> None:
     """Shifting the volume would give the container ownership of the files."""
     server = guest.server
@@ -114,6 +116,7 @@ def test_files_mounted_in_volume_are_not_shifted(guest: Guest, outside: Outside)
     server.lxc("storage", "volume", "delete", "default", "own")
 
 
+@pytest.mark.release
 def test_undeletable_directory_does_not_crash_daemon_at_startup(guest: Guest) -> None:
     """The deletion is retried at every startup."""
     server = guest.server
@@ -129,6 +132,7 @@ def test_undeletable_directory_does_not_crash_daemon_at_startup(guest: Guest) ->
     within(30, "the directory is deleted", lambda: not file.parent.parent.exists())
 
 
+@pytest.mark.release
 def test_mounts_are_found_under_symlinked_state_directory(guest: Guest, outside: Outside) -> None:
     """The kernel lists mounts by their real paths. The server's directory stays a symlink after this test."""
     server, real = guest.server, guest.server.directory.with_name("real")
@@ -147,6 +151,7 @@ def disk(outside: Outside) -> dict[str, str]:
     return {"type": "disk", "source": str(outside.path), "path": "/mnt"}
 
 
+@pytest.mark.release
 def test_device_directory_owner_is_reset_after_crash_during_start(guest: Guest) -> None:
     """Otherwise the directory stays owned by IDs that root in other containers also has."""
     server = guest.server

@@ -11,7 +11,7 @@ from tests.harness.daemons import within
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 NIC = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "late0", "security.mac_filtering": "true"}
 _LINGER = """

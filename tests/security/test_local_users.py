@@ -36,6 +36,7 @@ def odd_mount(guest: Guest) -> Iterator[None]:
         subprocess.run([*inside, "umount", name], check=True)
 
 
+@pytest.mark.release
 def test_non_utf8_mount_point_does_not_crash_daemon(guest: Guest, odd_mount: None) -> None:
     guest.power("start")
     guest.power("stop")
@@ -44,6 +45,7 @@ def test_non_utf8_mount_point_does_not_crash_daemon(guest: Guest, odd_mount: Non
     guest.server.start().wait_ready(8)
 
 
+@pytest.mark.release
 def test_failed_ephemeral_delete_does_not_crash_daemon(server: Daemon, fingerprint: str) -> None:
     """A mount inside the container's rootfs makes the deletion fail."""
     source = {"type": "image", "fingerprint": fingerprint}
@@ -73,6 +75,7 @@ def test_database_backup_does_not_reuse_existing_file(server: Daemon, tmp_path: 
     assert server.command("cluster", "backup", "/dev/stdout").stdout  # Writing to a pipe still works.
 
 
+@pytest.mark.release
 def test_database_backup_to_stdout_keeps_the_symlink(server: Daemon, tmp_path: Path) -> None:
     """Regression: `lxd-node cluster backup /dev/stdout > FILE` replaced /dev/stdout with the backup."""
     link, file = tmp_path / "stdout", tmp_path / "documents"
@@ -98,6 +101,7 @@ except OSError:
 """
 
 
+@pytest.mark.release
 def test_liblxc_socket_flood_does_not_kill_container(guest: Guest) -> None:
     """liblxc keeps idle connections open and kills init when it runs out of file descriptors."""
     guest.power("start")
@@ -109,6 +113,7 @@ def test_liblxc_socket_flood_does_not_kill_container(guest: Guest) -> None:
     assert guest.run("echo alive") == (0, "alive\n")
 
 
+@pytest.mark.release
 def test_socket_passed_to_liblxc_does_not_block_stop(guest: Guest) -> None:
     """A local user passes liblxc a socket whose close blocks, which would keep liblxc from reaping init."""
     guest.power("start")
@@ -120,6 +125,7 @@ def test_socket_passed_to_liblxc_does_not_block_stop(guest: Guest) -> None:
         guest.power("start")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", ["number", "size", "lease"])
 def test_hostile_dnsmasq_pid_file_does_not_stall_daemon(guest: Guest, way: str) -> None:
     """The PID file belongs to the dnsmasq user (usually `nobody`), who can block opens with a lease.
@@ -170,6 +176,7 @@ os.read(0, 1)
 """
 
 
+@pytest.mark.release
 def test_process_command_line_read_is_bounded() -> None:
     """Any process, even one that reuses a dnsmasq PID, can declare terabytes of memory as its command line."""
     argv = [sys.executable, "-c", _SET_HUGE_CMDLINE, "65534"]
@@ -212,6 +219,7 @@ def test_shared_directories_keep_their_permissions(tmp_path: Path) -> None:
     assert [one.stat().st_mode & 0o7777 for one in (tmp_path, shared)] == [0o1777, 0o755]
 
 
+@pytest.mark.release
 def test_symlinked_state_directory_is_restricted(tmp_path: Path) -> None:
     (moved := tmp_path / "moved").mkdir()
     moved.chmod(0o755)
@@ -220,6 +228,7 @@ def test_symlinked_state_directory_is_restricted(tmp_path: Path) -> None:
     assert moved.stat().st_mode & 0o7777 == 0o751
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("name", "owner", "mode"), [("apt", 0, 0o755), ("postgresql", 12345, 0o700), (".", 0, 0o775)])
 def test_daemon_rejects_shared_log_directory(directory: Path, name: str, owner: int, mode: int) -> None:
     """The daemon could delete other programs' logs, and a local user could make it truncate any file."""

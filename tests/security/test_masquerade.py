@@ -65,6 +65,7 @@ def _waiting(*command: str) -> Iterator[subprocess.Popen[str]]:
         yield process
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("port", "heard"), [("4711", ("marker", "")), ("44711", ("", "marker"))])
 def test_container_cannot_intercept_udp_to_host_service(
     guest: Guest, neighbour: list[str], port: str, heard: tuple[str, str]
@@ -87,6 +88,7 @@ def test_container_cannot_intercept_api_connection(guest: Guest, neighbour: list
         assert "api_version" in run(*neighbour, *ask, f"https://{guest.server.address}/1.0", check=False)
 
 
+@pytest.mark.release
 def test_ipv6_authentication_header_does_not_bypass_port_remapping(guest: Guest, neighbour: list[str]) -> None:
     """conntrack skips an authentication header, but `meta l4proto` does not."""
     host = host_of(guest.server)
@@ -105,6 +107,7 @@ def test_ipv6_authentication_header_does_not_bypass_port_remapping(guest: Guest,
         assert (service.communicate()[0], thief.communicate()[0]) == ("marker", "")
 
 
+@pytest.mark.release
 def test_traffic_within_network_keeps_source_port(guest: Guest, neighbour: list[str]) -> None:
     """DHCP and mDNS clients check the source port of a broadcast."""
     send = _SEND.replace("40000))", "4712)); own.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b'lxdbr0')")

@@ -68,6 +68,7 @@ def test_subvolume_cannot_escape_volume_through_symlink(server: Daemon, fast: Pa
     server.lxc("storage", "volume", "delete", "fast", "victim")
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("fast")
 def test_non_utf8_subvolume_name_does_not_crash_daemon(server: Daemon, tmp_path: Path) -> None:
     """The name appears in the operation's error, which is sent to the client in an event."""
@@ -78,17 +79,20 @@ def test_non_utf8_subvolume_name_does_not_crash_daemon(server: Daemon, tmp_path:
     assert server.get("/1.0/containers") == []
 
 
+@pytest.mark.release
 def test_reserved_paths_are_removed_even_if_they_are_subvolumes(server: Daemon, fast: Path) -> None:
     import_with_subvolumes(server, stream(), "/state/deep", "/state", "/backup.yaml", "/rootfs/a")
     assert list(nesting.find(fast / "containers/thief")) == [("/rootfs/a", True)]
 
 
+@pytest.mark.release
 def test_too_many_subvolumes_become_directories(server: Daemon, fast: Path) -> None:
     import_with_subvolumes(server, stream(), *(f"/rootfs/{number}" for number in range(nesting.MAX_NESTED + 1)))
     assert not subvolumes.has_nested(fast / "containers/thief")
     assert len(list(fast.glob("containers/thief/rootfs/*/evil"))) == nesting.MAX_NESTED + 1
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", [b"no\xfftext", b"x" * 250, b"a/x/-y/b"], ids=["bytes", "long", "ambiguous"])
 def test_subvolume_with_unexportable_name_keeps_its_files(
     server: Daemon, fingerprint: str, fast: Path, tmp_path: Path, name: bytes
@@ -108,6 +112,7 @@ def test_subvolume_with_unexportable_name_keeps_its_files(
     assert all((path / "file").exists() for path in paths)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("limited", ["in the backup", "later"])
 def test_imported_subvolumes_count_toward_quota(
     server: Daemon, fingerprint: str, fast: Path, tmp_path: Path, limited: str

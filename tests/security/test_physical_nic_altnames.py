@@ -9,7 +9,7 @@ from tests.harness.attacks.guest import Guest
 from tests.harness.namespaces import run
 from tests.harness.servers import host_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 _NAMES = [b"taken0", b"\xff", *(b"%0120d" % number for number in range(450))]
 """With this many names, the kernel silently truncates a link dump at this interface."""

@@ -87,6 +87,7 @@ def test_forged_interface_of_same_kind_is_not_returned(guest: Guest, before: dic
         assert _links(guest) == {name: link for name, link in before.items() if name not in gone}
 
 
+@pytest.mark.release
 def test_indistinguishable_forged_interface_is_not_returned(guest: Guest, before: dict[str, Any]) -> None:
     """Some interface kinds have neither a peer nor a parent by which to recognize them."""
     _host(guest, "ip link add plain0 type ifb")
@@ -107,6 +108,7 @@ def test_nic_settings_are_restored(guest: Guest, before: dict[str, Any], way: st
     assert _links(guest).items() >= before.items()
 
 
+@pytest.mark.release
 def test_nics_with_swapped_indexes_keep_their_names(guest: Guest, before: dict[str, Any]) -> None:
     guest.add_devices(own=NIC, other=NIC | {"parent": "own1", "name": "phys1"})
     guest.power("start")
@@ -120,6 +122,7 @@ def test_nics_with_swapped_indexes_keep_their_names(guest: Guest, before: dict[s
     assert _links(guest) == before
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", ["stop", "removal"])
 def test_nic_returns_with_original_index(guest: Guest, before: dict[str, Any], way: str) -> None:
     """nftables `iif` rules match by index, so a different index would bypass the host's firewall."""
@@ -133,6 +136,7 @@ def test_nic_returns_with_original_index(guest: Guest, before: dict[str, Any], w
     assert _host(guest, "ip -o link show own0").partition(":")[0] == number
 
 
+@pytest.mark.release
 def test_nic_returns_if_its_index_is_taken(guest: Guest, before: dict[str, Any]) -> None:
     number = _host(guest, "ip -o link show own0").partition(":")[0]
     guest.add_devices(own=NIC)
@@ -143,6 +147,7 @@ def test_nic_returns_if_its_index_is_taken(guest: Guest, before: dict[str, Any])
     assert _links(guest) == before
 
 
+@pytest.mark.release
 def test_parent_can_be_an_altname(guest: Guest, before: dict[str, Any]) -> None:
     guest.add_devices(own=NIC | {"parent": "second0"})
     guest.power("start")
@@ -150,6 +155,7 @@ def test_parent_can_be_an_altname(guest: Guest, before: dict[str, Any]) -> None:
     assert _links(guest) == before
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_plugged", [False, True])
 def test_nic_returns_while_daemon_is_down(guest: Guest, before: dict[str, Any], is_plugged: bool) -> None:
     """Otherwise the kernel would destroy the interface with the container's network namespace."""
@@ -168,6 +174,7 @@ def test_nic_returns_while_daemon_is_down(guest: Guest, before: dict[str, Any], 
         guest.server.start().wait_ready()
 
 
+@pytest.mark.release
 def test_nic_returns_after_monitor_is_killed(guest: Guest, before: dict[str, Any]) -> None:
     """No stop hook runs in this case."""
     guest.add_devices(own=NIC)
@@ -177,6 +184,7 @@ def test_nic_returns_after_monitor_is_killed(guest: Guest, before: dict[str, Any
     within(10, "the host's links are restored", lambda: _links(guest) == before)
 
 
+@pytest.mark.release
 def test_nic_returns_after_failed_start(guest: Guest, before: dict[str, Any]) -> None:
     guest.server.patch(guest.url, {"config": {"raw.lxc": "lxc.hook.start-host = /bin/false"}, "devices": {"own": NIC}})
     with pytest.raises(ApiError):
@@ -185,6 +193,7 @@ def test_nic_returns_after_failed_start(guest: Guest, before: dict[str, Any]) ->
     within(10, "no extra links remain", lambda: _links(guest) == before)
 
 
+@pytest.mark.release
 def test_liblxc_configures_nic_at_every_start(guest: Guest, before: dict[str, Any]) -> None:
     """Addresses in `raw.lxc` apply, also after a reboot from inside the container."""
     devices = {"eth0": {"type": "none"}, "own": NIC | {"hwaddr": "00:16:3e:00:00:99", "mtu": "1400"}}
@@ -201,6 +210,7 @@ def test_liblxc_configures_nic_at_every_start(guest: Guest, before: dict[str, An
     assert _links(guest) == before
 
 
+@pytest.mark.release
 def test_nic_returns_with_state_files_of_earlier_release(guest: Guest, before: dict[str, Any]) -> None:
     """Those state files have no token."""
     guest.power("start")

@@ -7,7 +7,7 @@ import pytest
 from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import within
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.mark.parametrize("note", ["plugged", "proxy.web.pid"])

@@ -30,6 +30,7 @@ def reboot_until(guest: Guest, is_at_step: Callable[[], bool]) -> None:
         time.sleep(0.001)
 
 
+@pytest.mark.release
 def test_disk_removed_during_reboot_is_detached(guest: Guest, profile: str, outside: Outside) -> None:
     """The start has already read the configuration, and the update finds no running container."""
     starting = guest.server.directory / "devices" / guest.name / "starting"
@@ -41,6 +42,7 @@ def test_disk_removed_during_reboot_is_detached(guest: Guest, profile: str, outs
     within(10, "the disk is detached", lambda: guest.run("test ! -e /srv/shared/files/secret") == (0, ""))
 
 
+@pytest.mark.release
 def test_hung_fuse_does_not_block_update_of_other_container(guest: Guest, profile: str, fuse: None) -> None:
     server, other = guest.server, Guest(guest.server, f"{guest.name}-later")
     server.lxc("copy", guest.name, other.name)
@@ -65,6 +67,7 @@ def starts_a_proxy(guest: Guest) -> bool:
     return False
 
 
+@pytest.mark.release
 def test_proxy_removed_during_reboot_is_stopped(guest: Guest, profile: str) -> None:
     """The update finds no proxy process yet, and the start goes on to create one."""
     guest.server.put(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR}})
@@ -97,6 +100,7 @@ def test_proxy_is_removed_even_if_limit_update_fails(guest: Guest, profile: str)
     assert guest.run(LISTENS) == (1, "")
 
 
+@pytest.mark.release
 def test_proxy_is_removed_even_if_liblxc_is_blocked(guest: Guest, profile: str, node: Path) -> None:
     """Any host user can block liblxc, so removing a proxy must not wait for a device cgroup update."""
     stick = {"type": "unix-char", "source": str(node), "path": "/dev/stick"}

@@ -143,6 +143,7 @@ def test_container_bound_proxy_does_not_replace_host_socket(box: Guest, outside:
     assert present.stat() == before
 
 
+@pytest.mark.release
 def test_tcp_to_udp_session_is_closed_after_client_disconnects(box: Guest) -> None:
     """A UDP server never closes a session, so a few thousand clients would exhaust the proxy's connections."""
     box.add_devices(
@@ -155,6 +156,7 @@ def test_tcp_to_udp_session_is_closed_after_client_disconnects(box: Guest) -> No
         within(15, "both sockets are closed", lambda: len(list(descriptors.iterdir())) == held - 2)
 
 
+@pytest.mark.release
 def test_proxy_udp_port_cannot_be_bound_twice(box: Guest) -> None:
     """The last socket bound would get all datagrams, whether it belongs to a host user or another proxy."""
     device = {"type": "proxy", "listen": "udp:127.0.0.1:8053", "connect": "udp:127.0.0.1:53"}
@@ -176,6 +178,7 @@ with socket.create_connection(("127.0.0.1", 8080)) as client:
 """
 
 
+@pytest.mark.release
 def test_session_is_closed_after_client_vanishes(box: Guest) -> None:
     """Otherwise a remote attacker could occupy all connections forever, even after the server closed them."""
     box.add_devices(px={"type": "proxy", "listen": "tcp:127.0.0.1:8080", "connect": "tcp:127.0.0.1:80"})

@@ -10,7 +10,7 @@ from tests.harness.attacks.guest import Guest
 from tests.harness.daemons import scaled_timeout, within
 from tests.harness.namespaces import run
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 _SEND = """
 import socket, sys

@@ -58,6 +58,7 @@ def _install_tools(guest: Guest, *programs: str) -> None:
         guest.server.call("POST", f"{guest.url}/files?path=/tools/{program}", script.encode(), {"X-LXD-mode": "0755"})
 
 
+@pytest.mark.release
 def test_reflinked_data_counts_toward_both_quotas(limited: Guest) -> None:
     assert limited.run("mkdir -p /tools/lib")[0] == 0
     _install_tools(limited, "cp")
@@ -77,6 +78,7 @@ def test_subvolume_cannot_bypass_quota(limited: Guest) -> None:
         assert status and "Inappropriate ioctl" in info
 
 
+@pytest.mark.release
 def test_aborted_devlxd_connection_is_not_logged(guest: Guest) -> None:
     guest.power("start")
     init = Path(f"/proc/{guest.server.get(f'{guest.url}/state')['pid']}")
@@ -88,6 +90,7 @@ def test_aborted_devlxd_connection_is_not_logged(guest: Guest) -> None:
     assert "devlxd request failed" not in guest.server.output()
 
 
+@pytest.mark.release
 def test_invalid_devlxd_host_header_is_not_logged(guest: Guest) -> None:
     """Regression: each such request logged a 2 kB traceback."""
     guest.power("start")
@@ -97,6 +100,7 @@ def test_invalid_devlxd_host_header_is_not_logged(guest: Guest) -> None:
     assert "devlxd request failed" not in guest.server.output()
 
 
+@pytest.mark.release
 def test_number_of_reported_addresses_is_limited(guest: Guest) -> None:
     """Container root can add 100,000 addresses in seconds, which would slow down every container listing."""
     guest.power("start")

@@ -7,7 +7,7 @@ from lxdnode.drivers.linux.idmap import of_process
 from tests.harness import devlxd_client as inside
 from tests.harness.attacks.guest import Guest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 _LONG = 100
 """Seconds that the passed socket takes to close. The sender chooses this value."""
 

@@ -17,7 +17,7 @@ from tests import harness
 from tests.harness.attacks.guest import Guest, restart_daemon, start
 from tests.harness.daemons import within
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture

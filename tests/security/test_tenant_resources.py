@@ -68,6 +68,7 @@ def test_compressor_takes_only_a_level(server: Daemon, tenant: Client) -> None:
         tenant.call(server, "POST", f"/1.0/{path}?project=p", {**body, "compression_algorithm": "gzip -9"})
 
 
+@pytest.mark.release
 def test_file_name_in_a_tarball_cannot_take_gigabytes(server: Daemon, tenant: Client) -> None:
     header = tarfile.TarInfo("name")
     header.type = tarfile.GNUTYPE_LONGNAME
@@ -78,6 +79,7 @@ def test_file_name_in_a_tarball_cannot_take_gigabytes(server: Daemon, tenant: Cl
         tenant.call(server, "POST", "/1.0/images?project=p", image)
 
 
+@pytest.mark.release
 def test_rebuild_obeys_the_budget_for_records(server: Daemon, tenant: Client) -> None:
     metadata = METADATA + b"properties: {note: " + b"x" * 100_000 + b"}\n"
     image = entry("metadata.yaml", metadata) + entry("rootfs/a", b"") + bytes(10240)
@@ -117,6 +119,7 @@ def test_send_streams_under_a_disk_limit_must_be_signed(server: Daemon, tenant: 
             lxc(server, "p", "profile device remove default root")
 
 
+@pytest.mark.release
 def test_backup_cannot_take_most_of_the_free_space(server: Daemon, tenant: Client, tmp_path: Path) -> None:
     lxc(server, "p", "project set p restricted.snapshots=allow")
     create(server, "p", "c")
@@ -134,6 +137,7 @@ def test_backup_cannot_take_most_of_the_free_space(server: Daemon, tenant: Clien
         subprocess.run([*inside, "umount", "--lazy", server.directory / "backups"], check=True)
 
 
+@pytest.mark.release
 @pytest.mark.cgroup("memory")
 def test_stalled_download_frees_a_tmpfs_file_at_the_stop(server: Daemon, tenant: Client, fingerprint: str) -> None:
     def is_open() -> bool:
@@ -189,6 +193,7 @@ def test_required_filters_cannot_be_removed(server: Daemon, tenant: Client, fing
     assert not can_use(9)
 
 
+@pytest.mark.release
 def test_large_changes_cannot_displace_the_history(server: Daemon, fingerprint: str, tmp_path: Path) -> None:
     def change(number: int) -> None:
         client.call(server, "PATCH", "/1.0/profiles/large?project=writer", {"description": str(number)})

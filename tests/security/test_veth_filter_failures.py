@@ -63,6 +63,7 @@ def test_start_fails_if_kernel_rejects_filter(guest: Guest) -> None:
     assert started.exists()
 
 
+@pytest.mark.release
 def test_nic_hotplug_fails_if_kernel_rejects_filter(guest: Guest) -> None:
     guest.power("start")
     _arm(guest, "refuse")
@@ -71,6 +72,7 @@ def test_nic_hotplug_fails_if_kernel_rejects_filter(guest: Guest) -> None:
     assert guest.server.get(f"{guest.url}/state")["network"].keys() == {"eth0", "lo"}
 
 
+@pytest.mark.release
 def test_start_aborts_if_daemon_crashes_before_filter(guest: Guest) -> None:
     guest.add_devices(eth1=_NIC)
     started, log = _watch(guest), guest.server.directory / "logs" / guest.name / "lxc.log"

@@ -128,6 +128,7 @@ _DEEP = 'cd %s && mkdir d && for i in $(seq 25); do mkdir e; mv d "e/$(printf "\
 """Script that creates a path longer than PATH_MAX."""
 
 
+@pytest.mark.release
 def test_restore_removes_paths_longer_than_path_max(guest: Guest) -> None:
     """Regression: rsync could not delete the path, and no container could start with the volume."""
     server = guest.server
@@ -146,6 +147,7 @@ def test_restore_removes_paths_longer_than_path_max(guest: Guest) -> None:
     server.lxc("storage", "volume", "delete", "default", "common")
 
 
+@pytest.mark.release
 def test_file_and_recursive_disk_sources_can_be_in_pool(guest: Guest) -> None:
     """Regression: liblxc looked them up as container root, who cannot enter the pool."""
     source = guest.rootfs / "given"
@@ -159,6 +161,7 @@ def test_file_and_recursive_disk_sources_can_be_in_pool(guest: Guest) -> None:
     assert guest.run("cat /file /tree/file") == (0, "seen\nseen\n")
 
 
+@pytest.mark.release
 def test_disk_path_can_exceed_name_max(guest: Guest, outside: Outside) -> None:
     """Regression: the host-side mount point was named after the full path."""
     path = "/" + "/".join(["é" * 50] * 4)
@@ -184,6 +187,7 @@ def test_copy_of_volume_in_use_does_not_leak_host_proc(server: Daemon, guest: Gu
             server.lxc("storage", "volume", "delete", "default", name, check=False)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_frozen", [False, True])
 @pytest.mark.parametrize("kind", ["snapshots", "backups"])
 def test_copy_of_incompletely_frozen_container_does_not_leak_host_proc(

@@ -72,6 +72,7 @@ def test_file_defaults_depend_on_the_path(api: Daemon) -> None:
     assert [api.request("GET", f"{url}/{link}")[2] for url in (NEW, OLD)] == [b"new", b"new\n"]
 
 
+@pytest.mark.release
 def test_metadata_is_patched_and_templates_are_overwritten(api: Daemon) -> None:
     _status, headers, body = api.request("GET", f"{NEW}/metadata")
     before, etag = json.loads(body)["metadata"], {"If-Match": headers["etag"]}
@@ -86,6 +87,7 @@ def test_metadata_is_patched_and_templates_are_overwritten(api: Daemon) -> None:
     assert api.request("GET", f"{NEW}/metadata/templates?path=a.tpl")[2] == b"second"
 
 
+@pytest.mark.release
 def test_copies_and_imports_keep_volume_keys_but_not_the_uuid(api: Daemon) -> None:
     def identity(name: str) -> uuid.UUID:
         return uuid.UUID(api.get(f"/1.0/instances/{name}")["config"]["volatile.uuid"])
@@ -172,6 +174,7 @@ def test_bulk_state_change_reaches_all_members(api: Daemon, cluster_fingerprint:
     api.delete("/1.0/instances/c2")
 
 
+@pytest.mark.release
 def test_shutdown_waits_for_operations_unless_forced_or_timed_out(server: Daemon) -> None:
     def start_operation() -> str:
         """Start a migration, which waits for a peer that never connects."""

@@ -70,7 +70,7 @@ def patches(entity: Entity) -> Iterator[dict[str, Any]]:
             yield {"config": {name: value}} if kind == entity.name else {"devices": {"d": device}}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("objects")
 @pytest.mark.parametrize("entity", CLUSTER_LAST, ids=lambda entity: entity.name)
 def test_bad_value_is_no_server_error(server: Daemon, entity: Entity) -> None:

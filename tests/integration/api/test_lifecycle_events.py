@@ -160,6 +160,7 @@ def test_every_change_of_an_object_is_one_event(cluster: Cluster, cluster_finger
     assert [one for one in messages if (one["location"], one["metadata"].get("requestor")) != ("m1", ROOT)] == []
 
 
+@pytest.mark.release
 def test_revoking_an_image_token(cluster: Cluster, cluster_fingerprint: str, record: Recorder) -> None:
     with record() as messages:
         response = cluster[2].request("POST", f"/1.0/images/{cluster_fingerprint[:12]}/secret")

@@ -8,7 +8,7 @@ import pytest
 from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.projects import create, temporary_project
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 INSTANCES = "/1.0/instances"
 

@@ -128,6 +128,7 @@ def test_operations_of_crashed_member_fail(cluster: Cluster, monitor: Path) -> N
         assert member.get(f"{url}/wait")["err"] in ("member m3 restarted or went offline", "the daemon was restarted")
 
 
+@pytest.mark.release
 def test_wait_through_another_member_outlasts_a_crash(cluster: Cluster) -> None:
     cluster[1].patch("/1.0", {"config": {"cluster.offline_threshold": "300"}})
     url = begin(cluster[1], "sleep", "1000")
@@ -139,6 +140,7 @@ def test_wait_through_another_member_outlasts_a_crash(cluster: Cluster) -> None:
         assert json.load(waiting.getresponse())["metadata"]["err"] == "the daemon was restarted"
 
 
+@pytest.mark.release
 def test_event_stream_gets_the_outcome_before_a_restart(cluster: Cluster, monitor: Path) -> None:
     """`lxc` waits on this stream, and does not reconnect."""
     member = cluster[1]

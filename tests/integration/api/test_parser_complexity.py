@@ -13,7 +13,7 @@ from tests.harness.candid_login import candid
 from tests.harness.daemons import Cluster, Daemon
 
 __all__ = ["candid"]
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("candid")]
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("candid")]
 LENGTH = 16_000
 """Length of the payload. Longer login headers are not parsed."""
 MOST = 0.15
@@ -65,7 +65,6 @@ def cost(member: Daemon, request: str) -> float:
 
 
 @pytest.mark.parametrize("end", ENDS, ids=["backslash", "control"])
-@pytest.mark.ci_cases("backslash")
 def test_repetitive_input_uses_little_cpu(cluster: Cluster, end: str) -> None:
     for repeat in REPEATS:
         for request in places(repeat * (LENGTH // len(repeat)) + end):

@@ -11,6 +11,8 @@ import pytest
 
 from tests.harness.daemons import ApiError, Daemon, within
 
+pytestmark = pytest.mark.slow
+
 ADDRESS = "127.0.0.1:8444"
 
 

@@ -74,7 +74,7 @@ def test_result_is_in_state_events_metrics_and_warnings(cluster: Cluster, make: 
     assert "health" not in api.get(f"{box.url}/state")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_tcp_and_http_need_no_program_and_cannot_reach_the_host(api: Daemon, cluster_registry: Registry) -> None:
     cluster_registry.push("static:1", static())
     launch(api, cluster_registry, "static", STRICT | {"healthcheck.http": "80/index.html", "healthcheck.tcp": "80"})
@@ -85,7 +85,7 @@ def test_tcp_and_http_need_no_program_and_cannot_reach_the_host(api: Daemon, clu
     wait_health(api, "static", "unhealthy", "port 8443: Connection refused")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_check_of_the_image_runs_as_its_user(api: Daemon, cluster_registry: Registry) -> None:
     check = {"Test": ["CMD-SHELL", "echo $(id -u) $PWD $COLOR; exit 3"], "Retries": 1}
     image = shell().with_config(Healthcheck=check, User="33", WorkingDir="/www", Env=["COLOR=red"])

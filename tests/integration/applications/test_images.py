@@ -125,7 +125,7 @@ def test_layers_and_defaults_become_an_image(server: Daemon, registry: Registry,
     assert capability.items() <= files["/ping"].pax_headers.items()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_digest_of_an_index_selects_this_architecture(server: Daemon, registry: Registry) -> None:
     [plain] = tiny().layers
     native = replace(tiny(), layers=(Layer(zstd(gzip.decompress(plain.blob)), plain.diff_id, "zstd"),))
@@ -136,7 +136,7 @@ def test_digest_of_an_index_selects_this_architecture(server: Daemon, registry: 
     assert "/version" in files_of(server, image)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_refresh_follows_the_tag_and_rebuild_replaces_the_defaults(server: Daemon, registry: Registry) -> None:
     first = tiny("one")
     registry.push("moving", first)
@@ -154,7 +154,7 @@ def test_refresh_follows_the_tag_and_rebuild_replaces_the_defaults(server: Daemo
     assert server.lxc("file", "pull", "moving/version", "-").stdout == b"two"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_published_application_keeps_its_defaults(server: Daemon, registry: Registry) -> None:
     registry.push("published", tiny())
     server.post("/1.0/instances", {"name": "published", "source": registry.source("published")})
@@ -163,7 +163,7 @@ def test_published_application_keeps_its_defaults(server: Daemon, registry: Regi
     assert properties == {"type": "oci", "oci.config": '{"Cmd":["/version"]}', "a": "b"}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["docker-archive", "oci-archive", "docker-archive.gz"])
 def test_lxc_imports_an_archive(server: Daemon, registry: Registry, tmp_path: Path, kind: str) -> None:
     registry.push("saved", tiny(kind))
@@ -198,7 +198,7 @@ def test_wrong_digests_and_truncated_layers_are_refused(server: Daemon, registry
     assert_refused(server, registry.source("damaged"), "unexpected EOF")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_missing_architecture_is_refused(server: Daemon, registry: Registry) -> None:
     for push in (registry.push, registry.push_index):
         push("foreign", replace(tiny(), architecture="s390x"))
@@ -226,7 +226,7 @@ def test_decompression_bomb_is_refused(server: Daemon, registry: Registry) -> No
     assert_refused(server, registry.source("bomb"), "decompression bomb|half of this server's free disk space")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("options", [(), ("--sparse", "--format=posix")], ids=["zeros", "sparse"])
 def test_unpacked_size_counts_towards_the_disk_limit(
     server: Daemon, registry: Registry, tenant: Client, tmp_path: Path, options: tuple[str, ...]
@@ -240,7 +240,7 @@ def test_unpacked_size_counts_towards_the_disk_limit(
     assert stored(server) == before
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_malformed_requests_are_refused(server: Daemon, registry: Registry) -> None:
     source = registry.source("app")
     for method, path, body in (
@@ -358,7 +358,7 @@ def configured_proxy(server: Daemon, host: Host) -> Iterator[list[str]]:
             server.patch("/1.0", {"config": {"core.proxy_https": "", "core.proxy_ignore_hosts": ""}})
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_pulls_follow_the_proxy_settings(server: Daemon, registry: Registry, tenant: Client) -> None:
     registry.push("proxied", tiny())
     body = {"source": registry.source("proxied")}
@@ -381,7 +381,7 @@ def command_lines(word: str) -> list[str]:
     return [line for line in lines if word in line]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("end", ["cancel", "kill"])
 def test_interrupted_pull_leaves_nothing(server: Daemon, registry: Registry, site: HttpsSite, end: str) -> None:
     source, path = mirror(site, registry)

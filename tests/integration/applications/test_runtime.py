@@ -48,7 +48,6 @@ def power(server: Daemon, name: str) -> str:
     return str(server.get(f"/1.0/instances/{name}")["config"]["volatile.last_state.power"])
 
 
-@pytest.mark.slow
 @pytest.mark.extension("instance_oci_entrypoint")
 def test_keys_override_the_defaults_of_the_image(server: Daemon, registry: Registry) -> None:
     text = 'trap "exit 7" USR1\necho "$(id -u) $(id -G) $PWD $HOME $A $B [$0]" >/dev/stdout\n' + IDLE
@@ -81,7 +80,6 @@ def test_keys_override_the_defaults_of_the_image(server: Daemon, registry: Regis
     wait_for_exit(server, "app", 137)
 
 
-@pytest.mark.slow
 def test_single_program_serves_from_a_read_only_root(server: Daemon, registry: Registry) -> None:
     launch(server, registry, "alone", static(), devices={"root": PROFILE["devices"]["root"] | {"readonly": "true"}})
     (address,) = addresses(server, "alone")
@@ -166,7 +164,7 @@ def test_failed_start_names_the_cause_and_leaves_nothing(server: Daemon, registr
         assert not (server.directory / "devices/bad/application").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_settings_that_cannot_apply_are_refused(server: Daemon, registry: Registry) -> None:
     create(server, registry, "app")
     server.post("/1.0/instances", {"name": "system", "source": {"type": "none"}})

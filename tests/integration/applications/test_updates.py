@@ -130,16 +130,17 @@ def test_failed_update_is_rolled_back_and_notified(database: Application, cluste
     assert (database.sql("TABLE rows"), database.identity()) == before
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("step", "is_broken", "error"),
     [
-        pytest.param("replace", False, "", marks=pytest.mark.slow),
-        pytest.param("snapshot", False, "daemon stopped", marks=pytest.mark.release),
-        pytest.param("unpacked", False, "daemon stopped", marks=pytest.mark.release),
-        pytest.param("trial", False, "", marks=pytest.mark.release),
-        pytest.param("trial", True, "has exited", marks=pytest.mark.release),
-        pytest.param("restore", True, "has exited", marks=pytest.mark.release),
-        pytest.param("record", True, "has exited", marks=pytest.mark.release),
+        ("replace", False, ""),
+        ("snapshot", False, "daemon stopped"),
+        ("unpacked", False, "daemon stopped"),
+        ("trial", False, ""),
+        ("trial", True, "has exited"),
+        ("restore", True, "has exited"),
+        ("record", True, "has exited"),
     ],
 )
 def test_daemon_is_killed(database: Application, cluster: Cluster, step: str, is_broken: bool, error: str) -> None:
@@ -198,7 +199,7 @@ def test_unhealthy_or_cancelled_update_is_rolled_back(web: Application) -> None:
     assert web.identity() == old
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_update_that_would_discard_data_is_refused(web: Application) -> None:
     script = "trap 'echo rows >/data/empty/dump; exit' TERM; httpd -f -h /www & wait"
     web.image = shell().with_files({}, entry("data/empty")).with_config(Volumes={"/data": {}}, Cmd=["sh", "-c", script])

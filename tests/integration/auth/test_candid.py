@@ -70,6 +70,7 @@ def test_lxc_logs_in_with_password(cluster: Cluster, cluster_fingerprint: str, c
     cluster[2].lxc("remote", "remove", "corp")
 
 
+@pytest.mark.release
 def test_lxc_logs_in_with_browser(cluster: Cluster, candid: FakeCandid, tmp_path: Path) -> None:
     candid.by_browser = True
     browser = tmp_path / "xdg-open"
@@ -83,6 +84,7 @@ def test_lxc_logs_in_with_browser(cluster: Cluster, candid: FakeCandid, tmp_path
     cluster[3].lxc("remote", "remove", "corp")
 
 
+@pytest.mark.release
 def test_login_is_valid_on_all_members_but_not_other_servers(
     cluster: Cluster, server: Daemon, candid: FakeCandid
 ) -> None:
@@ -99,6 +101,7 @@ def test_login_is_valid_on_all_members_but_not_other_servers(
     assert json.loads(info)["value"] == "(hidden)"
 
 
+@pytest.mark.release
 def test_client_certificates_still_work(cluster: Cluster, candid: FakeCandid, tmp_path: Path) -> None:
     pair = generate()
     save(tmp_path, "client", pair)
@@ -112,6 +115,7 @@ def test_client_certificates_still_work(cluster: Cluster, candid: FakeCandid, tm
     cluster[1].delete(f"/1.0/certificates/{pair.fingerprint}")
 
 
+@pytest.mark.release
 def test_legacy_macaroon_endpoint_fetches_public_key(server: Daemon) -> None:
     with fake_candid.serve(Host(host_of(server).namespace, "127.0.0.1"), USERS) as near:
         configure(server, **{"core.macaroon.endpoint": near.url})
@@ -120,6 +124,7 @@ def test_legacy_macaroon_endpoint_fetches_public_key(server: Daemon) -> None:
     configure(server, **dict.fromkeys(KEYS, ""))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("version", ["0", "-1"])
 def test_invalid_bakery_version_still_gets_challenge(cluster: Cluster, candid: FakeCandid, version: str) -> None:
     arguments = ["curl", "-sk", "-w", "%{http_code}", "-o", "/dev/null", "-H", "X-LXD-authenticated: true"]
@@ -152,6 +157,7 @@ def test_domains_and_expiry_are_enforced(cluster: Cluster, candid: FakeCandid) -
     assert time.monotonic() - started > 4
 
 
+@pytest.mark.release
 def test_candid_config_change_ends_logins_and_event_streams(cluster: Cluster, candid: FakeCandid) -> None:
     login = log_in(cluster[1], candid, "alice@example")
     add_remote(cluster[2])
@@ -171,6 +177,7 @@ def touch(member: Daemon) -> None:
         configure(member, **{"core.proxy_ignore_hosts": hosts})
 
 
+@pytest.mark.release
 def test_unreachable_candid_server_fails_fast(cluster: Cluster, candid: FakeCandid) -> None:
     # Packets to this address are dropped silently.
     configure(cluster[1], **{"candid.api.url": "https://10.94.0.77", "candid.api.key": ""})
@@ -184,6 +191,7 @@ def test_unreachable_candid_server_fails_fast(cluster: Cluster, candid: FakeCand
     assert time.monotonic() - started < scaled_timeout(2)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("config", "message"),
     [
@@ -200,6 +208,7 @@ def test_invalid_candid_config_is_rejected(cluster: Cluster, config: dict[str, s
     assert not set(KEYS) & set(cluster[2].get("/1.0")["config"])
 
 
+@pytest.mark.release
 def test_replaced_candid_server_grants_no_access(server: Daemon) -> None:
     """The settings change while a challenge for the old server is being prepared."""
     with (

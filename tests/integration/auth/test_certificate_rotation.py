@@ -105,6 +105,7 @@ def test_cluster_certificate_is_replaced_while_leader_is_offline(three: Cluster,
     all_write(three, "after-lxc")
 
 
+@pytest.mark.release
 def test_online_members_have_the_certificate_when_the_request_returns(three: Cluster) -> None:
     for _ in range(5):
         pair = generate()
@@ -112,6 +113,7 @@ def test_online_members_have_the_certificate_when_the_request_returns(three: Clu
         assert {(member.directory / "cluster.crt").read_text() for member in three.members} == {pair.certificate}
 
 
+@pytest.mark.release
 def test_member_with_lost_database_rejoins_after_replacement(three: Cluster, tmp_path: Path) -> None:
     lost = three[3] if three.leader() is not three[3] else three[2]
     lost.kill()
@@ -128,6 +130,7 @@ def test_member_with_lost_database_rejoins_after_replacement(three: Cluster, tmp
         assert pair.key.splitlines()[1] not in output
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("delay", [0.01, 0.03])
 def test_members_agree_after_crash_during_certificate_replacement(three: Cluster, delay: float) -> None:
     dying, pair = three[2], generate()
@@ -173,6 +176,7 @@ def bad_pairs() -> list[tuple[KeyPair, str]]:
     ]
 
 
+@pytest.mark.release
 def test_unusable_key_pair_changes_nothing(three: Cluster) -> None:
     before, own = presented_fingerprint(three[1]), (three[2].directory / "server.crt").read_text()
     for pair, message in bad_pairs():
@@ -205,6 +209,7 @@ def test_member_key_is_replaced_through_another_member(three: Cluster, tmp_path:
     all_write(three, "after-own-restart")
 
 
+@pytest.mark.release
 def test_writes_succeed_while_member_reconnects_with_new_key(three: Cluster) -> None:
     """Replacing the leader's key breaks all its peer connections at once."""
     pair, leader = generate(), three[int(three[1].get("/internal/cluster/status")["leader"].removeprefix("m"))]
@@ -224,6 +229,7 @@ def reads_as(member: Daemon, keys: Path) -> str:
     return subprocess.run([*host_of(member).enter, *argv], capture_output=True, text=True, timeout=20).stdout
 
 
+@pytest.mark.release
 def test_member_key_is_not_replaced_while_peer_is_offline(three: Cluster) -> None:
     pair, before = generate(), (three[2].directory / "server.crt").read_text()
     three[3].kill()
@@ -239,6 +245,7 @@ def test_member_key_is_not_replaced_while_peer_is_offline(three: Cluster) -> Non
     all_write(three, "after-away")
 
 
+@pytest.mark.release
 def test_member_key_is_not_replaced_while_peer_hangs(three: Cluster) -> None:
     pair, before = generate(), (three[2].directory / "server.crt").read_text()
     leader = three[2].get("/internal/cluster/status")["leader"]
@@ -256,6 +263,7 @@ def test_member_key_is_not_replaced_while_peer_hangs(three: Cluster) -> None:
     all_write(three, "after-hang")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("delay", [0.01, 0.04])
 def test_crash_during_key_replacement_leaves_old_or_new_key(three: Cluster, delay: float) -> None:
     member, pair = three[2], generate()
@@ -268,6 +276,7 @@ def test_crash_during_key_replacement_leaves_old_or_new_key(three: Cluster, dela
     assert keypair.load(member.directory, "server") == pair
 
 
+@pytest.mark.release
 def test_expired_certificates_only_cause_warnings(directory: Path) -> None:
     created = Cluster(directory / "old", 2, f"lxde{os.getpid() % 1000}", "10.104.0")
     first, second = created.members
@@ -293,6 +302,7 @@ def test_expired_certificates_only_cause_warnings(directory: Path) -> None:
         created.stop()
 
 
+@pytest.mark.release
 def test_standalone_presents_server_and_joiner_cluster_certificate(directory: Path, tmp_path: Path) -> None:
     created = Cluster(directory / "late", 2, f"lxdl{os.getpid() % 1000}", "10.105.0")
     try:
@@ -331,6 +341,7 @@ for hello in (b"", b"", b"\\xff" * 9, bytes.fromhex("0000001a82a474797065a568656
 """
 
 
+@pytest.mark.release
 def test_peer_disconnect_or_invalid_hello_is_harmless(three: Cluster) -> None:
     enter = host_of(three[2]).enter
     address = three[1].address.removesuffix(":8443")

@@ -110,6 +110,7 @@ def test_lxc_redeems_a_token_and_uses_one_instance(cluster: Cluster, user: User,
 
 @pytest.mark.extension("access_management")
 @pytest.mark.parametrize("removal", ["permission", "membership", "group", "block", "identity"])
+@pytest.mark.ci_cases("permission", "block")
 def test_removal_closes_terminals_and_streams_on_every_member(cluster: Cluster, user: User, removal: str) -> None:
     user.allow("user web")
     requests = {

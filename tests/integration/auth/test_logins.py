@@ -202,6 +202,7 @@ def test_login_has_the_current_rights_of_its_requestor(cluster: Cluster, contain
     assert STRANGER.request(member, "POST", REDEEM, {"token": unused["token"]})[0] == 403
 
 
+@pytest.mark.release
 def test_login_without_quorum_is_local_to_the_member(cluster: Cluster, container: str, tmp_path: Path) -> None:
     member, others, earlier = cluster[2], (cluster[1], cluster[3]), log_in(cluster[2])
     client = Client.generate(tmp_path / "client").trust(cluster.members, None)
@@ -229,6 +230,7 @@ def test_login_without_quorum_is_local_to_the_member(cluster: Cluster, container
     assert not is_trusted(browser, member) and member.get("/1.0/logins") == []
 
 
+@pytest.mark.release
 @pytest.mark.own_cluster
 def test_forced_removal_and_restore_revoke_all_logins(cluster: Cluster, tmp_path: Path) -> None:
     member, browser = cluster[1], log_in(cluster[3])

@@ -15,7 +15,7 @@ from tests.harness.daemons import Cluster, within
 from tests.harness.programs import clustering, patched_daemon
 from tests.harness.servers import POOL, PREFIX
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def _certified_again(pair: KeyPair, name: x509.Name | None = None) -> KeyPair:
@@ -96,7 +96,6 @@ def test_join_succeeds_while_leader_key_is_pending(half_changed: Cluster) -> Non
     half_changed.join(half_changed[3])
 
 
-@pytest.mark.release
 def test_resync_succeeds_while_leader_key_is_pending(half_changed: Cluster) -> None:
     lost = half_changed[2]
     lost.post("/1.0/profiles", {"name": "marker"})
@@ -106,7 +105,6 @@ def test_resync_succeeds_while_leader_key_is_pending(half_changed: Cluster) -> N
     assert lost.get("/1.0/profiles/marker")
 
 
-@pytest.mark.release
 def test_half_installed_key_stays_trusted_after_retry(directory: Path) -> None:
     two = Cluster(directory / "again", 2, PREFIX + "j")
     two[2].program = patched_daemon(clustering.fill_disk_during_key_write)

@@ -123,6 +123,7 @@ def test_server_without_ca_trusts_nobody_by_signature(directory: Path, signer: K
         created.stop()
 
 
+@pytest.mark.release
 def test_joiner_needs_ca_signature_as_well_as_password(guarded: Daemon, signer: KeyPair, tmp_path: Path) -> None:
     """Regression: a joiner's key becomes trusted, so a rejected client could gain full access by joining."""
     guarded.put("/1.0/cluster", {"server_name": "first", "enabled": True})
@@ -134,6 +135,7 @@ def test_joiner_needs_ca_signature_as_well_as_password(guarded: Daemon, signer: 
         assert (accepted, curl(guarded, f"{url}/1.0/profiles", pair=files)[0]) == (status, status)
 
 
+@pytest.mark.release
 def test_server_without_ca_cannot_join(directory: Path, signer: KeyPair) -> None:
     """It would trust any client with the password and forward that client's requests."""
     two = Cluster(directory / "two", 2, PREFIX + "l", "10.99.1")

@@ -95,6 +95,7 @@ def _status(client: "subprocess.Popen[str]") -> int:
     return int(client.communicate(timeout=40)[0])
 
 
+@pytest.mark.release
 def test_pending_joiner_cannot_renew_join_without_password(cluster: Cluster, tmp_path: Path) -> None:
     """Regression: its key is trusted during the join, which must not let it stay indefinitely."""
     save(tmp_path, "client", generate())
@@ -103,6 +104,7 @@ def test_pending_joiner_cannot_renew_join_without_password(cluster: Cluster, tmp
     assert _status(_post(cluster[1], tmp_path, ACCEPT, _joiner("again", PASSWORD))) == 200
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("options", [(), ("--force",)])
 def test_pending_joiner_can_be_removed(cluster: Cluster, tmp_path: Path, options: tuple[str, ...]) -> None:
     save(tmp_path, "client", generate())
@@ -115,6 +117,7 @@ def test_pending_joiner_can_be_removed(cluster: Cluster, tmp_path: Path, options
     assert _status(_post(cluster[1], tmp_path, "/1.0/profiles", {"name": name})) == 403
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("path", ["/1.0/certificates", ACCEPT])
 def test_old_password_is_rejected_on_stale_member(cluster: Cluster, tmp_path: Path, path: str) -> None:
     save(tmp_path, "client", generate())
@@ -136,6 +139,7 @@ def test_old_password_is_rejected_on_stale_member(cluster: Cluster, tmp_path: Pa
 
 
 @pytest.mark.parametrize("path", ["/1.0/certificates", ACCEPT, "/1.0"])
+@pytest.mark.ci_cases("/1.0/certificates")
 def test_revoked_client_cannot_regain_trust_on_stale_member(cluster: Cluster, tmp_path: Path, path: str) -> None:
     """Regression: its request must not be committed after the revocation."""
     save(tmp_path, "client", pair := generate())
@@ -156,6 +160,7 @@ def test_revoked_client_cannot_regain_trust_on_stale_member(cluster: Cluster, tm
     assert _status(client) in (403, 503)
 
 
+@pytest.mark.release
 def test_unparsable_certificate_is_not_trusted(server: Daemon, tmp_path: Path) -> None:
     """Regression: a connection with such a certificate must not crash the daemon."""
     save(tmp_path, "client", pair_with_invalid_version())
@@ -163,6 +168,7 @@ def test_unparsable_certificate_is_not_trusted(server: Daemon, tmp_path: Path) -
     assert (added, _status(_post(server, tmp_path, "/1.0/profiles", {"name": "odd"}))) == (400, 403)
 
 
+@pytest.mark.release
 def test_forced_joiner_removal_replaces_cluster_key_atomically(cluster: Cluster, tmp_path: Path) -> None:
     """With two transactions, a failure in between would keep the key that the joiner knows."""
     save(tmp_path, "client", generate())

@@ -74,11 +74,13 @@ def test_request_started_with_revoked_key_is_rejected(two: Cluster) -> None:
     assert output == ["403"] and two[1].request("GET", "/1.0/profiles/marker")[0] == 404
 
 
+@pytest.mark.release
 def test_token_is_revoked_with_key_whatever_requestor_it_names(two: Cluster) -> None:
     with _across_the_removal(two, shared_key_clients.request_token):
         within(5, "the token is revoked", lambda: not two[1].get("/1.0/operations").get("running"))
 
 
+@pytest.mark.release
 def test_raft_connection_with_own_identity_is_ignored(two: Cluster) -> None:
     """No connection from the real member would ever replace such a connection."""
     with _across_the_removal(two, shared_key_clients.raise_term):
@@ -87,8 +89,8 @@ def test_raft_connection_with_own_identity_is_ignored(two: Cluster) -> None:
     assert two[1].get("/internal/cluster/status")["store"]["term"] < 1000
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("order", [1, -1])
-@pytest.mark.ci_cases("1")
 def test_same_key_pair_cannot_serve_member_and_cluster(directory: Path, order: int) -> None:
     """Otherwise a forced removal would replace only the cluster's copy, and allow impersonation."""
     pair, two = keypair.generate(), Cluster(directory / f"both{order}", 2, PREFIX + "k")

@@ -14,6 +14,8 @@ from tests.harness.daemons import PASSWORD, ApiError, Daemon
 from tests.harness.servers import host_of
 from tests.harness.tls_clients import untrusted_request
 
+pytestmark = pytest.mark.slow
+
 ADD_ITSELF = """
 import socket, ssl, sys
 host, keys, header, body = sys.argv[1:]

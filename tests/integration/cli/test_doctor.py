@@ -116,6 +116,7 @@ def test_healthy_host_has_no_findings_until_lxcfs_dies(cluster: Cluster, tmp_pat
     assert b"m9" in member.command("doctor", "--target", "m9", check=False).stderr
 
 
+@pytest.mark.release
 def test_clock_skew(cluster: Cluster) -> None:
     clock = Path(f"{cluster[3].directory}.faults/clock")
     clock.write_text("90")
@@ -126,6 +127,7 @@ def test_clock_skew(cluster: Cluster) -> None:
     expect_passed(cluster[1], "clocks")
 
 
+@pytest.mark.release
 def test_expiring_certificates(cluster: Cluster) -> None:
     client, own = pair_expiring_in(5), pair_expiring_in(10)
     body = {"type": "client", "name": "ci", "certificate": "".join(client.certificate.splitlines()[1:-1])}
@@ -141,6 +143,7 @@ def test_expiring_certificates(cluster: Cluster) -> None:
     expect_passed(cluster[2], "certificates")
 
 
+@pytest.mark.release
 def test_full_disk(cluster: Cluster) -> None:
     member, filler = cluster[2], cluster[2].directory / "filler"
     disk = os.statvfs(member.directory)
@@ -153,6 +156,7 @@ def test_full_disk(cluster: Cluster) -> None:
     expect_passed(member, "disk-space")
 
 
+@pytest.mark.release
 def test_unmounted_pool(cluster: Cluster, directory: Path) -> None:
     for member in cluster.members:
         (source := directory / f"source-{member.name}").mkdir()
@@ -165,6 +169,7 @@ def test_unmounted_pool(cluster: Cluster, directory: Path) -> None:
     expect_passed(cluster[1], "storage-pools")
 
 
+@pytest.mark.release
 def test_docker_on_legacy_iptables(cluster: Cluster) -> None:
     member = cluster[1]
     run(*inside(member), "iptables-legacy", "--policy", "FORWARD", "DROP")
@@ -175,6 +180,7 @@ def test_docker_on_legacy_iptables(cluster: Cluster) -> None:
     expect_passed(member, "networks")
 
 
+@pytest.mark.release
 def test_firewalld(cluster: Cluster) -> None:
     """firewalld owns its table, so that the daemon cannot add its rules."""
     member = cluster[2]
@@ -187,6 +193,7 @@ def test_firewalld(cluster: Cluster) -> None:
     expect_passed(member, "networks")
 
 
+@pytest.mark.release
 def test_network_that_failed_to_start(cluster: Cluster) -> None:
     member = cluster[2]
     assert member.host
@@ -200,6 +207,7 @@ def test_network_that_failed_to_start(cluster: Cluster) -> None:
     expect_passed(member.start().wait_ready(), "networks")
 
 
+@pytest.mark.release
 def test_subordinate_ids(cluster: Cluster, tmp_path: Path) -> None:
     member, ids = cluster[1], tmp_path / "ids"
     ids.write_text("root:100000:1000\n")
@@ -214,6 +222,7 @@ def test_subordinate_ids(cluster: Cluster, tmp_path: Path) -> None:
     expect_passed(member, "subordinate-ids")
 
 
+@pytest.mark.release
 @pytest.mark.stand_in("/proc/key-users")
 def test_exhausted_keyring_quota(cluster: Cluster, tmp_path: Path) -> None:
     (users := tmp_path / "key-users").write_text("100000:   190 190/190 190/200 950/20000\n")
@@ -240,6 +249,7 @@ def test_offline_members_and_lost_quorum(cluster: Cluster) -> None:
     within(PATIENCE, "the warning is resolved", lambda: offline() == [])
 
 
+@pytest.mark.release
 def test_docker_while_the_daemon_is_down(cluster: Cluster) -> None:
     """The networks are read from the database on disk. A running daemon opens Docker's nftables chain itself."""
     member = cluster[1]
@@ -254,6 +264,7 @@ def test_docker_while_the_daemon_is_down(cluster: Cluster) -> None:
     expect_passed(member, "networks")
 
 
+@pytest.mark.release
 def test_broken_host_without_a_daemon(tmp_path: Path) -> None:
     (tmp_path / "raft").mkdir()
     (tmp_path / "raft/journal-00000001").write_text("garbage")

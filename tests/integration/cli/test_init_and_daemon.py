@@ -27,6 +27,7 @@ def out(member: Daemon, *argv: str, stdin: str = "") -> str:
     return member.command(*argv, stdin=stdin.encode()).stdout.decode()
 
 
+@pytest.mark.release
 def test_interactive_init_then_join_and_remove_member(servers: Cluster) -> None:
     first, second = servers.members
     answers = ["y", first.address, "n", "alpha", "y", PASSWORD, PASSWORD, "y", "default", "dir", *[""] * 6]
@@ -86,6 +87,7 @@ def test_init_auto_succeeds_and_failed_preseed_rolls_back(servers: Cluster) -> N
     assert both.returncode == 2
 
 
+@pytest.mark.release
 def test_waitready_and_shutdown(servers: Cluster) -> None:
     member = servers[1]
     out(member, "waitready", "--timeout", "5")
@@ -123,6 +125,7 @@ def test_signal_stops_daemon_and_leaves_containers_running(
     assert not Path(f"/proc/{pid}").exists()
 
 
+@pytest.mark.release
 def test_commands_have_help(servers: Cluster) -> None:
     for arguments in ([], ["daemon"], ["init"], ["cluster"], ["cluster", "join"], ["shutdown"], ["completion"]):
         assert out(servers[1], *arguments, "--help").startswith("Usage: lxd-node")

@@ -79,6 +79,7 @@ def test_request_sent_before_the_start_is_served(servers: Cluster, notifications
     assert member.socket.stat().st_ino == inode
 
 
+@pytest.mark.release
 def test_daemon_is_activated_only_if_it_has_work(servers: Cluster) -> None:
     member = servers[1]
 
@@ -105,6 +106,7 @@ def test_daemon_is_activated_only_if_it_has_work(servers: Cluster) -> None:
         listening.accept()[0].close()
 
 
+@pytest.mark.release
 def test_member_without_quorum_is_ready_and_logs_with_priorities(
     servers: Cluster, notifications: socket.socket
 ) -> None:
@@ -123,6 +125,7 @@ def test_member_without_quorum_is_ready_and_logs_with_priorities(
     member.kill()
 
 
+@pytest.mark.release
 def test_socket_of_another_state_directory_is_refused(servers: Cluster, notifications: socket.socket) -> None:
     member = servers[1].start("--dir", str(servers[1].directory.with_name("other")))
     assert member.process is not None and member.process.wait(scaled_timeout(60)) == 1

@@ -14,7 +14,7 @@ from tests.harness.daemons import LXD_NODE, Cluster, Daemon, short_name
 from tests.harness.servers import PREFIX, host_of
 from tests.harness.tutorial import NETWORK, SERVERS, Tutorial, image_server
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1200)]
 
 
 @dataclass
@@ -59,7 +59,6 @@ def test_service_keeps_its_address_in_a_move(tutorial: Tutorial) -> None:
     tutorial.check_service()
 
 
-@pytest.mark.release
 def test_service_survives_a_dead_server_and_is_restored(tutorial: Tutorial) -> None:
     tutorial.follow("Create the cluster")
     tutorial.check_result()

@@ -61,6 +61,7 @@ def _adopt(server: Daemon, data: Path) -> None:
     assert data.read_text() == "precious"
 
 
+@pytest.mark.release
 def test_volume_pending_in_backup_keeps_its_data(two: Cluster) -> None:
     with _restored(two[1], "POST", _VOLUMES, {"name": "work"}):
         data = _write(two[1], "default/custom/default_work")
@@ -88,6 +89,7 @@ def test_volume_snapshot_pending_in_backup_keeps_its_data(two: Cluster) -> None:
     assert two[1].get(f"{_VOLUMES}/work/snapshots/first")
 
 
+@pytest.mark.release
 def test_container_recreated_after_backed_up_delete_keeps_data(two: Cluster) -> None:
     two[1].post(_CONTAINERS, _EMPTY)
     with _restored(two[1], "DELETE", f"{_CONTAINERS}/work"):
@@ -108,6 +110,7 @@ def test_pool_recreated_after_backed_up_delete_keeps_data(two: Cluster) -> None:
     assert data.read_text() == "precious"
 
 
+@pytest.mark.release
 def test_container_moving_in_backup_is_not_left_busy(two: Cluster) -> None:
     two[1].post(_POOLS, {"name": "other", "driver": "dir"})
     two[1].post(_CONTAINERS, _EMPTY)
@@ -145,6 +148,7 @@ def test_restore_without_database_keeps_certificate_and_is_joinable(two: Cluster
     two.join(two[2])
 
 
+@pytest.mark.release
 def test_members_joined_after_backup_do_not_form_second_cluster(directory: Path) -> None:
     created = Cluster(directory / "since", 3, PREFIX + "s")
     try:

@@ -17,7 +17,7 @@ from tests.harness.programs import clustering, patched_daemon
 
 __all__ = ["cluster"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def _hold(member: Daemon, step: Callable[..., object], spared: str = "nothing") -> Path:
@@ -55,7 +55,6 @@ def test_delayed_reset_spares_rejoined_server(cluster: Cluster) -> None:
     assert removed.get("/1.0/cluster")["enabled"]
 
 
-@pytest.mark.release
 def test_resync_succeeds_when_peer_knows_old_member_id(cluster: Cluster) -> None:
     first, away, lost = cluster.members
     with _held(away, Membership.begin_resync):
@@ -73,7 +72,6 @@ def test_resync_succeeds_when_peer_knows_old_member_id(cluster: Cluster) -> None
     lost.wait_ready()
 
 
-@pytest.mark.release
 def test_delayed_reset_does_not_complete_later_removal(cluster: Cluster) -> None:
     first, slow, removed = cluster.members
     with ThreadPoolExecutor() as threads, _held(first, MemberRemovals._wait_until):
@@ -86,7 +84,6 @@ def test_delayed_reset_does_not_complete_later_removal(cluster: Cluster) -> None
         assert removed.get("/1.0/cluster")["enabled"]
 
 
-@pytest.mark.release
 def test_delayed_resync_request_does_not_demote_voter(cluster: Cluster) -> None:
     """The third voter has just crashed, so a demotion would lose quorum."""
     first, slow, lost = cluster.members
@@ -101,7 +98,6 @@ def test_delayed_resync_request_does_not_demote_voter(cluster: Cluster) -> None:
     assert len(voters(slow)) == 3
 
 
-@pytest.mark.release
 @pytest.mark.own_cluster
 def test_member_removed_during_resync_logs_remedy(cluster: Cluster) -> None:
     first, _second, lost = cluster.members

@@ -14,6 +14,8 @@ from tests.harness.namespaces import run
 from tests.harness.servers import host_of
 from tests.harness.workloads.criu_counter import Counter, requires_criu
 
+pytestmark = pytest.mark.slow
+
 INSTANCES, STATE = "/1.0/instances", "/1.0/cluster/members/m1/state"
 ORIGIN = "volatile.evacuate.origin"
 MIGRATE = {"cluster.evacuate": "migrate"}
@@ -95,7 +97,7 @@ def test_containers_leave_and_return(cluster: Cluster, members: Members) -> None
     assert members.run("moved", "cat /root/file") == "kept\n"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_container_that_cannot_start_elsewhere_keeps_running(cluster: Cluster, members: Members) -> None:
     run(*host_of(cluster[1]).enter, "ip", "link", "add", "br9", "type", "bridge")
     nic = {"type": "nic", "nictype": "bridged", "parent": "br9"}
@@ -114,7 +116,7 @@ def test_container_that_cannot_start_elsewhere_keeps_running(cluster: Cluster, m
     assert members.states()["picky"] == (True, "Stopped")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_leftover_of_an_export_does_not_prevent_a_move(cluster: Cluster, members: Members) -> None:
     backups = f"{INSTANCES}/exported/backups"
 
@@ -137,7 +139,6 @@ def test_leftover_of_an_export_does_not_prevent_a_move(cluster: Cluster, members
     assert members.api.get(backups) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["source", "target"])
 @pytest.mark.ci_cases("source")
 def test_evacuation_is_finished_after_a_daemon_was_killed(cluster: Cluster, members: Members, victim: str) -> None:
@@ -164,7 +165,7 @@ def test_evacuation_is_finished_after_a_daemon_was_killed(cluster: Cluster, memb
     members.run("c", "test -e /root/stopping -a -e /root/go")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_container_runs_again_after_an_interrupted_stateless_move(cluster: Cluster, members: Members) -> None:
     members.create("c", start=False, config={"boot.autostart": "false", "boot.host_shutdown_timeout": "300"})
     members.api.call("POST", f"{INSTANCES}/c/files?path=/sbin/init", SLOW_INIT, {"X-LXD-mode": "0755"})
@@ -181,7 +182,6 @@ def test_container_runs_again_after_an_interrupted_stateless_move(cluster: Clust
     within(30, "the status", lambda: members.states() == {"c": (True, "Running")})
 
 
-@pytest.mark.slow
 @requires_criu
 @pytest.mark.extension("clustering_evacuation_live")
 def test_processes_move_if_they_can_be_checkpointed(members: Members) -> None:
@@ -222,7 +222,7 @@ def test_running_container_on_btrfs_keeps_sharing_data_with_snapshots(cluster: C
         assert members.api.get(f"/1.0/storage-pools/cow/resources?target={location}")["space"]["used"] < 60_000_000
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @requires_criu
 def test_stateful_stop_keeps_the_processes(members: Members) -> None:
     members.create("c", start=False, config={"cluster.evacuate": "stateful-stop"})
@@ -236,7 +236,7 @@ def test_stateful_stop_keeps_the_processes(members: Members) -> None:
     assert members.run("c", "cat /root/all").split().count("1") == 1, "the counter was restarted"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_failed_stateful_stop_is_reported(members: Members) -> None:
     members.create("c", config={"security.syscalls.intercept.mknod": "true", "boot.host_shutdown_timeout": "0"})
     with pytest.raises(ApiError, match="It was shut down, because CRIU"):

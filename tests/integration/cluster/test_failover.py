@@ -79,7 +79,7 @@ def test_failover_is_notified_once(cluster: Cluster, web: Daemon, tmp_path: Path
     forget_orphans(cluster[1])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_unchanged_snapshots_are_replicated_once(cluster: Cluster, web: Daemon) -> None:
     pool = snapshot_history.pool_directory(cluster[2], "default")
     occupied = snapshot_history.occupied(pool)
@@ -167,7 +167,7 @@ def check_diverged_data(old: Daemon) -> None:
     forget_orphans(old)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_protection_is_refused_with_the_reason(cluster: Cluster, web: Daemon) -> None:
     devices = {
         "mounts the host's /tmp": {"type": "disk", "source": "/tmp", "path": "/mnt"},
@@ -280,7 +280,7 @@ def test_without_quorum_only_protected_containers_stop(cluster: Cluster, web: Da
     assert failover.wait_running(web, NAME) == "m1"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.own_cluster
 def test_replica_of_a_forcibly_removed_member_can_be_adopted(cluster: Cluster, web: Daemon) -> None:
     """The two members that remain are too few for the profile's key."""

@@ -87,6 +87,7 @@ def test_history_shows_requestor_and_old_and_new_values(cluster: Cluster) -> Non
     assert len(history(first, "--object", "/1.0/profiles/web", "--limit", "1")) == 1
 
 
+@pytest.mark.release
 def test_history_shows_who_stopped_container(cluster: Cluster, cluster_fingerprint: str) -> None:
     url, source = "/1.0/containers/ended", {"type": "image", "fingerprint": cluster_fingerprint}
     cluster[1].post("/1.0/containers?target=m1", {"name": "ended", "source": source})
@@ -106,6 +107,7 @@ def test_history_shows_who_stopped_container(cluster: Cluster, cluster_fingerpri
         cluster[1].lxc("delete", "--force", "ended")
 
 
+@pytest.mark.release
 def test_forwarded_request_is_attributed_to_client(cluster: Cluster, tmp_path: Path) -> None:
     pair, url = generate(), f"https://{cluster[1].address}/1.0"
     (tmp_path / "crt").write_text(pair.certificate)
@@ -142,6 +144,7 @@ def test_history_and_dump_hide_secrets(cluster: Cluster) -> None:
     assert cluster[1].request("GET", "/internal/history/chunks?after=1&until=9")[0] == 403
 
 
+@pytest.mark.release
 def test_events_replay_through_another_member_during_writes(cluster: Cluster) -> None:
     cluster[1].post("/1.0/containers", {"name": "steps", "source": {"type": "none"}})
     since = newest(cluster[1])
@@ -193,6 +196,7 @@ def history_of_files(member: Daemon, *options: str) -> list[dict[str, Any]]:
     return list(json.loads(member.command("store", "history", "--format", "json", *options).stdout))
 
 
+@pytest.mark.release
 def test_returning_member_backfills_history(cluster: Cluster) -> None:
     cluster[1].post("/1.0/containers", {"name": "away", "source": {"type": "none"}})
     within(10, "m3 has caught up", lambda: newest(cluster[3]) >= newest(cluster[1]))
@@ -214,6 +218,7 @@ def test_returning_member_backfills_history(cluster: Cluster) -> None:
     assert {re.sub(r"200\d{3}", "N", after) for _before, after in of_profile(rows)[1:]} == {"(N bytes)"}
 
 
+@pytest.mark.release
 def test_old_history_expires(cluster: Cluster) -> None:
     old = {member.name: _files(member) for member in cluster.members}
     assert all(old.values())
@@ -236,6 +241,7 @@ def _files(member: Daemon) -> set[Path]:
     return set((member.directory / "raft").glob("history-*"))
 
 
+@pytest.mark.release
 def test_history_shows_who_deleted_object(cluster: Cluster, cluster_fingerprint: str) -> None:
     member = cluster[2]
     member.lxc("init", cluster_fingerprint, "gone", "--target", "m1")

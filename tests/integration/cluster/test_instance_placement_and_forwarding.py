@@ -76,7 +76,7 @@ def test_running_container_is_copied_locally_and_to_another_member(cluster: Clus
         cluster[1].post("/1.0/containers?target=m3", {"name": far, "source": asked})
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_forwarding_large_file_uses_little_memory_and_cpu(cluster: Cluster, names: list[str]) -> None:
     relay, url, size = cluster[2], f"/1.0/containers/{names[0]}/files?path=/big", 192 << 20
     cluster[1].post("/1.0/containers?target=m1", {"name": names[0], "source": {"type": "none"}})
@@ -136,7 +136,7 @@ def test_default_placement_follows_custom_volumes(cluster: Cluster, names: list[
     cluster[1].delete("/1.0/storage-pools/default/volumes/custom/placed?target=m2")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_placement_avoids_member_that_just_crashed(cluster: Cluster, names: list[str]) -> None:
     for number in (1, 2):
         cluster[1].lxc("init", "bb", names[number - 1], "--target", f"m{number}")

@@ -88,11 +88,13 @@ def test_failed_join_keeps_existing_pool(two: Cluster) -> None:
     two[2].post(_VOLUMES.format("default"), {"name": "after"})
 
 
+@pytest.mark.release
 def test_failed_join_removes_pool_it_created(two: Cluster) -> None:
     _fail_to_join(two)
     assert not (two[2].directory / "storage-pools/default").exists()
 
 
+@pytest.mark.release
 def test_sigterm_during_database_exchange_keeps_own_database(two: Cluster) -> None:
     joiner = two[2]
     joiner.post("/1.0/profiles", {"name": "mine"})
@@ -117,6 +119,7 @@ def test_failed_sync_of_database_exchange_keeps_own_database(two: Cluster) -> No
     assert "/1.0/profiles/mine" in joiner.get("/1.0/profiles")
 
 
+@pytest.mark.release
 def test_container_created_during_join_is_kept(two: Cluster) -> None:
     joiner, root = two[2], {"type": "disk", "path": "/", "pool": "own"}
     joiner.post("/1.0/storage-pools", {"name": "own", "driver": "dir"})
@@ -127,6 +130,7 @@ def test_container_created_during_join_is_kept(two: Cluster) -> None:
     assert joiner.get("/1.0/containers") == ["/1.0/containers/late"]
 
 
+@pytest.mark.release
 def test_server_with_custom_volume_cannot_join(two: Cluster) -> None:
     two[2].post("/1.0/storage-pools", {"name": "own", "driver": "dir"})
     two[2].post(_VOLUMES.format("own"), {"name": "mine"})
@@ -152,6 +156,7 @@ def test_removal_with_late_first_commit_is_rolled_back(two: Cluster) -> None:
     within(20, "both servers are members", lambda: phases() == {"member"})
 
 
+@pytest.mark.release
 def test_join_during_bootstrap_is_rejected(two: Cluster) -> None:
     """Regression: a queued join must not discard the new cluster or its key."""
     joiner, slow = two[2], Path(f"{two[2].directory}.slow")
@@ -190,8 +195,8 @@ def test_join_during_in_doubt_bootstrap_is_rejected(two: Cluster) -> None:
     assert (two[2].directory / "server.key").read_text() != (two[2].directory / "cluster.key").read_text()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("word", "error"), [("slow", "outcome unknown"), ("key-fails", "the host refuses")])
-@pytest.mark.ci_cases("key-fails-the host refuses")
 def test_joiner_never_receives_first_member_key(two: Cluster, word: str, error: str) -> None:
     """After an interrupted bootstrap, a shared key would let a removed member impersonate the first."""
     joiner, first = two.members

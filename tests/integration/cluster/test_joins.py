@@ -52,8 +52,8 @@ def test_ten_servers_join_concurrently(eleven: Cluster) -> None:
     within(15, "there are three voters", lambda: sum(votes(eleven[1])) == 3)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("delay", [0.02, 0.1, 0.2, 0.3, 0.45])
-@pytest.mark.ci_cases("0.3")
 def test_joiner_crash_leaves_clean_server_or_member(two: Cluster, delay: float) -> None:
     joiner = two[2]
     wanted = two.join_request(joiner)
@@ -101,8 +101,8 @@ def test_member_votes_again_after_failed_removal(directory: Path, tmp_path: Path
         created.stop()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("delay", [0.05, 0.15, 0.3])
-@pytest.mark.ci_cases("0.15")
 def test_join_survives_leader_crash(two: Cluster, delay: float) -> None:
     leader, joiner = two[1], two[2]
     wanted = two.join_request(joiner)
@@ -127,6 +127,7 @@ def attempt(joiner: Daemon, wanted: dict[str, object]) -> None:
         return
 
 
+@pytest.mark.release
 def test_member_changes_port_live(two: Cluster) -> None:
     joiner = two[2]
     joiner.put("/1.0/cluster", two.join_request(joiner))
@@ -141,6 +142,7 @@ def test_member_changes_port_live(two: Cluster) -> None:
     assert "/1.0/profiles/moved" in two[1].get("/1.0/profiles")
 
 
+@pytest.mark.release
 def test_concurrent_bootstraps_leave_joinable_cluster(directory: Path) -> None:
     """Regression: a losing request must not delete the cluster key."""
     created = Cluster(directory / "twice", 2, f"lxdj{os.getpid() % 1000}", "10.100.0")
@@ -169,6 +171,7 @@ def test_concurrent_bootstraps_leave_joinable_cluster(directory: Path) -> None:
         created.stop()
 
 
+@pytest.mark.release
 def test_event_listener_receives_cluster_events_after_join(two: Cluster) -> None:
     """Otherwise a client that waits for another member's operation would hang."""
     first, joiner = two.members

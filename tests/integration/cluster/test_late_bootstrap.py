@@ -7,7 +7,7 @@ import pytest
 from tests.harness.daemons import Cluster, short_name
 from tests.harness.servers import PREFIX
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def test_member_keeps_cluster_key_after_restart(directory: Path, tmp_path: Path) -> None:

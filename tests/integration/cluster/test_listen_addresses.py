@@ -101,6 +101,7 @@ def test_members_use_cluster_address_and_clients_use_either(two: Cluster) -> Non
     within(10, "m2 listens on the newly added address", lambda: responds(two[1], two[2].address))
 
 
+@pytest.mark.release
 def test_cluster_address_changes_live_through_another_member(two: Cluster) -> None:
     join(two)
     moved = internal_address(two[2]).replace(":7443", ":7444")
@@ -135,6 +136,7 @@ REFUSED = [
 _OCCUPY = "import socket, sys; s = socket.create_server((sys.argv[1], int(sys.argv[2]))); sys.stdin.read()"
 
 
+@pytest.mark.release
 def test_invalid_listen_address_changes_nothing(two: Cluster) -> None:
     join(two)
     member, enter = two[2], host_of(two[2]).enter
@@ -151,6 +153,7 @@ def test_invalid_listen_address_changes_nothing(two: Cluster) -> None:
     assert not responds(two[1], "10.101.1.2:7444")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_wildcard", [True, False])
 def test_listening_server_joins_with_separate_cluster_address(two: Cluster, is_wildcard: bool) -> None:
     joiner = two[2]

@@ -189,6 +189,7 @@ def test_memory_decides_the_placement(api: Daemon) -> None:
     assert place(api, "small", config={"limits.memory": "32MiB"}) == "m3"
 
 
+@pytest.mark.release
 def test_move_does_not_leave_a_volume_behind(api: Daemon) -> None:
     volumes = "/1.0/storage-pools/default/volumes"
     api.post(f"{volumes}?target=m3", {"name": "data", "type": "custom"})
@@ -202,6 +203,7 @@ def test_move_does_not_leave_a_volume_behind(api: Daemon) -> None:
     api.delete(f"{volumes}/custom/data")
 
 
+@pytest.mark.release
 def test_source_of_pending_pool_can_be_corrected(api: Daemon) -> None:
     api.lxc("storage", "create", "pending", "dir", "source=/typo", "--target", "m1")
     api.lxc("storage", "set", "pending", "source=/srv/pool", "--target", "m1")
@@ -210,6 +212,7 @@ def test_source_of_pending_pool_can_be_corrected(api: Daemon) -> None:
     api.delete("/1.0/storage-pools/pending")
 
 
+@pytest.mark.release
 def test_container_cannot_use_pending_network(api: Daemon) -> None:
     api.post("/1.0/networks?target=m1", {"name": "pending"})
     with pytest.raises(ApiError, match="network is not fully created"):

@@ -96,6 +96,7 @@ def test_removal_right_after_voter_failure_keeps_quorum(three: Cluster) -> None:
     three[2].post("/1.0/profiles", {"name": "after"})
 
 
+@pytest.mark.release
 def test_forced_removal_frees_maas_addresses(three: Cluster) -> None:
     with maas.serve(host_of(three[1]), ["m1", "m3"]) as known:
         three[1].patch("/1.0", {"config": {"maas.api.url": known.url, "maas.api.key": known.key}})
@@ -148,6 +149,7 @@ def _copy(member: Daemon, source: str, name: str) -> bool:
     return True
 
 
+@pytest.mark.release
 def test_leaving_member_keeps_orphaned_volumes(three: Cluster) -> None:
     lost = three[3].directory / "storage-pools/default/containers/lost/rootfs"
     lost.mkdir(parents=True)
@@ -181,6 +183,7 @@ def test_leaving_member_keeps_unfinished_move_from_lost_member(three: Cluster) -
     assert three[3].get("/1.0/containers") == ["/1.0/containers/precious"]
 
 
+@pytest.mark.release
 def test_member_cannot_leave_without_removal(three: Cluster) -> None:
     three[1].post("/1.0/containers?target=m3", {"name": "precious", "source": {"type": "none"}})
     with pytest.raises(ApiError, match="still a cluster member. Run lxd-node cluster remove m3 first"):
@@ -188,6 +191,7 @@ def test_member_cannot_leave_without_removal(three: Cluster) -> None:
     assert (three[3].directory / "storage-pools/default/containers/precious").is_dir()
 
 
+@pytest.mark.release
 def test_containers_created_during_removal_are_not_lost(three: Cluster) -> None:
     acknowledged, is_over = list[str](), threading.Event()
 
@@ -212,6 +216,7 @@ def test_containers_created_during_removal_are_not_lost(three: Cluster) -> None:
     assert acknowledged and set(acknowledged) <= present
 
 
+@pytest.mark.release
 def test_malformed_hello_from_removed_member_is_harmless(three: Cluster) -> None:
     three[3].terminate()
     three[1].delete("/1.0/cluster/members/m3?force=1")
@@ -220,8 +225,8 @@ def test_malformed_hello_from_removed_member_is_harmless(three: Cluster) -> None
     three[1].post("/1.0/profiles", {"name": "after"})
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("lie", ["a store", "a removal", "no text", "no store"])
-@pytest.mark.ci_cases("a store")
 def test_resync_does_not_trust_member_removed_meanwhile(three: Cluster, lie: str) -> None:
     gone, honest, away = three.members
     away.terminate()
@@ -398,8 +403,8 @@ stream.recv(65536)
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("said", [b'[{"epoch": 999}]', b'[{"epoch": null}]', b"[{}, {}]"])
-@pytest.mark.ci_cases('[{"epoch": 999}]')
 def test_hello_delayed_past_removal_is_harmless(three: Cluster, said: bytes) -> None:
     """`said` contains the changes to the hello, followed by further messages."""
     three[3].terminate()

@@ -218,7 +218,7 @@ def test_offline_member_catches_up_after_restart(cluster: Cluster) -> None:
     assert "meanwhile" not in profiles(absent)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_offline_member_is_detected_within_threshold(cluster: Cluster) -> None:
     cluster[1].patch("/1.0", {"config": {"cluster.offline_threshold": "5"}})
     gone = next(member for member in cluster.members if member is not cluster.leader())

@@ -73,6 +73,7 @@ def test_simultaneous_launches_cannot_break_a_strict_group(cluster: Cluster, api
         assert sorted(threads.map(create, cluster.members)) == [0, 1, 1]
 
 
+@pytest.mark.release
 def test_group_must_exist_in_the_project_and_stays_while_it_is_used(api: Daemon) -> None:
     api.lxc("project", "create", "shop")
     join = ("profile", "set", "default", "placement.group=web", "--project=shop")
@@ -92,6 +93,7 @@ def test_group_must_exist_in_the_project_and_stays_while_it_is_used(api: Daemon)
     api.lxc("project", "delete", "shop")
 
 
+@pytest.mark.release
 def test_backups_of_a_strict_group_can_be_restored_on_one_member(api: Daemon, tmp_path: Path) -> None:
     api.lxc("init", "--empty", "a", "--target=m1", JOIN)
     api.lxc("init", "--empty", "b", "--target=m2", JOIN)
@@ -101,6 +103,7 @@ def test_backups_of_a_strict_group_can_be_restored_on_one_member(api: Daemon, tm
     assert locations(api) == {"m2": 2}
 
 
+@pytest.mark.release
 def test_dumped_preseed_creates_groups_before_their_profiles(api: Daemon) -> None:
     profile = "/1.0/profiles/grouped"
     api.post("/1.0/profiles", {"name": "grouped", "config": {"placement.group": "web"}})
@@ -114,6 +117,7 @@ def test_dumped_preseed_creates_groups_before_their_profiles(api: Daemon) -> Non
     api.delete(profile)
 
 
+@pytest.mark.release
 def test_evacuation_keeps_a_compact_group_together(api: Daemon) -> None:
     api.patch(GROUP, {"config": {"policy": "compact"}})
     api.lxc("init", "--empty", "a", "--target=m3", JOIN)
@@ -126,6 +130,7 @@ def test_evacuation_keeps_a_compact_group_together(api: Daemon) -> None:
     assert locations(api) == {"m3": 3}
 
 
+@pytest.mark.release
 def test_evacuation_breaks_a_spread_group_only_if_it_must(api: Daemon) -> None:
     api.lxc("init", "--empty", "a", "--target=m1", JOIN)
     api.lxc("init", "--empty", "b", "--target=m2", JOIN)
@@ -139,6 +144,7 @@ def test_evacuation_breaks_a_spread_group_only_if_it_must(api: Daemon) -> None:
     assert locations(api) == {"m1": 1, "m2": 1}
 
 
+@pytest.mark.release
 def test_failover_follows_the_group(cluster: Cluster, api: Daemon) -> None:
     api.lxc("init", "bb", "grouped", "--target=m1", "--config=cluster.failover=true", JOIN)
     assert failover.wait_protected(api, "grouped")["standby"] == "m2"
@@ -151,6 +157,7 @@ def test_failover_follows_the_group(cluster: Cluster, api: Daemon) -> None:
     failover.wait_protected(api, "grouped")
 
 
+@pytest.mark.release
 def test_compact_group_has_one_standby(api: Daemon) -> None:
     api.patch(GROUP, {"config": {"policy": "compact"}})
     for name in "abc":
@@ -159,6 +166,7 @@ def test_compact_group_has_one_standby(api: Daemon) -> None:
     assert len({failover.status(api, name)["standby"] for name in "abc"}) == 1
 
 
+@pytest.mark.release
 def test_errors_on_a_standalone_server_name_no_member(server: Daemon) -> None:
     server.post(GROUPS, {"name": "web", "config": {"policy": "spread", "rigor": "strict"}})
     init = ("init", "--empty", JOIN)

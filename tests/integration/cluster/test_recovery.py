@@ -79,6 +79,7 @@ def test_most_recent_survivor_recovers_and_old_members_are_excluded(five: Cluste
     assert f"{best.name} responds, and this server is no longer a member of its cluster" in refused.stderr.decode()
 
 
+@pytest.mark.release
 def test_former_sole_voter_rejects_writes_after_recovery(directory: Path, tmp_path: Path) -> None:
     """It would have quorum on its own."""
     created = Cluster(directory / short_name(tmp_path), 2, f"lxdt{os.getpid() % 1000}", "10.96.0")
@@ -308,6 +309,7 @@ def test_concurrent_restores_are_serialized(alone: Daemon) -> None:
     assert profiles(alone) == {"default", "later"}
 
 
+@pytest.mark.release
 def test_invalid_backup_is_rejected_and_changes_nothing(alone: Daemon, tmp_path: Path) -> None:
     file = tmp_path / "documents"
     alone.command("cluster", "backup", str(file))
@@ -322,6 +324,7 @@ def test_invalid_backup_is_rejected_and_changes_nothing(alone: Daemon, tmp_path:
     assert profiles(alone) == {"default"}
 
 
+@pytest.mark.release
 def test_store_verify_and_dump_read_files_directly(alone: Daemon, tmp_path: Path) -> None:
     file = tmp_path / "documents"
     alone.command("cluster", "backup", str(file))

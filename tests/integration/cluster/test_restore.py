@@ -176,6 +176,7 @@ def test_incomplete_backup_is_restored_on_initialized_host(hosts: Cluster, tmp_p
     old.lxc("delete", "--force", "web")
 
 
+@pytest.mark.release
 def test_restore_reports_what_new_host_cannot_set_up(hosts: Cluster, tmp_path: Path) -> None:
     form(hosts, 1)
     setup = """
@@ -207,8 +208,8 @@ def test_restore_reports_what_new_host_cannot_set_up(hosts: Cluster, tmp_path: P
     hosts[1].lxc("profile", "create", "unaffected")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("loses_database", [False, True])
-@pytest.mark.ci_cases("True")
 def test_restore_on_former_member_lists_what_host_has(hosts: Cluster, tmp_path: Path, loses_database: bool) -> None:
     form(hosts, 2)
     member = hosts[2]

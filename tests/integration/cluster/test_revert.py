@@ -59,6 +59,7 @@ def test_revert_keeps_later_changes_and_follows_renames(cluster: Cluster) -> Non
     assert [refusal(first, {"id": id})[0] for id in ("0", "99999999", f"{changed['id']}.7", "x")] == [404] * 4
 
 
+@pytest.mark.release
 def test_revert_applies_to_running_container_on_other_member(cluster: Cluster, cluster_fingerprint: str) -> None:
     first, url = cluster[1], "/1.0/instances/reverted"
     first.post("/1.0/profiles", {"name": "extra", "config": {"environment.COLOR": "red"}})
@@ -88,6 +89,7 @@ def test_revert_applies_to_running_container_on_other_member(cluster: Cluster, c
         first.lxc("delete", "--force", "reverted")
 
 
+@pytest.mark.release
 def test_revert_restores_every_type_of_object(cluster: Cluster) -> None:
     first, pair, volumes = cluster[1], generate(), "/1.0/storage-pools/default/volumes/custom"
     first.post("/1.0/projects", {"name": "p", "config": {"features.profiles": "true"}})
@@ -122,6 +124,7 @@ def test_revert_restores_every_type_of_object(cluster: Cluster) -> None:
     assert not any(entry["revertible"] for entry in entries(first, f"{volumes}/data?target=m3"))
 
 
+@pytest.mark.release
 def test_revert_is_validated_and_refused_for_secrets(cluster: Cluster) -> None:
     first, url = cluster[1], "/1.0/profiles/validated?project=strict"
     first.post("/1.0/projects", {"name": "strict", "config": {"features.profiles": "true"}})

@@ -12,7 +12,7 @@ from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.membership import join_at_once, names, votes
 from tests.harness.servers import POOL, host_of
 
-pytestmark = [pytest.mark.release, pytest.mark.chaos]
+pytestmark = pytest.mark.release
 
 IDLE = 10.0
 

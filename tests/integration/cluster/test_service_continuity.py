@@ -19,7 +19,6 @@ def cluster(directory: Path, image: bytes) -> Iterator[Cluster]:
         yield created
 
 
-@pytest.mark.release
 def test_service_keeps_its_address_and_rows(cluster: Cluster) -> None:
     with Service(cluster) as service:
         for member, api in zip(cluster.members, [cluster[2], cluster[3], cluster[1]], strict=True):

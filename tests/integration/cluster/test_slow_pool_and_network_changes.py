@@ -10,7 +10,7 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.programs import clustering, faults, patched_daemon
 from tests.harness.servers import BRIDGE, POOL, PREFIX
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def _fail_late(directory: Path, *servers: Daemon) -> None:
@@ -35,7 +35,6 @@ def test_pool_that_fails_late_is_not_reported_as_created(directory: Path) -> Non
         server.stop()
 
 
-@pytest.mark.release
 def test_pool_rolled_back_during_partition_is_not_reported_as_created(directory: Path) -> None:
     cluster = Cluster(directory / "cut", 3, PREFIX + "d")
     _fail_late(directory, *cluster.members)
@@ -99,7 +98,6 @@ def test_retried_update_does_not_undo_later_update(server: Daemon) -> None:
     assert result == ["later", "later"]
 
 
-@pytest.mark.release
 def test_unfinished_update_is_reported_as_begun(directory: Path) -> None:
     """Regression: the error must not claim that nothing changed, nor suggest a retry that applies it twice."""
     cluster, path = Cluster(directory / "end", 3, PREFIX + "e"), "/1.0/networks/lxdbr0"

@@ -56,6 +56,7 @@ def test_snapshots_through_any_member(cluster: Cluster, name: str) -> None:
         third.put(f"/1.0/containers/{name}-copy", {"restore": "after"})
 
 
+@pytest.mark.release
 def test_copy_is_placed_on_source_member(cluster: Cluster, name: str) -> None:
     cluster[1].lxc("snapshot", name, "before")
     done = cluster[3].post("/1.0/containers", {"name": f"{name}-copy", "source": {"type": "copy", "source": name}})
@@ -65,6 +66,7 @@ def test_copy_is_placed_on_source_member(cluster: Cluster, name: str) -> None:
     assert mark(cluster, f"{name}-copy") == "first"
 
 
+@pytest.mark.release
 def test_snapshot_is_published_through_any_member(cluster: Cluster, name: str) -> None:
     cluster[1].lxc("snapshot", name, "before")
     done = cluster[3].post("/1.0/images", {"source": {"type": "snapshot", "name": f"{name}/before"}})
@@ -111,6 +113,7 @@ def _die_in_a_restore(member: Daemon, name: str) -> None:
     trio.run(LocalState(member.directory / "notes").put, SNAPSHOTS, id, SnapshotIntent("restore", container, runs=True))
 
 
+@pytest.mark.release
 def test_failed_restore_is_not_repeated_over_newer_files(cluster: Cluster, name: str) -> None:
     member = cluster[2]
     member.lxc("snapshot", name, "before")
@@ -126,6 +129,7 @@ def test_failed_restore_is_not_repeated_over_newer_files(cluster: Cluster, name:
     assert mark(cluster, name) == "the work of weeks"
 
 
+@pytest.mark.release
 def test_restore_that_filled_disk_is_not_repeated(cluster: Cluster, name: str) -> None:
     """The first intent record fits on the disk, but its update after the files are restored does not."""
     member, notes = cluster[2], f"notes/{SNAPSHOTS.directory}"
@@ -144,6 +148,7 @@ def test_restore_that_filled_disk_is_not_repeated(cluster: Cluster, name: str) -
     assert mark(cluster, name) == "the work of weeks"
 
 
+@pytest.mark.release
 def test_restore_is_not_repeated_after_host_error(cluster: Cluster, name: str) -> None:
     """Here an intent record cannot be removed after the files are restored. A btrfs rename can fail too."""
     member = cluster[2]
@@ -159,6 +164,7 @@ def test_restore_is_not_repeated_after_host_error(cluster: Cluster, name: str) -
     assert mark(cluster, name) == "the work of weeks"
 
 
+@pytest.mark.release
 def test_failed_rename_recovery_does_not_defer_restore(cluster: Cluster, name: str) -> None:
     """Regression: a failure in one container's recovery must not skip the later intent records."""
     member, names = cluster[2], (name, f"{name}-copy")
@@ -180,6 +186,7 @@ def test_failed_rename_recovery_does_not_defer_restore(cluster: Cluster, name: s
     assert mark(cluster, owners[second[1]]) == "the work of weeks"
 
 
+@pytest.mark.release
 def test_shift_record_of_other_members_container_is_dropped(cluster: Cluster, name: str) -> None:
     """Otherwise it would shift the ownership when the container moves back."""
     former = cluster[3]
@@ -192,6 +199,7 @@ def test_shift_record_of_other_members_container_is_dropped(cluster: Cluster, na
     assert notes.names(SHIFTS) == []
 
 
+@pytest.mark.release
 def test_restore_of_other_members_container_is_not_completed(cluster: Cluster, name: str) -> None:
     """On Ceph a dead member's container can be taken over. Copied files simulate the shared pool."""
     former, path = cluster[3], f"/1.0/containers/{name}"

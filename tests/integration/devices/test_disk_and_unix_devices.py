@@ -135,7 +135,7 @@ def test_volume_on_another_member_is_rejected_with_hint(make: ContainerFactory) 
     box.api.delete(f"{volumes}/far?target=m3")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_submounts_are_included_only_if_recursive(make: ContainerFactory, cluster: Cluster, shared: Path) -> None:
     box = make()
     below = shared / "below"
@@ -214,7 +214,7 @@ def test_unix_device_can_have_another_path_in_container(either: RunningContainer
     either.remove_devices("ff")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_first_of_two_devices_with_same_path_wins(either: RunningContainer) -> None:
     first = {"type": "unix-char", "source": "/dev/zero", "path": "/dev/twice"}
     either.add_devices(t1=first, t2=first | {"source": "/dev/full"})
@@ -276,7 +276,7 @@ def test_optional_unix_device_follows_host_node(make: ContainerFactory, shared: 
     assert not box.has_path("/dev/late")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_failed_hotplug_does_not_block_other_devices(make: ContainerFactory, shared: Path) -> None:
     box, node = make(), shared / "node"
     optional = {"type": "unix-char", "source": str(node), "required": "false"}
@@ -297,7 +297,7 @@ def test_missing_usb_device_is_tolerated_but_missing_gpu_fails(make: ContainerFa
     assert "card" not in box.api.get(box.url)["devices"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_detach_keeps_cgroup_rule_needed_by_other_device(make: ContainerFactory) -> None:
     box = make(config={"security.privileged": "true"})
     kmsg = {"type": "unix-char", "source": "/dev/kmsg"}
@@ -318,8 +318,8 @@ def test_none_device_masks_profile_device_live(make: ContainerFactory) -> None:
     assert "eth0" in box.network()
 
 
+@pytest.mark.release
 @pytest.mark.cgroup("io")
-@pytest.mark.slow
 def test_disk_io_limits_apply_at_start_and_live(make: ContainerFactory) -> None:
     root = {"type": "disk", "path": "/", "pool": "default"}
     box = make(devices={"root": root | {"limits.read": "10MB", "limits.write": "20iops"}})
@@ -339,8 +339,8 @@ def test_disk_io_limits_apply_at_start_and_live(make: ContainerFactory) -> None:
     assert throttle("read_bps_device") == []
 
 
+@pytest.mark.release
 @pytest.mark.cgroup("memory", "pids")
-@pytest.mark.slow
 def test_profile_change_during_downtime_applies_at_restart(make: ContainerFactory, cluster: Cluster) -> None:
     first = {"config": {"limits.processes": "80", "limits.memory": "128MiB"}}
     cluster[1].post("/1.0/profiles", {"name": "away"} | first)

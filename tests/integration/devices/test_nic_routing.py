@@ -162,6 +162,7 @@ def test_isolated_ports_reach_only_other_ports(make: ContainerFactory, host: str
     wait_until_reachable(first, "10.71.0.8")
 
 
+@pytest.mark.release
 def test_host_state_is_restored_and_cleaned_up_after_faults(make: ContainerFactory, host: str) -> None:
     bridged, neighbour = on_lan(make, 9, **{"ipv4.routes": "10.74.0.0/24", "security.port_isolation": "true"})
     box = make(devices=NO_NIC | {"wan": ROUTED}, config={"boot.autostart": "false"})

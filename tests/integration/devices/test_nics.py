@@ -96,7 +96,7 @@ def test_physical_nic_is_restored_to_host(make: ContainerFactory, cluster: Clust
         run(*host.enter, "ip", "link", "del", "lent1", check=False)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_vlan_link_of_exited_container_is_deleted_at_restart(make: ContainerFactory, cluster: Cluster) -> None:
     """Many kernels lack VLAN support, so a macvlan link is recorded as a VLAN instead."""
     one, other, host = make(), make(), cluster[1].host
@@ -206,7 +206,7 @@ def test_mac_filtering_drops_spoofed_frames(make: ContainerFactory, cluster: Clu
         box.add_devices(more=nic | {"security.mac_filtering": "true", "host_name": 'a"b'})
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_nic_rate_limit_changes_live(make: ContainerFactory, cluster: Cluster) -> None:
     box = make()
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth0"}

@@ -159,7 +159,7 @@ def test_proxy_handles_thousands_of_ports(box: Box) -> None:
         assert talk(box.outside, "tcp:127.0.0.1:24999", "x") == "tcp:127.0.0.1:34999 x"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_udp_proxy_survives_unreachable_target(box: Box) -> None:
     address, route = "203.0.113.7/32", [*box.inside, "ip", "route"]
     subprocess.run([*route, "add", "unreachable", address], check=True)
@@ -199,7 +199,7 @@ def test_proxy_survives_descriptor_exhaustion(box: Box) -> None:
         assert talk(box.outside, "tcp:127.0.0.1:8080", "after") == "tcp:127.0.0.1:80 after"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_dead_proxy_is_restarted_and_logged(box: Box, cluster: Cluster, tmp_path: Path) -> None:
     box.plug(f"unix:{tmp_path}/s", "tcp:127.0.0.1:80")
     (note,) = (box.directory / "devices" / box.name).glob("proxy.*")
@@ -314,9 +314,9 @@ def tables(box: Box) -> str:
     return subprocess.run([*box.outside, "nft", "list", "tables"], check=True, capture_output=True, text=True).stdout
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("protocol", ["tcp", "udp"])
 @pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]"])
-@pytest.mark.slow
 def test_wildcard_address_listens_on_ipv4_and_ipv6(box: Box, protocol: str, wildcard: str) -> None:
     target = f"{protocol}:127.0.0.1:7000"
     with serve(box.inside, target):

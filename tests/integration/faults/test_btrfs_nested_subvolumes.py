@@ -10,7 +10,7 @@ from tests.harness.daemons import Daemon, within
 from tests.harness.namespaces import run
 from tests.harness.programs import faults, patched_daemon
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 MANY = 150
 REQUESTS = {
     "snapshot": ("POST", "/1.0/containers/c1/snapshots", {"name": "new"}),
@@ -21,7 +21,6 @@ REQUESTS = {
 
 
 @pytest.mark.parametrize("work", REQUESTS)
-@pytest.mark.ci_cases("copy")
 def test_crash_during_copy_leaks_no_subvolumes(server: Daemon, fingerprint: str, work: str) -> None:
     def top() -> Path:
         return server.mounted / "storage-pools/fast"

@@ -6,7 +6,7 @@ import pytest
 
 from tests.harness.chaos.runner import chaos
 
-pytestmark = [pytest.mark.release, pytest.mark.chaos]
+pytestmark = pytest.mark.slow
 
 
 SWITCHED_OFF = [
@@ -23,6 +23,7 @@ def test_cluster_is_linearizable_under_random_faults() -> None:
     print(chaos(seed, seconds=120, members=3, min_faults=10, min_answers=500))
 
 
+@pytest.mark.release
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("off", "only"), SWITCHED_OFF)
 def test_chaos_run_detects_disabled_safeguard(off: str, only: str) -> None:

@@ -17,7 +17,7 @@ from lxdnode.raft import recovery
 from tests.harness.daemons import ApiError, Cluster, Daemon, short_name
 from tests.harness.servers import PREFIX
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 READ_ONLY = 'mount --bind -o ro "$0" "$0" && exec "$@"'
 
@@ -69,7 +69,6 @@ def leave_a_rename_and_take_the_name(dead: Daemon) -> None:
     dead.post("/1.0/containers", {"name": "c2", "source": {"type": "none"}})
 
 
-@pytest.mark.release
 def test_pending_rename_is_dropped_after_move_to_another_pool(dead: Daemon) -> None:
     """Regression: recovery must not give `c1` the volume of `c2`."""
     leave_a_rename_and_take_the_name(dead)
@@ -95,7 +94,6 @@ def test_pending_rename_does_not_delete_another_container(dead: Daemon) -> None:
     assert (dead.directory / "storage-pools/default/containers/c2/rootfs").is_dir()
 
 
-@pytest.mark.release
 def test_failed_volume_rename_does_not_block_other_recoveries(dead: Daemon) -> None:
     dead.start().wait_ready()
     for name in ("a", "b"):

@@ -46,6 +46,7 @@ def test_member_resyncs_after_bit_flip(cluster: Cluster) -> None:
     assert (follower.directory / "raft.damaged").is_dir()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["journal", "snapshot"])
 def test_member_resyncs_after_read_error(cluster: Cluster, kind: str) -> None:
     """Most disk corruption shows as an I/O error, not as wrong data."""
@@ -57,6 +58,7 @@ def test_member_resyncs_after_read_error(cluster: Cluster, kind: str) -> None:
     check_resync(cluster, follower)
 
 
+@pytest.mark.release
 def test_leader_resyncs_after_losing_database(cluster: Cluster) -> None:
     within(10, "there are three voters", lambda: voters(cluster[1]) == {"m1", "m2", "m3"})
     leader = cluster.leader()
@@ -97,6 +99,7 @@ def test_server_is_read_only_while_disk_is_full(small: Daemon) -> None:
     assert {"before", "after"} <= names and "refused" not in names
 
 
+@pytest.mark.release
 def test_launch_on_full_disk_leaves_nothing(small: Daemon, image: bytes) -> None:
     small.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
     small.put("/1.0/profiles/default", {"devices": {"root": {"type": "disk", "path": "/", "pool": "default"}}})
@@ -112,6 +115,7 @@ def test_launch_on_full_disk_leaves_nothing(small: Daemon, image: bytes) -> None
     assert not any((small.directory / "storage-pools/default/containers").iterdir())
 
 
+@pytest.mark.release
 def test_container_exit_on_full_disk_does_not_crash_daemon(small: Daemon, image: bytes) -> None:
     small.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
     small.put("/1.0/profiles/default", {"devices": {"root": {"type": "disk", "path": "/", "pool": "default"}}})
@@ -129,6 +133,7 @@ def test_container_exit_on_full_disk_does_not_crash_daemon(small: Daemon, image:
     small.delete("/1.0/containers/c1")
 
 
+@pytest.mark.release
 def test_server_starts_on_full_disk_with_all_acknowledged_writes(small: Daemon, image: bytes) -> None:
     small.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
     small.put("/1.0/profiles/default", {"devices": {"root": {"type": "disk", "path": "/", "pool": "default"}}})
@@ -166,6 +171,7 @@ def check_recovery_advice(member: Daemon) -> None:
     member.start().wait_ready()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("clustered", [False, True], ids=["alone", "cluster-of-one"])
 def test_sole_server_with_corrupt_database_logs_remedy(directory: Path, clustered: bool) -> None:
     alone = Daemon(directory / f"alone-{clustered}").start().wait_ready()
@@ -180,6 +186,7 @@ def test_sole_server_with_corrupt_database_logs_remedy(directory: Path, clustere
         alone.stop()
 
 
+@pytest.mark.release
 @pytest.mark.own_cluster
 def test_removed_member_with_corrupt_database_logs_remedy(cluster: Cluster) -> None:
     """Regression: it must not keep asking its former peers forever."""

@@ -190,6 +190,7 @@ def read_only_pool(member: Daemon, *, is_readable: bool) -> Iterator[None]:
         within(30, "the kernel has released the pool", lambda: not in_kernel.exists())
 
 
+@pytest.mark.release
 def test_leader_with_a_full_disk_keeps_its_container_or_gives_it_up_with_all_rows(
     cluster: Cluster, service: Service
 ) -> None:
@@ -234,6 +235,7 @@ def test_member_that_cannot_get_a_lease_still_serves_its_rows(cluster: Cluster, 
         assert service.status()["last_failover"]["lost_since"] is None
 
 
+@pytest.mark.release
 def test_restarted_daemon_answers_only_when_it_knows_the_state(cluster: Cluster, service: Service) -> None:
     owner = cluster[1]
     pid = service.api.get(url("/state"))["pid"]
@@ -270,6 +272,7 @@ def test_drained_member_is_stopped_without_loss(cluster: Cluster, service: Servi
     assert "No data was lost" in warnings(service.api)
 
 
+@pytest.mark.release
 def test_container_runs_again_if_its_daemon_dies_during_a_handover(cluster: Cluster, service: Service) -> None:
     api = service.api
     volume = f"storage-pools/default/custom/{PROJECT}_data"
@@ -353,6 +356,7 @@ def test_clean_shutdown_loses_nothing_and_leaves_no_diverged_data(cluster: Clust
     assert wait_for_cleanup(cluster) == []
 
 
+@pytest.mark.release
 def test_container_leaves_a_read_only_pool_with_all_rows(cluster: Cluster, service: Service) -> None:
     api = service.api
     api.post("/1.0/storage-pools", {"name": "healthy", "driver": "btrfs"})

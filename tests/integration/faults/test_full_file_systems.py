@@ -12,7 +12,7 @@ from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.namespaces import run
 from tests.harness.servers import POOL, PROFILE
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture(params=["ext4", "xfs", "btrfs"])
@@ -48,7 +48,6 @@ def launch(member: Daemon, image: bytes) -> None:
     member.lxc("launch", member.call("POST", "/1.0/images", image)["metadata"]["fingerprint"], "c1")
 
 
-@pytest.mark.ci_cases("ext4", "btrfs")
 def test_server_starts_and_stops_container_on_full_disk(small: Daemon, image: bytes) -> None:
     launch(small, image)
     small.terminate()
@@ -59,7 +58,6 @@ def test_server_starts_and_stops_container_on_full_disk(small: Daemon, image: by
 
 
 @pytest.mark.parametrize("small", ["ext4", "xfs"], indirect=True)
-@pytest.mark.ci_cases("xfs")
 def test_full_disk_is_detected_before_change_is_proposed(small: Daemon) -> None:
     """ext4 reports free blocks that it never allocates."""
     fill(small)
@@ -71,7 +69,6 @@ def test_full_disk_is_detected_before_change_is_proposed(small: Daemon) -> None:
 
 
 @pytest.mark.parametrize("small", ["ext4", "xfs"], indirect=True)
-@pytest.mark.ci_cases("ext4")
 def test_history_is_pruned_to_free_space_for_rejected_change(small: Daemon) -> None:
     """A rejected change never reaches the Raft log, so no failed log write triggers the pruning."""
     for number in range(60):
@@ -81,7 +78,6 @@ def test_history_is_pruned_to_free_space_for_rejected_change(small: Daemon) -> N
     within(10, "the change is accepted", lambda: not small.post("/1.0/profiles", {"name": "new"}))
 
 
-@pytest.mark.ci_cases("xfs")
 def test_container_stopped_on_full_disk_stays_stopped(small: Daemon, image: bytes) -> None:
     launch(small, image)
     state = "/1.0/containers/c1/state"

@@ -41,6 +41,7 @@ def test_container_keeps_files_after_in_doubt_rename(cluster: Cluster, cluster_f
     leader.lxc("delete", "--force", "new")
 
 
+@pytest.mark.release
 def test_volume_rename_is_rolled_back_after_crash_before_commit(slowed: Cluster) -> None:
     leader, others = leading(slowed)
     leader.post(VOLUMES, {"name": "old"})

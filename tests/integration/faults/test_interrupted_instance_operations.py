@@ -67,6 +67,7 @@ def test_interrupted_delete_is_atomic(server: Daemon, body: dict[str, object]) -
     assert not volume.exists()
 
 
+@pytest.mark.release
 def test_failed_create_leaves_no_record_and_keeps_foreign_data(server: Daemon, body: dict[str, object]) -> None:
     volume = server.directory / "storage-pools/default/containers/c1"
     volume.parent.mkdir(exist_ok=True)
@@ -80,6 +81,7 @@ def test_failed_create_leaves_no_record_and_keeps_foreign_data(server: Daemon, b
     volume.rmdir()
 
 
+@pytest.mark.release
 def test_interrupted_copy_is_rolled_back(server: Daemon, body: dict[str, object]) -> None:
     server.post("/1.0/containers", body)
     server.post("/1.0/containers/c1/snapshots", {"name": "before"})
@@ -94,6 +96,7 @@ def test_interrupted_copy_is_rolled_back(server: Daemon, body: dict[str, object]
     server.delete("/1.0/containers/c2")
 
 
+@pytest.mark.release
 def test_interrupted_publish_leaves_no_file(server: Daemon, body: dict[str, object]) -> None:
     server.post("/1.0/containers", body)
     images, known = server.directory / "images", server.get("/1.0/images")
@@ -109,6 +112,7 @@ def test_interrupted_publish_leaves_no_file(server: Daemon, body: dict[str, obje
     server.delete(f"/1.0/images/{done['metadata']['fingerprint']}")
 
 
+@pytest.mark.release
 def test_interrupted_snapshot_rename_leaves_one_name(server: Daemon, body: dict[str, object]) -> None:
     server.post("/1.0/containers", body)
     server.post("/1.0/containers/c1/snapshots", {"name": "one"})

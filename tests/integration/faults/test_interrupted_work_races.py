@@ -17,7 +17,7 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import cluster_with_program
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture(scope="module")
@@ -153,7 +153,6 @@ def test_stale_delete_spares_recreated_volume(three: Cluster) -> None:
     assert list(member.mounted.glob("storage-pools/default/custom/*v/mark"))
 
 
-@pytest.mark.release
 def test_stale_delete_spares_recreated_pool(three: Cluster) -> None:
     member, pools = follower(three), "/1.0/storage-pools"
 
@@ -175,14 +174,12 @@ def reupload(member: Daemon, image: bytes) -> str:
     return path
 
 
-@pytest.mark.release
 def test_stale_delete_spares_reuploaded_image(three: Cluster, image: bytes) -> None:
     path = reupload(member := follower(three), image)
     start_alone_in_a_deletion(three, member, path, lambda: member.post("/1.0/images", image))
     assert member.request("GET", f"{path}/export")[2] == image
 
 
-@pytest.mark.release
 def test_earlier_delete_spares_files_of_in_doubt_upload(three: Cluster, image: bytes) -> None:
     path = reupload(leader := three.leader(), image)
     others = [member for member in three.members if member is not leader]

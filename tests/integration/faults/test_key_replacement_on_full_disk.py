@@ -12,7 +12,7 @@ from tests.harness.daemons import Cluster, Daemon, short_name
 from tests.harness.namespaces import run
 from tests.harness.servers import POOL, PREFIX
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
@@ -32,7 +32,6 @@ def small(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
 
 
 @pytest.mark.parametrize("pages", [0, 1, 2, 3])
-@pytest.mark.ci_cases("1")
 def test_member_keeps_running_if_new_key_does_not_fit(small: Daemon, pages: int) -> None:
     """Regression: the failed replacement must not crash the daemon at every start."""
     (small.directory / "reserve").unlink()

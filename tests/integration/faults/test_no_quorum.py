@@ -88,6 +88,7 @@ def test_state_changes_without_quorum_are_reported_later(cluster: Cluster, lonel
     within(5, "no report is queued", lambda: not list((lonely.directory / "notes" / "unreported").iterdir()))
 
 
+@pytest.mark.release
 def test_member_started_without_quorum_manages_containers(cluster: Cluster, lonely: Daemon) -> None:
     change(lonely, "start")
     lonely.kill()
@@ -112,6 +113,7 @@ def test_member_started_without_quorum_manages_containers(cluster: Cluster, lone
     change(lonely, "stop")
 
 
+@pytest.mark.release
 def test_container_stopped_without_quorum_is_not_autostarted(cluster: Cluster, lonely: Daemon) -> None:
     bring_back(others := cluster.members[1:])
     change(lonely, "start")
@@ -126,6 +128,7 @@ def test_container_stopped_without_quorum_is_not_autostarted(cluster: Cluster, l
     assert lonely.get("/1.0/containers/alone")["status"] == "Stopped"
 
 
+@pytest.mark.release
 def test_host_shutdown_stops_containers_without_quorum(lonely: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
     change(lonely, "start")
     lonely.kill()

@@ -16,7 +16,7 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import POOL, cluster_with_program
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture(scope="module")

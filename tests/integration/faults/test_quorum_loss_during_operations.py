@@ -47,6 +47,7 @@ def test_restore_completes_after_quorum_returns(scene: Scene) -> None:
     assert scene.member.get(f"{path}/state")["status"] == "Running"
 
 
+@pytest.mark.release
 def test_restore_does_not_start_without_quorum(scene: Scene) -> None:
     path, restored = _changed_since_a_snapshot(scene, "untouched")
     with scene.alone(), pytest.raises(ApiError, match="othing was changed"):
@@ -55,6 +56,7 @@ def test_restore_does_not_start_without_quorum(scene: Scene) -> None:
     assert scene.member.get(f"{path}/state")["status"] == "Running"
 
 
+@pytest.mark.release
 def test_pending_update_rollback_does_not_block_forced_stop(scene: Scene) -> None:
     member, path = scene.member, scene.create("refused")
     member.put(f"{path}/state", {"action": "start"})
@@ -68,12 +70,14 @@ def test_pending_update_rollback_does_not_block_forced_stop(scene: Scene) -> Non
     assert "user.refused" not in member.get(path)["config"]
 
 
+@pytest.mark.release
 def test_failed_update_with_late_commit_is_rolled_back(scene: Scene) -> None:
     path = scene.create("doubted")
     scene.late(partial(scene.member.patch, path, _REFUSED))
     within(10, "the update is rolled back", lambda: "user.refused" not in scene.member.get(path)["config"])
 
 
+@pytest.mark.release
 def test_rollback_to_deleted_profile_keeps_root_disk(scene: Scene) -> None:
     member = scene.member
     member.post("/1.0/profiles", {"name": "former", "devices": {"root": PROFILE["devices"]["root"]}})
@@ -102,8 +106,8 @@ _KINDS = {"container": "create container", "volume": "create volume", "snapshot"
 """The description of each kind's create transactions."""
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", _KINDS)
-@pytest.mark.ci_cases("container", "backup")
 def test_create_with_late_reservation_completes(scene: Scene, kind: str) -> None:
     url, body = _kind(scene, kind, "reserved")
     scene.late(partial(scene.member.post, f"{url}?target={scene.member.name}", body))
@@ -116,8 +120,8 @@ def test_create_with_late_reservation_completes(scene: Scene, kind: str) -> None
         )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", _KINDS)
-@pytest.mark.ci_cases("volume", "snapshot")
 def test_unconfirmed_create_releases_name(scene: Scene, kind: str) -> None:
     url, body = _kind(scene, kind, "unconfirmed")
     create = partial(scene.member.post, f"{url}?target={scene.member.name}", body)
@@ -125,9 +129,9 @@ def test_unconfirmed_create_releases_name(scene: Scene, kind: str) -> None:
     within(10, "the name is released", lambda: create() or True)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", _KINDS)
 @pytest.mark.parametrize("fault", ["late", "cut-off"])
-@pytest.mark.ci_cases("late-container", "cut-off-volume")
 def test_delete_releases_name_despite_quorum_fault(scene: Scene, kind: str, fault: str) -> None:
     url, body = _kind(scene, kind, fault)
     create = partial(scene.member.post, f"{url}?target={scene.member.name}", body)
@@ -140,6 +144,7 @@ def test_delete_releases_name_despite_quorum_fault(scene: Scene, kind: str, faul
     within(15, "the name is released", lambda: create() or True)
 
 
+@pytest.mark.release
 def test_volume_is_not_reserved_over_orphaned_data(scene: Scene) -> None:
     """A restarted daemon would delete the data of a pending volume."""
     member = scene.member
@@ -151,6 +156,7 @@ def test_volume_is_not_reserved_over_orphaned_data(scene: Scene) -> None:
     directory.rmdir()
 
 
+@pytest.mark.release
 def test_pool_backing_store_is_removed_after_late_delete_commit(scene: Scene) -> None:
     member = scene.member
     member.post("/1.0/storage-pools", POOL | {"name": "late"})

@@ -161,6 +161,7 @@ def test_interrupted_restart_is_completed(server: Daemon, gate: Callable[[str], 
     within(30, "the container is running again", lambda: status(server) == "Running")
 
 
+@pytest.mark.release
 def test_container_stopped_by_interrupted_restore_is_restarted(
     server: Daemon, gate: Callable[[str], tuple[Path, Path]]
 ) -> None:
@@ -177,6 +178,7 @@ def test_container_stopped_by_interrupted_restore_is_restarted(
     assert server.get(URL)["config"]["user.a"] == "since"  # The restore had not changed anything yet.
 
 
+@pytest.mark.release
 def test_interrupted_hotplug_is_completed(server: Daemon, box: Path) -> None:
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth1"}
     server.patch(URL, {"devices": {"eth1": nic}})
@@ -195,6 +197,7 @@ def test_interrupted_hotplug_is_completed(server: Daemon, box: Path) -> None:
     assert run(*host_of(server).enter, "ip", "-o", "link").count("veth") == 2
 
 
+@pytest.mark.release
 @pytest.mark.cgroup("pids")
 def test_unapplied_limit_is_applied_at_restart(server: Daemon, box: Path) -> None:
     server.patch(URL, {"config": {"limits.processes": "100"}})
@@ -208,6 +211,7 @@ def test_unapplied_limit_is_applied_at_restart(server: Daemon, box: Path) -> Non
     within(30, "the limit is applied", lambda: groups.read("pids", "pids.max") == "100")
 
 
+@pytest.mark.release
 def test_container_frozen_for_copy_is_thawed_at_restart(server: Daemon, box: Path) -> None:
     groups = cgroups_of(server, "c1")
     server.kill()
@@ -223,6 +227,7 @@ def test_container_frozen_for_copy_is_thawed_at_restart(server: Daemon, box: Pat
     assert groups.frozen and status(server) == "Frozen"  # A freeze by the user persists.
 
 
+@pytest.mark.release
 def test_container_is_thawed_despite_slow_cgroup_access(
     server: Daemon, box: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -243,6 +248,7 @@ def test_container_is_thawed_despite_slow_cgroup_access(
     assert server.get(f"{URL}/state")["pid"] == pid
 
 
+@pytest.mark.release
 def test_image_file_without_record_is_deleted_at_restart(server: Daemon, fingerprint: str) -> None:
     images, notes = server.directory / "images", LocalState(server.directory / "notes")
     for name in (fingerprint, "ab" * 32):
@@ -272,6 +278,7 @@ def owner(path: Path) -> int:
     return path.lstat().st_uid
 
 
+@pytest.mark.release
 def test_interrupted_id_shift_is_completed(server: Daemon, body: dict[str, Any], pool: Path) -> None:
     root = {"type": "disk", "path": "/", "pool": "over"}
     server.post("/1.0/containers", body | {"devices": {"root": root}})
@@ -294,6 +301,7 @@ def test_interrupted_id_shift_is_completed(server: Daemon, body: dict[str, Any],
     assert server.lxc("exec", "-T", "c1", "--", "stat", "-c", "%u", "/bin/busybox").stdout == b"0\n"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["checkpoints", "volume-restores"])
 def test_corrupt_intent_record_does_not_prevent_startup(server: Daemon, kind: str) -> None:
     """An unexpected error during recovery would otherwise crash the daemon at every start."""

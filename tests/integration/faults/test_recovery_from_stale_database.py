@@ -18,7 +18,7 @@ from tests.harness.daemons import Cluster, Daemon
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import cluster_with_program
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 CUSTOM = "/1.0/storage-pools/default/volumes"
 
 
@@ -55,7 +55,6 @@ def recover_in_a_deletion(three: Cluster, member: Daemon, path: str, make_again:
 
 
 @pytest.mark.parametrize("three", ["v"], indirect=True)
-@pytest.mark.release
 def test_recovery_does_not_finish_delete_on_recreated_volume(three: Cluster) -> None:
     make_volume(member := follower(three))
     recover_in_a_deletion(three, member, f"{CUSTOM}/custom/v", lambda: make_volume(member))
@@ -64,7 +63,6 @@ def test_recovery_does_not_finish_delete_on_recreated_volume(three: Cluster) -> 
 
 
 @pytest.mark.parametrize("three", ["s"], indirect=True)
-@pytest.mark.release
 def test_recovery_does_not_finish_delete_on_recreated_snapshot(three: Cluster) -> None:
     make(member := follower(three), "c")
     recover_in_a_deletion(three, member, f"{URL}/snapshots/s", lambda: member.post(f"{URL}/snapshots", {"name": "s"}))
@@ -72,7 +70,6 @@ def test_recovery_does_not_finish_delete_on_recreated_snapshot(three: Cluster) -
 
 
 @pytest.mark.parametrize("three", ["n"], indirect=True)
-@pytest.mark.release
 def test_intent_record_revived_by_power_loss_deletes_no_container(three: Cluster) -> None:
     make(member := follower(three), "c")
     with unpersisted(three, member):
@@ -83,7 +80,6 @@ def test_intent_record_revived_by_power_loss_deletes_no_container(three: Cluster
 
 
 @pytest.mark.parametrize("three", ["u"], indirect=True)
-@pytest.mark.release
 def test_volume_owned_by_non_root_user_keeps_ownership(three: Cluster, image: bytes) -> None:
     (member := follower(three)).post("/1.0/images", image)
     make_volume(member)
@@ -117,7 +113,6 @@ def test_stale_default_profile_grants_no_privileges(three: Cluster, image: bytes
 
 
 @pytest.mark.parametrize("three", ["b"], indirect=True)
-@pytest.mark.release
 def test_restore_from_database_backup_keeps_its_containers(three: Cluster, tmp_path: Path) -> None:
     make(member := follower(three), "c")
     member.command("cluster", "backup", str(tmp_path / "backup"))

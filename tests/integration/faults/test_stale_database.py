@@ -63,8 +63,8 @@ def alone(three: Cluster, member: Daemon) -> Iterator[None]:
         one.wait_ready()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("autostart", ["", "false"])
-@pytest.mark.ci_cases("")
 def test_lost_start_takes_effect_once_quorum_returns(three: Cluster, member: Daemon, autostart: str) -> None:
     create(member, {"boot.autostart": autostart})
     with unpersisted(three, member):
@@ -78,6 +78,7 @@ def test_lost_start_takes_effect_once_quorum_returns(three: Cluster, member: Dae
     assert member.get(f"{URL}/state")["status"] == wanted
 
 
+@pytest.mark.release
 def test_last_change_before_crash_is_applied_without_quorum(three: Cluster, member: Daemon) -> None:
     """The member's log has the entries but not their commit index."""
     create(member, {"security.privileged": "true", "boot.autostart": "true"})
@@ -109,6 +110,7 @@ def test_stale_member_leaves_host_unchanged_and_reports_it(three: Cluster, membe
     assert pid_of(member) == pid
 
 
+@pytest.mark.release
 def test_running_container_missing_from_stale_database_is_reattached(three: Cluster, member: Daemon) -> None:
     with unpersisted(three, member):
         create(member)
@@ -145,6 +147,7 @@ def test_stopped_container_is_not_autostarted_again_with_quorum(three: Cluster, 
     assert not pid_of(member)
 
 
+@pytest.mark.release
 def test_new_key_is_not_used_before_all_members_persist_it(three: Cluster) -> None:
     """A member that restarts without the key would reject the leader, its only source of the key."""
     leader, slow, pair = three.leader(), follower(three), keypair.generate()
@@ -289,6 +292,7 @@ def test_recovery_does_not_make_recreated_container_ephemeral(directory: Path, i
         assert mark(member, "c").with_name("rootfs").is_dir()
 
 
+@pytest.mark.release
 def test_host_shutdown_stops_containers_despite_stale_database(three: Cluster, member: Daemon) -> None:
     with unpersisted(three, member):
         create(member)
@@ -301,6 +305,7 @@ def test_host_shutdown_stops_containers_despite_stale_database(three: Cluster, m
         member.start()
 
 
+@pytest.mark.release
 def test_member_with_full_disk_stops_containers_without_quorum(three: Cluster, member: Daemon) -> None:
     """Its log cannot catch up, so its persisted applied index must not advance."""
     create(member)
@@ -323,6 +328,7 @@ def test_member_with_full_disk_stops_containers_without_quorum(three: Cluster, m
     within(10, "the stop is reported", lambda: not any((member.directory / "notes/unreported").iterdir()))
 
 
+@pytest.mark.release
 def test_member_with_full_disk_stops_containers_after_catching_up(three: Cluster, member: Daemon) -> None:
     """Its applied index may have advanced before it noticed the full disk, and its start cannot be recorded."""
     create(member)
@@ -351,6 +357,7 @@ def test_deleted_network_is_not_recreated(three: Cluster, member: Daemon) -> Non
     assert "/1.0/networks/gone0" not in member.get("/1.0/networks")
 
 
+@pytest.mark.release
 def test_file_push_with_stale_idmap_is_rejected(three: Cluster, member: Daemon) -> None:
     """The file would belong to host root, which is unmapped in the container."""
     create(member)

@@ -89,7 +89,7 @@ def test_edited_group_is_not_used_for_a_role(server: Daemon, alice: Client) -> N
     assert [alice.request(server, method, DB)[0] for method in ("GET", "DELETE")] == [200, 403]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_groups(server: Daemon, alice: Client) -> None:
     for command in (
         "create a",

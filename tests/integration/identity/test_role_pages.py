@@ -11,7 +11,7 @@ from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.projects import create, delete_containers
 from tests.harness.restricted import Client
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SEEMS_OFFLINE = r"status of 503.*/(state|usage-history)"
 """On an overloaded host, a member may seem offline."""
@@ -101,7 +101,6 @@ def test_one_form_grants_a_terminal_until_it_is_revoked(member: Daemon, alice: C
     ui.see("but have no role")
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("role", "menu", "buttons"),
     [
@@ -136,7 +135,6 @@ def test_no_page_offers_or_requests_what_is_forbidden(
     assert [error for error in ui.take_errors() if "status of 403" in error or "uncaught" in error] == []
 
 
-@pytest.mark.release
 def test_groups_mappings_and_identities(member: Daemon, alice: Client, admin: Ui) -> None:
     def status() -> int:
         return alice.request(member, "GET", "/1.0/instances/other")[0]

@@ -205,7 +205,7 @@ def test_blocked_user_is_refused_whatever_the_provider_says(cluster: Cluster, pr
         log_in(cluster[2], provider, "erin")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_terminal_ends_after_the_token(cluster: Cluster, provider: Provider, instance: str) -> None:
     """The terminal is opened with only its secret, on a member that has never seen the token."""
     lifetimes = (2**power for power in range(10))  # A slow machine needs a longer one.
@@ -329,7 +329,7 @@ def test_unsetting_the_issuer_ends_all_access(cluster: Cluster, provider: Provid
     assert (status(cluster[2], token), status(cluster[2], secret)) == (200, 403)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_chromium_logs_in_renews_and_is_locked_out(cluster: Cluster, provider: Provider) -> None:
     provider.set_user("mia", STAFF)
     with chromium(cluster) as browser:
@@ -425,7 +425,7 @@ def test_incus_still_enrols_with_a_token(cluster: Cluster, provider: Provider, s
         assert "auth_user_method: tls" in incus.run("info", "far:")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_outage_and_key_rotation_need_no_restart(cluster: Cluster, provider: Provider, tmp_path: Path) -> None:
     member = cluster[2]
     old = provider.token("nina", groups=STAFF)

@@ -12,7 +12,7 @@ from tests.harness.images import CONTAINERS, IMAGES, unique_image
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import POOL, PREFIX, PROFILE
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture(scope="module")

@@ -79,6 +79,7 @@ def test_simplestreams_image_is_downloaded(site: https_server.HttpsSite, member:
     assert (member.directory / "containers/streamed/rootfs/bin/busybox").exists()
 
 
+@pytest.mark.release
 def test_index_is_cached_and_fingerprint_prefix_matches(site: https_server.HttpsSite, member: Daemon) -> None:
     streams = SimplestreamsRemote(site, "/hour")
     with pytest.raises(ApiError, match="^The requested image couldn't be found$"):
@@ -89,6 +90,7 @@ def test_index_is_cached_and_fingerprint_prefix_matches(site: https_server.Https
         member.post(IMAGES, {"source": {**streams.source(alias="bb"), "server": f"{site.url}/none"}})
 
 
+@pytest.mark.release
 def test_other_server_cannot_become_update_source(site: https_server.HttpsSite, member: Daemon) -> None:
     """Aliases follow an image's updates, so a server that lists another's image could hijack them."""
     honest, evil = SimplestreamsRemote(site, "/honest"), SimplestreamsRemote(site, "/evil")
@@ -105,6 +107,7 @@ def test_other_server_cannot_become_update_source(site: https_server.HttpsSite, 
     assert member.get(path)["update_source"]["server"] == honest.url
 
 
+@pytest.mark.release
 def test_copy_cannot_enable_updates_from_another_server(site: https_server.HttpsSite, member: Daemon) -> None:
     """Regression: a server that merely supplied the image first could take over its alias by an update."""
     honest, evil = SimplestreamsRemote(site, "/honest"), SimplestreamsRemote(site, "/evil")
@@ -114,6 +117,7 @@ def test_copy_cannot_enable_updates_from_another_server(site: https_server.Https
     assert not member.get(f"{IMAGES}/{honest.fingerprint}")["auto_update"]
 
 
+@pytest.mark.release
 def test_copy_from_second_server_clears_update_source(site: https_server.HttpsSite, member: Daemon) -> None:
     honest, evil = SimplestreamsRemote(site, "/honest"), SimplestreamsRemote(site, "/evil")
     member.post(IMAGES, {"source": evil.source(alias="bb")})
@@ -130,6 +134,7 @@ def test_server_cannot_publish_private_image_by_listing_it(site: https_server.Ht
     assert not member.get(f"{IMAGES}/{own.fingerprint}")["public"]
 
 
+@pytest.mark.release
 def test_server_cannot_publish_private_image_via_cached_source(site: https_server.HttpsSite, member: Daemon) -> None:
     own, evil = SimplestreamsRemote(site, "/own"), SimplestreamsRemote(site, "/evil")
     member.post(CONTAINERS, {"name": "cached", "source": own.source(alias="bb")})
@@ -138,6 +143,7 @@ def test_server_cannot_publish_private_image_via_cached_source(site: https_serve
         member.post(IMAGES, {"source": evil.source(alias="bb"), "public": True})
 
 
+@pytest.mark.release
 def test_url_headers_cannot_publish_private_image(site: https_server.HttpsSite, member: Daemon) -> None:
     """The headers can name both the fingerprint and the image's original server."""
     fingerprint = hashlib.sha256(unique_image(3)).hexdigest()
@@ -149,6 +155,7 @@ def test_url_headers_cannot_publish_private_image(site: https_server.HttpsSite, 
     assert not member.get(f"{IMAGES}/{fingerprint}")["public"]
 
 
+@pytest.mark.release
 def test_update_does_not_hand_alias_to_another_server(site: https_server.HttpsSite, member: Daemon) -> None:
     """A malicious server supplies the next version of a cached image before its real server does."""
     old, evil, pinned = (
@@ -178,6 +185,7 @@ def test_false_server_metadata_does_not_poison_cached_image(site: https_server.H
     assert member.get(f"{IMAGES}/{honest.fingerprint}")["architecture"] == "x86_64"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("cut", ["not at all", "at the end", "late"])
 def test_server_cannot_poison_split_image_by_moving_boundary(
     site: https_server.HttpsSite, member: Daemon, cut: str
@@ -204,6 +212,7 @@ def test_server_cannot_poison_split_image_by_moving_boundary(
     member.post(CONTAINERS, {"name": "second", "source": honest.source(alias="bb", certificate=pinned)})
 
 
+@pytest.mark.release
 def test_download_does_not_wait_for_slow_server_with_same_image(site: https_server.HttpsSite, member: Daemon) -> None:
     slow, healthy = SimplestreamsRemote(site, "/slow"), SimplestreamsRemote(site, "/healthy")
     site.held = {slow.paths[1]}
@@ -215,6 +224,7 @@ def test_download_does_not_wait_for_slow_server_with_same_image(site: https_serv
     assert member.get(f"{waiting}/wait")["status"] == "Success"
 
 
+@pytest.mark.release
 def test_slow_server_does_not_block_updates_from_others(site: https_server.HttpsSite, member: Daemon) -> None:
     pinned = site.pair.certificate  # Any member may have to do it.
     olds = [SimplestreamsRemote(site, "/a", seed=1), SimplestreamsRemote(site, "/b", seed=2)]
@@ -232,6 +242,7 @@ def test_slow_server_does_not_block_updates_from_others(site: https_server.Https
     within(20, "the slow server's image is updated", lambda: sorted(member.get(IMAGES)) == both)
 
 
+@pytest.mark.release
 def test_disabling_auto_update_aborts_running_update(
     cluster: Cluster, site: https_server.HttpsSite, member: Daemon
 ) -> None:
@@ -285,6 +296,7 @@ def test_image_is_imported_from_url(site: https_server.HttpsSite, member: Daemon
             member.post(IMAGES, {"source": {"type": "url", "url": site.url + path}})
 
 
+@pytest.mark.release
 def test_container_is_created_by_direct_protocol(site: https_server.HttpsSite, member: Daemon) -> None:
     site.files["/file"] = unique_image(3)
     fingerprint = hashlib.sha256(unique_image(3)).hexdigest()
@@ -294,6 +306,7 @@ def test_container_is_created_by_direct_protocol(site: https_server.HttpsSite, m
     assert info["cached"] and not info["auto_update"] and "update_source" not in info
 
 
+@pytest.mark.release
 def test_downloads_use_configured_proxy(site: https_server.HttpsSite, member: Daemon) -> None:
     streams = SimplestreamsRemote(site, "/proxied")
     keys = {"core.proxy_https": "http://10.97.0.2:1", "core.proxy_ignore_hosts": "elsewhere.example"}
@@ -308,6 +321,7 @@ def test_downloads_use_configured_proxy(site: https_server.HttpsSite, member: Da
         member.patch("/1.0", {"config": dict.fromkeys(keys, "")})
 
 
+@pytest.mark.release
 def test_failed_download_leaves_no_files(site: https_server.HttpsSite, member: Daemon) -> None:
     streams = SimplestreamsRemote(site, "/broken")
     meta, root = streams.paths
@@ -331,6 +345,7 @@ def test_failed_download_leaves_no_files(site: https_server.HttpsSite, member: D
     member.post(IMAGES, {"source": streams.source(alias="bb")})
 
 
+@pytest.mark.release
 def test_concurrent_downloads_are_shared_and_report_progress(site: https_server.HttpsSite, member: Daemon) -> None:
     streams = SimplestreamsRemote(site, "/equal")
     site.held = {streams.paths[1]}
@@ -349,6 +364,7 @@ def test_concurrent_downloads_are_shared_and_report_progress(site: https_server.
     assert site.requests.count(f"GET {streams.paths[1]}") == 2 and len(member.get(IMAGES)) == 1
 
 
+@pytest.mark.release
 def test_download_can_be_cancelled(site: https_server.HttpsSite, member: Daemon) -> None:
     streams = SimplestreamsRemote(site, "/cancelled")
     site.held = {streams.paths[1]}
@@ -361,6 +377,7 @@ def test_download_can_be_cancelled(site: https_server.HttpsSite, member: Daemon)
     site.release()
 
 
+@pytest.mark.release
 def test_crash_during_download_leaves_no_files(site: https_server.HttpsSite, member: Daemon) -> None:
     streams = SimplestreamsRemote(site, "/killed")
     site.held = {streams.paths[1]}

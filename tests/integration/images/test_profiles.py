@@ -44,6 +44,7 @@ def test_container_gets_profiles_of_image_unless_it_names_its_own(member: Daemon
     assert profiles_of_new(member, "default", "bare", cluster_fingerprint, devices=PROFILE["devices"]) == []
 
 
+@pytest.mark.release
 def test_list_follows_renamed_and_deleted_profiles(member: Daemon, cluster_fingerprint: str) -> None:
     url = f"/1.0/images/{cluster_fingerprint}"
     member.patch(url, {"profiles": ["base", "default", "extra"]})
@@ -53,6 +54,7 @@ def test_list_follows_renamed_and_deleted_profiles(member: Daemon, cluster_finge
     assert member.get(url)["profiles"] == ["renamed", "default"]
 
 
+@pytest.mark.release
 def test_omitted_list_is_kept_by_patch_and_reset_by_put(member: Daemon, cluster_fingerprint: str) -> None:
     url = f"/1.0/images/{cluster_fingerprint}"
     member.patch(url, {"profiles": ["base"]})
@@ -63,6 +65,7 @@ def test_omitted_list_is_kept_by_patch_and_reset_by_put(member: Daemon, cluster_
     assert member.get(url)["profiles"] == ["default"]
 
 
+@pytest.mark.release
 def test_invalid_list_changes_nothing(member: Daemon, cluster_fingerprint: str) -> None:
     url = f"/1.0/images/{cluster_fingerprint}"
     before = member.get(url)
@@ -73,6 +76,7 @@ def test_invalid_list_changes_nothing(member: Daemon, cluster_fingerprint: str) 
     assert member.get(url) == before
 
 
+@pytest.mark.release
 def test_project_with_own_profiles_has_its_own_list(member: Daemon, cluster_fingerprint: str) -> None:
     url = f"/1.0/images/{cluster_fingerprint}"
     member.patch(url, {"profiles": ["base"]})
@@ -88,6 +92,7 @@ def test_project_with_own_profiles_has_its_own_list(member: Daemon, cluster_fing
         assert member.get(f"{url}?project=own")["profiles"] == ["default"]
 
 
+@pytest.mark.release
 def test_list_survives_renaming_the_project(member: Daemon, cluster_fingerprint: str) -> None:
     url = f"/1.0/images/{cluster_fingerprint}"
     with temporary_project(member, "old"):

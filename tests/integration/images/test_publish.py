@@ -67,6 +67,7 @@ def test_container_and_snapshot_are_published(server: Daemon, container: str, pu
     assert hashlib.sha256(export(server, fingerprint)).hexdigest() == fingerprint
 
 
+@pytest.mark.release
 def test_snapshot_of_running_container_is_published(server: Daemon, container: str, published: Any) -> None:
     server.put(f"/1.0/containers/{container}/state", {"action": "start"})
     with pytest.raises(ApiError, match="^Cannot export a running instance as an image"):
@@ -95,6 +96,7 @@ def test_compression_comes_from_request_or_server_config(server: Daemon, contain
         published("container", container, compression_algorithm="no-such")
 
 
+@pytest.mark.release
 def test_invalid_publish_fails_with_lxd_error_message(server: Daemon, container: str, published: Any) -> None:
     for kind, name, message in [
         ("container", "", "No source provided"),
@@ -109,6 +111,7 @@ def test_invalid_publish_fails_with_lxd_error_message(server: Daemon, container:
         assert str(refusal.value).startswith(message)
 
 
+@pytest.mark.release
 def test_metadata_with_yaml_aliases_is_rejected(server: Daemon, container: str, published: Any) -> None:
     file = server.directory / "containers" / container / "metadata.yaml"
     before = file.read_bytes()

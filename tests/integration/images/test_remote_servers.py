@@ -89,6 +89,7 @@ def test_lxc_copies_private_and_public_images(other: Daemon, member: Daemon) -> 
     assert (member.directory / "images" / public).read_bytes() == unique_image(2)
 
 
+@pytest.mark.release
 def test_server_cannot_publish_private_image_through_lxc(other: Daemon, member: Daemon) -> None:
     """For a private remote image, `lxc` requests the fingerprint that the remote server reported."""
     own = upload(member, unique_image(1))
@@ -98,6 +99,7 @@ def test_server_cannot_publish_private_image_through_lxc(other: Daemon, member: 
     assert b"already exists and is private" in done.stderr
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("squashfs", [False, True])
 def test_split_image_is_copied(other: Daemon, member: Daemon, squashfs: bool) -> None:
     halves = busybox.split(busybox.assemble(busybox.find_busybox()), squashfs=squashfs)
@@ -117,6 +119,7 @@ def test_split_image_is_copied(other: Daemon, member: Daemon, squashfs: bool) ->
     assert "update_source" not in info  # It was requested by its full fingerprint.
 
 
+@pytest.mark.release
 def test_update_source_is_recorded(other: Daemon, member: Daemon) -> None:
     fingerprint = upload(other, unique_image(1), "edge", public="true")
     body = {"source": source(other, alias="edge"), "auto_update": True, "aliases": [{"name": "here"}]}
@@ -147,6 +150,7 @@ def test_lxc_launches_remote_image(other: Daemon, cluster: Cluster, member: Daem
     member.lxc("delete", "--force", "there")
 
 
+@pytest.mark.release
 def test_launch_uses_auto_updated_cached_image_despite_newer_one(other: Daemon, member: Daemon) -> None:
     old = upload(other, unique_image(1), "edge", public="true")
     member.post(CONTAINERS, {"name": "one", "source": source(other, alias="edge")})
@@ -159,6 +163,7 @@ def test_launch_uses_auto_updated_cached_image_despite_newer_one(other: Daemon, 
     assert sorted(member.get(IMAGES)) == sorted(f"{IMAGES}/{one}" for one in (old, new))
 
 
+@pytest.mark.release
 def test_image_keeps_its_profiles_after_refresh(other: Daemon, member: Daemon) -> None:
     old = upload(other, unique_image(1), "edge", public="true")
     member.post(IMAGES, {"source": source(other, alias="edge"), "auto_update": True})
@@ -174,6 +179,7 @@ def test_image_keeps_its_profiles_after_refresh(other: Daemon, member: Daemon) -
     assert (container["config"]["volatile.base_image"], container["profiles"]) == (new, ["default", "edge"])
 
 
+@pytest.mark.release
 def test_cached_image_stays_cached_after_refresh(other: Daemon, member: Daemon) -> None:
     """Otherwise it would never expire."""
     old, new = upload(other, unique_image(1), "edge", public="true"), upload(other, unique_image(2), public="true")
@@ -185,6 +191,7 @@ def test_cached_image_stays_cached_after_refresh(other: Daemon, member: Daemon) 
     assert member.get(f"{IMAGES}/{new}")["cached"]
 
 
+@pytest.mark.release
 def test_unavailable_image_fails_with_lxd_error_message(other: Daemon, member: Daemon) -> None:
     private = upload(other, unique_image(1), "private")
     away = {"type": "image", "server": "https://10.97.0.1:1", "alias": "x"}
@@ -238,6 +245,7 @@ def test_image_is_refreshed_from_its_source(other: Daemon, cluster: Cluster, mem
         member.post(f"{IMAGES}/{own}/refresh", {})
 
 
+@pytest.mark.release
 def test_images_are_updated_at_daemon_start(other: Daemon, member: Daemon) -> None:
     old = upload(other, unique_image(1), "edge", public="true")
     member.post(IMAGES, {"source": source(other, alias="edge"), "auto_update": True})
@@ -254,6 +262,7 @@ def test_images_are_updated_at_daemon_start(other: Daemon, member: Daemon) -> No
     assert old not in member.get(IMAGES)
 
 
+@pytest.mark.release
 def test_cached_image_expires(other: Daemon, cluster: Cluster, member: Daemon, clock: PreloadFaults) -> None:
     cached, copied = (upload(other, unique_image(seed), f"a{seed}", public="true") for seed in (1, 2))
     member.post(f"{CONTAINERS}?target=m3", {"name": "soon", "source": source(other, alias="a1")})
@@ -268,6 +277,7 @@ def test_cached_image_expires(other: Daemon, cluster: Cluster, member: Daemon, c
     within(5, "the image files are deleted", lambda: not (cluster[3].directory / "images" / cached).exists())
 
 
+@pytest.mark.release
 def test_image_server_crash_during_download_leaves_nothing(other: Daemon, member: Daemon) -> None:
     content = busybox.unified(busybox.assemble(busybox.find_busybox(), padding=16), compress=False)
     fingerprint = upload(other, content, "big", public="true")

@@ -38,6 +38,7 @@ def test_number_of_copies_follows_the_key(cluster: Cluster) -> None:
         wait_for_copies(cluster, fingerprint, 0)
 
 
+@pytest.mark.release
 def test_copies_are_spread_over_failure_domains(cluster: Cluster) -> None:
     cluster[1].patch("/1.0/cluster/members/m3", {"failure_domain": "annex"})
     for seed in range(10, 14):  # Among equal members, the choice depends on the fingerprint.
@@ -47,6 +48,7 @@ def test_copies_are_spread_over_failure_domains(cluster: Cluster) -> None:
         cluster[1].delete(f"{IMAGES}/{fingerprint}")
 
 
+@pytest.mark.release
 def test_failed_copy_is_reported_and_retried(cluster: Cluster) -> None:
     def warnings() -> list[str]:
         listed = cluster[1].get("/1.0/warnings?recursion=1")
@@ -64,6 +66,7 @@ def test_failed_copy_is_reported_and_retried(cluster: Cluster) -> None:
     cluster[1].delete(f"{IMAGES}/{fingerprint}")
 
 
+@pytest.mark.release
 def test_copy_of_an_offline_member_is_replaced(cluster: Cluster) -> None:
     cluster[1].patch("/1.0", {"config": {"cluster.offline_threshold": "5"}})
     fingerprint = import_image(cluster[3], 4, "2")

@@ -11,7 +11,7 @@ from tests.harness.daemons import Daemon
 from tests.harness.images import CONTAINERS, IMAGES
 from tests.harness.tls_clients import untrusted_request
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def test_pushed_image_with_wrong_boundary_is_rejected(server: Daemon, tmp_path: Path) -> None:

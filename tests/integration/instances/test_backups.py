@@ -319,7 +319,7 @@ def test_optimized_zfs_import_requires_trust_and_zfs_pool(server: Daemon) -> Non
     assert "/1.0/containers/x" not in server.get("/1.0/containers")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_snapshots_too_large_for_one_transaction_are_imported_and_copied(server: Daemon, tmp_path: Path) -> None:
     """Each snapshot repeats the container's cloud-init data."""
     data = "#" * 150_000

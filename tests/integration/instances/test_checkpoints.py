@@ -55,6 +55,7 @@ def test_stateful_start_resumes_processes(counter: Counter) -> None:
         counter.change("start", stateful=True)
 
 
+@pytest.mark.release
 @requires_criu
 @pytest.mark.lab
 @pytest.mark.parametrize("counter", ["unprivileged"], indirect=True)
@@ -70,9 +71,9 @@ def test_stateful_start_applies_current_limits(counter: Counter) -> None:
     assert result == limits_of(counter.api, name)
 
 
+@pytest.mark.release
 @requires_criu
 @pytest.mark.lab
-@pytest.mark.ci_cases("unprivileged")
 def test_a_restored_container_has_its_sysctls_and_can_reboot(counter: Counter) -> None:
     counter.api.patch(counter.url, {"config": {"linux.sysctl.net.core.somaxconn": "777"}})
     counter.change("stop", stateful=True)
@@ -87,9 +88,9 @@ def test_a_restored_container_has_its_sysctls_and_can_reboot(counter: Counter) -
     )
 
 
+@pytest.mark.release
 @requires_criu
 @pytest.mark.lab
-@pytest.mark.ci_cases("unprivileged")
 def test_stateful_snapshot_restore_resumes_processes(counter: Counter) -> None:
     counter.api.call("POST", f"{counter.url}/snapshots", {"name": "s", "stateful": True}, timeout=300)
     assert counter.api.get(f"{counter.url}/snapshots/s")["stateful"] is True
@@ -107,6 +108,7 @@ def test_stateful_snapshot_restore_resumes_processes(counter: Counter) -> None:
     assert not counter.state.exists()
 
 
+@pytest.mark.release
 @requires_criu
 @pytest.mark.lab
 @pytest.mark.parametrize("counter", ["unprivileged"], indirect=True)
@@ -120,6 +122,7 @@ def test_stateless_start_discards_checkpoint(counter: Counter) -> None:
     within(30, "the counter restarts from zero", lambda: 0 < counter.count() < reached)
 
 
+@pytest.mark.release
 @requires_criu
 @pytest.mark.lab
 @pytest.mark.parametrize("counter", ["unprivileged"], indirect=True)
@@ -132,6 +135,7 @@ def test_failed_restore_leaks_no_cgroups(counter: Counter) -> None:
     assert not [result for mount in detect().mounts() for result in mount.glob(groups)]
 
 
+@pytest.mark.release
 @requires_criu
 @pytest.mark.lab
 @pytest.mark.parametrize("counter", ["unprivileged"], indirect=True)
@@ -152,6 +156,7 @@ def test_crash_during_restore_does_not_block_rename(counter: Counter) -> None:
 
 
 @cannot
+@pytest.mark.ci_cases("unprivileged")
 def test_container_keeps_running_after_failed_checkpoint(counter: Counter) -> None:
     asked: list[Callable[[], object]] = [
         lambda: counter.change("stop", stateful=True),
@@ -166,9 +171,9 @@ def test_container_keeps_running_after_failed_checkpoint(counter: Counter) -> No
     assert counter.api.get(f"{counter.url}/snapshots") == []
 
 
+@pytest.mark.release
 @requires_criu
 @pytest.mark.lab
-@pytest.mark.ci_cases("unprivileged")
 def test_mounts_made_inside_container_are_restored(counter: Counter) -> None:
     """Includes the host's /dev/null bound over a file, which CRIU cannot restore from a path in the container."""
     own = "touch /hidden && mkdir /part /kept && mount --bind /dev/null /hidden && mount --bind /root /part"

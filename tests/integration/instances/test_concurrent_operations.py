@@ -329,6 +329,7 @@ SESSIONS: dict[str, Callable[[Daemon, str], AbstractContextManager[str]]] = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("driver", "name", "command"), list(sweep(SESSIONS)))
 def test_command_during_exec_or_file_transfer(member: Daemon, driver: str, name: str, command: str) -> None:
     create(member, POOLS[driver], running=True)
@@ -347,6 +348,7 @@ def open_files(member: Daemon) -> list[str]:
     return [str(link.readlink()) for link in Path(f"/proc/{member.process.pid}/fd").iterdir()]
 
 
+@pytest.mark.release
 def test_snapshots_are_locked_while_running_container_is_exported(member: Daemon) -> None:
     create(member, "default", running=True)
     member.post(f"{URL}/snapshots", {"name": "s0"})
@@ -362,6 +364,7 @@ def test_snapshots_are_locked_while_running_container_is_exported(member: Daemon
     member.delete(f"{URL}/snapshots/s0")
 
 
+@pytest.mark.release
 def test_update_does_not_wait_for_the_end_of_a_rebuild(member: Daemon) -> None:
     create(member, "default", running=False)
     body = {"source": {"type": "image", "alias": "busybox"}}
@@ -373,6 +376,7 @@ def test_update_does_not_wait_for_the_end_of_a_rebuild(member: Daemon) -> None:
     assert error_of(member, operation) == ""
 
 
+@pytest.mark.release
 def test_copy_that_waited_for_a_move_says_where_the_container_went(member: Daemon) -> None:
     create(member, "default", running=False)
     with held(member, SENDING, "POST", f"{URL}?target=m2", {"migration": True}) as move:
@@ -383,6 +387,7 @@ def test_copy_that_waited_for_a_move_says_where_the_container_went(member: Daemo
     assert "has just moved to another member" in error_of(member, copy)
 
 
+@pytest.mark.release
 def test_ephemeral_container_stopped_during_a_copy_is_deleted_afterwards(member: Daemon) -> None:
     create(member, "default", running=True, ephemeral=True)
     with held(member, [*COPYING], "POST", "/1.0/instances", COPY) as operation:
@@ -391,6 +396,7 @@ def test_ephemeral_container_stopped_during_a_copy_is_deleted_afterwards(member:
     within(30, "only the copy is left", lambda: member.get("/1.0/instances") == ["/1.0/instances/c2"])
 
 
+@pytest.mark.release
 def test_queued_copy_can_be_cancelled(member: Daemon) -> None:
     create(member, "default", running=False)
     with held(member, ["tar"], *EXPORT) as export:
@@ -423,10 +429,8 @@ INTERRUPTED: dict[str, tuple[Sequence[str], Sequence[str]]] = {
 """Maps each `lxc` command to the steps at which it pauses and the commands that prepare it."""
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("line", INTERRUPTED)
-@pytest.mark.ci_cases(
-    "export c1 {tmp}/again.tar", "copy c1 c2", "copy c1 other:c2", "move c1 --target m2", "import {tmp}/c1.tar c2"
-)
 def test_ctrl_c_cancels_and_cleans_up(servers: Cluster, member: Daemon, tmp_path: Path, line: str) -> None:
     steps, preparation = INTERRUPTED[line]
     create(member, "default", running=False)

@@ -74,6 +74,7 @@ def test_kernel_limit_applies_to_all_processes(boxes: Any) -> None:
         assert next(line for line in limits if line.startswith("Max open files")).split()[3:5] == ["3000", "3100"]
 
 
+@pytest.mark.release
 def test_environment_change_affects_exec_but_not_init(boxes: Any) -> None:
     box = boxes(config={"environment.GONE": "start", "environment.KEPT": "start"})
     kept = {key: value for key, value in box.config().items() if key != "environment.GONE"}
@@ -147,6 +148,7 @@ def test_isolated_idmap_base_can_be_set(boxes: Any) -> None:
     assert box.config()["volatile.idmap.base"] == "500000"
 
 
+@pytest.mark.release
 @pytest.mark.extension("id_map_base")
 def test_allocated_idmap_avoids_explicit_base(boxes: Any) -> None:
     isolated = {"security.idmap.isolated": "true"}
@@ -165,6 +167,7 @@ def test_client_supplied_last_state_idmap_is_ignored(boxes: Any) -> None:
         assert box.run("stat", "-c", "%u:%g", "/bin/busybox", "/root").split() == ["0:0", "0:0"]
 
 
+@pytest.mark.release
 @pytest.mark.extension("id_map")
 def test_rolled_back_update_keeps_idmap_reserved(boxes: Any) -> None:
     isolated = {"security.idmap.isolated": "true"}
@@ -178,6 +181,7 @@ def test_rolled_back_update_keeps_idmap_reserved(boxes: Any) -> None:
     assert other.config()["volatile.idmap.base"] != before["volatile.idmap.base"]
 
 
+@pytest.mark.release
 def test_invalid_profile_change_is_saved_and_lists_failed_containers(boxes: Any, cluster: Cluster) -> None:
     cluster[1].post("/1.0/profiles", {"name": "wrong"})
     try:
@@ -243,6 +247,7 @@ def test_live_limits_match_limits_at_start_and_can_be_unset(boxes: Any, enforce:
     assert read() == before
 
 
+@pytest.mark.release
 def test_memory_limit_below_usage_is_rejected(boxes: Any) -> None:
     if detect().version("memory") != 1:
         pytest.skip("not applicable: cgroup v2 accepts a memory limit below the current usage")
@@ -253,6 +258,7 @@ def test_memory_limit_below_usage_is_rejected(boxes: Any) -> None:
         box.api.patch(box.url, {"config": {"limits.memory": "20MB"}})
 
 
+@pytest.mark.release
 @pytest.mark.cgroup("cpuset")
 def test_cpus_are_rebalanced_when_containers_change(boxes: Any) -> None:
     if len(os.sched_getaffinity(0)) < 2:
@@ -274,6 +280,7 @@ def test_cpus_are_rebalanced_when_containers_change(boxes: Any) -> None:
     assert cpus(first) not in ("0", "1")
 
 
+@pytest.mark.release
 def test_idmap_change_in_profile_applies_at_next_start(boxes: Any, cluster: Cluster) -> None:
     cluster[1].post("/1.0/profiles", {"name": "mapped"})
     try:
@@ -306,6 +313,7 @@ def test_instance_type_sets_limits(boxes: Any, asked: str, limits: dict[str, str
     assert {key: value for key, value in config.items() if key.startswith("limits.")} == limits
 
 
+@pytest.mark.release
 @pytest.mark.extension("resource_limits")
 @pytest.mark.cgroup("cpuset")
 def test_explicit_limits_override_instance_type(boxes: Any) -> None:

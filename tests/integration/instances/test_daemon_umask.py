@@ -2,8 +2,12 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.harness.daemons import Cluster
 from tests.harness.servers import POOL, PREFIX
+
+pytestmark = pytest.mark.slow
 
 
 def test_containers_do_not_inherit_daemon_umask(directory: Path, image: bytes) -> None:

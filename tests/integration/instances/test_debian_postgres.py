@@ -11,7 +11,7 @@ from tests.harness.namespaces import run
 from tests.harness.workloads.criu_counter import requires_criu
 from tests.harness.workloads.pgbench import PgbenchDatabase
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +46,6 @@ def test_snapshot_under_load_restores_consistently(cluster: Cluster, bank: Pgben
     bank.check(moved)
 
 
-@pytest.mark.release
 def test_copy_under_load_is_consistent_on_another_member(cluster: Cluster, bank: PgbenchDatabase) -> None:
     with bank.under_load():
         moved = bank.transaction_count()
@@ -57,7 +56,6 @@ def test_copy_under_load_is_consistent_on_another_member(cluster: Cluster, bank:
     branch.check(moved)
 
 
-@pytest.mark.release
 def test_export_under_load_imports_consistently(cluster: Cluster, bank: PgbenchDatabase, tmp_path: Path) -> None:
     with bank.under_load():
         moved = bank.transaction_count()
@@ -70,7 +68,6 @@ def test_export_under_load_imports_consistently(cluster: Cluster, bank: PgbenchD
 
 @requires_criu
 @pytest.mark.parametrize("driver", ["dir", "btrfs"])
-@pytest.mark.release
 def test_guest_that_criu_cannot_checkpoint_keeps_running(cluster: Cluster, bank: PgbenchDatabase, driver: str) -> None:
     """CRIU does not support the nested UTS namespaces of systemd services. The files are transferred before that."""
     if driver == "btrfs":

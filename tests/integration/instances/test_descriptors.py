@@ -8,7 +8,7 @@ from tests.harness.daemons import Cluster, within
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def _descriptors_of_dead_processes(pid: int) -> int:

@@ -134,6 +134,7 @@ def test_devlxd_serves_only_root_of_its_own_container(make: Make) -> None:
     assert one.api.lxc("exec", "-T", one.name, "--", "rm", "/dev/lxd/sock", check=False).returncode != 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("request_line", "status"),
     [
@@ -153,6 +154,7 @@ def test_malformed_request_is_rejected_without_traceback(make: Make, request_lin
     assert "Traceback" not in box.holder.output()[len(before) :]
 
 
+@pytest.mark.release
 def test_non_root_connections_cannot_lock_out_root(make: Make) -> None:
     box = make(user_a="1")
     with devlxd_client.hold(box.pid, box.root + 1000, 100):
@@ -172,6 +174,7 @@ def test_security_devlxd_toggles_socket(make: Make) -> None:
     assert box.read("/1.0") == ABOUT
 
 
+@pytest.mark.release
 def test_devlxd_responds_after_daemon_restart(make: Make, cluster: Cluster) -> None:
     box = make(user_a="1")
     cluster[1].kill()
@@ -201,6 +204,7 @@ def test_config_and_device_changes_emit_events(make: Make, websocket: bool) -> N
             assert updated["name"] == "eth0" and updated["config"]["limits.ingress"] == "1Mbit"
 
 
+@pytest.mark.release
 def test_profile_change_emits_event(make: Make, cluster: Cluster) -> None:
     box = make()
     info = cluster[3].get("/1.0/profiles/default")
@@ -227,6 +231,7 @@ def test_public_image_export_requires_devlxd_images(make: Make, cluster: Cluster
     assert box.ask(f"/1.0/images/{fingerprint[:12]}/export")[0] == 404
 
 
+@pytest.mark.release
 def test_incus_names_of_the_keys_apply_and_false_wins(make: Make) -> None:
     box = make()
     path = f"/1.0/images/{'0' * 64}/export"

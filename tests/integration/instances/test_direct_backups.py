@@ -108,6 +108,7 @@ def test_streams_are_imported_and_started(
     api.delete(f"/1.0/storage-pools/{driver}")
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("big")
 def test_failure_of_tar_leaves_the_response_and_the_gzip_stream_unfinished(cluster: Cluster) -> None:
     assert cluster[1].process is not None
@@ -129,6 +130,7 @@ def test_failure_of_tar_leaves_the_response_and_the_gzip_stream_unfinished(clust
     assert "Traceback" not in cluster[1].output() + cluster[2].output()
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("big")
 def test_client_that_leaves_or_cancels_unlocks_the_instance(cluster: Cluster) -> None:
     with begun(connect(cluster[2])) as response:
@@ -144,6 +146,7 @@ def test_client_that_leaves_or_cancels_unlocks_the_instance(cluster: Cluster) ->
     assert_nothing_stored(cluster[1])
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("big")
 def test_requests_that_cannot_be_streamed_are_refused(cluster: Cluster) -> None:
     for body, error in (({"name": "nightly"}, "has no name"), ({"compression_algorithm": "squashfs"}, "squashfs")):
@@ -180,6 +183,7 @@ def test_tenant_needs_the_permission_of_its_project_and_keeps_no_stream_when_rev
     assert "has stopped reading" in str(outcome(admin, response))
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("big")
 def test_killed_owner_breaks_the_response(cluster: Cluster) -> None:
     with begun(connect(cluster[2])) as response:

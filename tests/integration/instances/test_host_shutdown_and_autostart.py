@@ -61,6 +61,7 @@ def shut_down(server: Daemon, how: str) -> float:
 
 @pytest.mark.extension("container_host_shutdown_timeout")
 @pytest.mark.parametrize(("how", "patience"), [("PWR", 1), ("command", 0)])
+@pytest.mark.ci_cases("PWR-1")
 def test_hung_container_is_killed_after_shutdown_timeout(
     server: Daemon, containers: Any, how: str, patience: int
 ) -> None:
@@ -105,6 +106,7 @@ def test_autostart_follows_priority_and_delay(server: Daemon, containers: Any) -
     assert status(server, "never") == status(server, "stopped") == status(server, "frozen") == "Stopped"
 
 
+@pytest.mark.release
 def test_shutdown_cancels_pending_autostarts(server: Daemon, containers: Any) -> None:
     containers("first", autostart="true", priority="1", delay="3", host_shutdown_timeout="5")
     containers("second", autostart="true")
@@ -118,6 +120,7 @@ def test_shutdown_cancels_pending_autostarts(server: Daemon, containers: Any) ->
     assert datetime.fromisoformat(server.get("/1.0/containers/second")["last_used_at"]).timestamp() > ended
 
 
+@pytest.mark.release
 def test_shutdown_stops_starting_container(server: Daemon, containers: Any) -> None:
     containers("slow", host_shutdown_timeout="1")
     server.put("/1.0/containers/slow/state", {"action": "stop", "force": True})
@@ -130,6 +133,7 @@ def test_shutdown_stops_starting_container(server: Daemon, containers: Any) -> N
     assert status(server.start().wait_ready(), "slow") == "Running"
 
 
+@pytest.mark.release
 def test_failed_autostart_does_not_block_others(server: Daemon, containers: Any) -> None:
     containers("broken", autostart="true", priority="1")
     containers("whole", autostart="true")

@@ -146,7 +146,7 @@ def test_clean_stop_times_out_and_forced_stop_overrides_it(server: Daemon, name:
     assert server.get(f"/1.0/containers/{name}")["status"] == "Stopped"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_stop_succeeds_when_cgroup_cannot_be_removed(server: Daemon, name: str) -> None:
     create(server, name)
     change(server, name, "start")
@@ -312,7 +312,7 @@ def test_container_process_cannot_impersonate_lxc_monitor(server: Daemon, name: 
     server.delete(f"/1.0/containers/{name}-2")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_non_utf8_names_are_tolerated(server: Daemon, name: str) -> None:
     """A container can use arbitrary bytes in the names of processes, interfaces and files."""
     create(server, name)
@@ -356,8 +356,8 @@ _SLOW_INIT = b"#!/bin/sh\ntrap 'sleep 3; exit 0' PWR\nwhile :; do sleep 60 & wai
 """An init whose SIGPWR handler starts over on each further signal."""
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("script", [_LATE_INIT, _SLOW_INIT], ids=["late handler", "slow handler"])
-@pytest.mark.slow
 def test_clean_stop_works_early_in_boot(server: Daemon, name: str, script: bytes) -> None:
     create(server, name)
     files, init = f"/1.0/containers/{name}/files?path=/sbin/init", {"X-LXD-mode": "0755", "X-LXD-type": "file"}
@@ -368,7 +368,7 @@ def test_clean_stop_works_early_in_boot(server: Daemon, name: str, script: bytes
     assert server.get(f"/1.0/containers/{name}")["status"] == "Stopped"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_clean_stop_sends_the_halt_signal_while_one_is_set(server: Daemon, name: str) -> None:
     create(server, name)
     files = f"/1.0/containers/{name}/files?path="

@@ -94,6 +94,7 @@ def test_container_sees_its_own_memory_cpus_and_uptime(own: Lxcfs, containers: A
     assert box.run("cat /sys/devices/system/cpu/online").strip() in ("0", "1")
 
 
+@pytest.mark.release
 @pytest.mark.cgroup("memory")
 def test_containers_recover_from_lxcfs_crash(server: Daemon, own: Lxcfs, containers: Any) -> None:
     """The lxcfs files are bind mounts in the container, which would fail forever after a crash."""
@@ -111,6 +112,7 @@ def test_containers_recover_from_lxcfs_crash(server: Daemon, own: Lxcfs, contain
     assert server.output().count("lxcfs is not responding") == output + 1
 
 
+@pytest.mark.release
 @pytest.mark.cgroup("memory")
 def test_free_combines_lxcfs_with_intercepted_sysinfo(own: Lxcfs, containers: Any) -> None:
     box = containers(**{"security.syscalls.intercept.sysinfo": "true"})

@@ -78,6 +78,7 @@ def test_template_sets_owner_and_mode(cluster: Cluster, container: str) -> None:
     api.delete(url(container, "own.tpl"))
 
 
+@pytest.mark.release
 def test_lxc_edits_metadata_and_templates(cluster: Cluster, container: str) -> None:
     first = cluster[1]
     first.lxc("config", "template", "create", container, "empty.tpl")
@@ -90,6 +91,7 @@ def test_lxc_edits_metadata_and_templates(cluster: Cluster, container: str) -> N
     assert first.get(url(container))["expiry_date"] == 5
 
 
+@pytest.mark.release
 def test_invalid_template_request_fails_with_lxd_error_message(cluster: Cluster, container: str) -> None:
     for method, path, code, message in [
         ("POST", f"{url(container)}/templates", 400, "missing path argument"),

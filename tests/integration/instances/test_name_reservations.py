@@ -11,7 +11,7 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, short_name, within
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import cluster_with_program
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 ROOT = {"root": {"type": "disk", "path": "/", "pool": "fast"}}
 Held = Callable[[str, str, object], Callable[[], object]]
@@ -80,7 +80,6 @@ def test_create_spares_volume_being_renamed_to_same_name(three: Cluster, held: H
     assert marks(three[2]) == ["stays"]
 
 
-@pytest.mark.release
 def test_move_spares_volume_being_renamed_to_same_name(three: Cluster, held: Held) -> None:
     """Regression: the failed move must not delete the volume while the rename succeeds."""
     make(three[1], "comes")
@@ -109,7 +108,6 @@ def test_name_is_reserved_cluster_wide_during_rename(three: Cluster, held: Held)
     assert marks(three[2]) == ["stays"]
 
 
-@pytest.mark.release
 def test_forget_rejects_volume_with_reserved_name(three: Cluster, held: Held) -> None:
     """On Ceph every member sees a volume being renamed. A directory on another member simulates that."""
     held("rename", "/1.0/containers/stays", {"name": "x"})

@@ -100,6 +100,7 @@ def test_sftp_is_confined_to_the_container_while_running_and_stopped(either: Run
     within(10, "the SFTP servers have exited", lambda: not servers(either))
 
 
+@pytest.mark.release
 def test_session_survives_a_snapshot_and_ends_before_a_move(make: ContainerFactory, cluster: Cluster) -> None:
     box = make()
     box.api.put(f"{box.url}/state", {"action": "stop", "force": True})
@@ -129,6 +130,7 @@ def test_session_follows_the_clients_access(make: ContainerFactory, cluster: Clu
             assert sftp.is_closed()
 
 
+@pytest.mark.release
 def test_lxc_file_mount(make: ContainerFactory, tmp_path: Path) -> None:
     box, data = make(), os.urandom(3 * 2**20)
     command = ["lxc", "file", "mount", f"{box.name}/root", str(tmp_path)]

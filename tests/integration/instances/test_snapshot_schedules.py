@@ -159,6 +159,7 @@ def test_snapshots_are_deleted_when_they_expire(cluster: Cluster, api: Daemon, c
     within(30, "the volumes are deleted", lambda: {path.name for path in volumes.iterdir()} == {"cleared", "kept"})
 
 
+@pytest.mark.release
 def test_expiry_dates_survive_copies_and_backups(api: Daemon, tmp_path: Path) -> None:
     api.post(f"{URL}/snapshots", {"name": "dated", "expires_at": (date := "2130-01-02T03:04:05Z")})
     api.post(f"{URL}/snapshots", {"name": "kept"})

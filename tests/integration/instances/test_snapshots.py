@@ -216,7 +216,7 @@ def restart(server: Daemon) -> None:
     server.start().wait_ready()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_interrupted_snapshot_is_rolled_back(server: Daemon, large: str) -> None:
     server.patch("/1.0/storage-pools/default", {"config": {"rsync.bwlimit": "5MB"}})
     assert server.request("POST", f"/1.0/containers/{large}/snapshots", {"name": "cut"})[0] == 202
@@ -228,7 +228,7 @@ def test_interrupted_snapshot_is_rolled_back(server: Daemon, large: str) -> None
     server.delete(f"/1.0/containers/{large}/snapshots/cut")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_interrupted_snapshot_delete_is_completed(server: Daemon, large: str) -> None:
     server.post(f"/1.0/containers/{large}/snapshots", {"name": "gone"})
     assert server.request("DELETE", f"/1.0/containers/{large}/snapshots/gone")[0] == 202
@@ -262,7 +262,7 @@ def test_interrupted_restore_is_completed(server: Daemon, large: str) -> None:
     server.put(f"/1.0/containers/{large}/state", {"action": "stop", "force": True})
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_exec_works_while_snapshots_are_taken(server: Daemon, name: str) -> None:
     """Each snapshot freezes the container briefly, which clients must not notice."""
     server.lxc("start", name)

@@ -103,6 +103,7 @@ def test_other_devices_and_unprivileged_callers_are_refused(guest: Daemon) -> No
     assert "not permitted" in shell(guest, "mknod /root/console c 5 1 && : < /root/console")
 
 
+@pytest.mark.release
 def test_console_node_is_useless_to_other_containers(guest: Daemon, shared: Path, fingerprint: str) -> None:
     """A container without interception can get the node through a shared directory, or as a descriptor."""
     assert shell(guest, "mknod /mnt/public/console c 5 1") == ""
@@ -123,6 +124,7 @@ def test_paths_are_resolved_with_the_callers_root_and_permissions(guest: Daemon,
     assert shell(guest, script).split() == ["busybox", "null"]
 
 
+@pytest.mark.release
 def test_only_the_opaque_attribute_is_set_and_only_on_own_directories(guest: Daemon, shared: Path) -> None:
     layer = Path(f"/proc/{guest.get(f'{URL}/state')['pid']}/root/layer")
     shell(guest, "mkdir /layer; chown 1000 /layer")
@@ -141,6 +143,7 @@ def test_root_changes_scheduling_policies_in_the_container_only(guest: Daemon) -
     assert shell(guest, f"/mnt/probe sched {helper_pid(guest)}; echo $?") == "3"
 
 
+@pytest.mark.release
 def test_interception_outlives_the_daemon_and_its_own_process(guest: Daemon) -> None:
     init = guest.get(f"{URL}/state")["pid"]
     root = Path(f"/proc/{init}/root/root")
@@ -156,6 +159,7 @@ def test_interception_outlives_the_daemon_and_its_own_process(guest: Daemon) -> 
     assert shell(guest, "mknod /root/again c 1 3; echo $?") == "0"
 
 
+@pytest.mark.release
 @pytest.mark.cgroup("memory", "pids")
 def test_sysinfo_follows_the_memory_limit(guest: Daemon) -> None:
     for limit in (128, 192):
@@ -193,6 +197,7 @@ def test_container_cannot_make_sysinfo_read_host_files(guest: Daemon, tmp_path: 
     assert int(output.split()[0]) > 4242
 
 
+@pytest.mark.release
 def test_commands_start_reliably(guest: Daemon) -> None:
     """Attaching with a seccomp listener is racy in liblxc. A failed attempt must neither run nor print anything."""
     for _ in range(30):
@@ -200,6 +205,7 @@ def test_commands_start_reliably(guest: Daemon) -> None:
     assert shell(guest, "wc -l </root/count") == "30"
 
 
+@pytest.mark.release
 def test_interception_excludes_a_raw_policy(guest: Daemon) -> None:
     with pytest.raises(ApiError, match="raw.seccomp is mutually exclusive"):
         guest.patch(URL, {"config": {"raw.seccomp": "2\nblacklist\n"}})

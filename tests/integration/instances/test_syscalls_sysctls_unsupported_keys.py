@@ -61,6 +61,7 @@ def test_denied_system_calls_fail(container: Daemon) -> None:
     assert "Seccomp:\t0" in output(container, "cat", "/proc/1/status")
 
 
+@pytest.mark.release
 def test_calls_outside_the_allow_list_fail(container: Daemon) -> None:
     header = run("sh", "-c", "echo '#include <sys/syscall.h>' | gcc -dM -E -")
     calls = {word.removeprefix("__NR_") for word in header.split() if word.startswith("__NR_")}
@@ -97,6 +98,7 @@ def test_sysctls_apply_to_the_container_only(container: Daemon, privileged: str)
         restart_with(container, {"linux.sysctl.net.no_such": "1"})
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("preseed", "name"),
     [
@@ -126,6 +128,7 @@ def import_with(server: Daemon, directory: Path, config: dict[str, str], devices
     server.lxc("import", str(directory / "new.tar"))
 
 
+@pytest.mark.release
 def test_unsupported_restrictions_block_start_of_imported_container(container: Daemon, tmp_path: Path) -> None:
     swappiness = Path("/proc/sys/vm/swappiness").read_text()
     config = {"limits.hugepages.16GB": "1GB", "cluster.future": "stop", "linux.sysctl.vm.swappiness": "13"}
@@ -148,6 +151,7 @@ def test_unsupported_restrictions_block_start_of_imported_container(container: D
     assert Path("/proc/sys/vm/swappiness").read_text() == swappiness
 
 
+@pytest.mark.release
 def test_key_without_effect_on_host_is_logged(container: Daemon) -> None:
     container.lxc("config", "device", "override", "c1", "root", "size=1GB")
     restart_with(container, {})

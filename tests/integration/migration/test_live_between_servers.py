@@ -28,6 +28,7 @@ def test_live_migration_resumes_processes(pair: tuple[Daemon, Daemon], counter: 
     assert present.run("wget -qO- http://127.0.0.1:7000/count") == 0
 
 
+@pytest.mark.release
 def test_source_crash_keeps_container_and_deletes_checkpoint(pair: tuple[Daemon, Daemon], counter: Counter) -> None:
     one = pair[0]
     leaving = one.directory / "devices/c/leaving/final"
@@ -42,6 +43,7 @@ def test_source_crash_keeps_container_and_deletes_checkpoint(pair: tuple[Daemon,
     within(20, "the checkpoint is deleted", lambda: not leaving.exists())
 
 
+@pytest.mark.release
 def test_container_resumes_on_source_when_restore_fails(pair: tuple[Daemon, Daemon], counter: Counter) -> None:
     one, other = pair
     isolated = "security.idmap.isolated=true"

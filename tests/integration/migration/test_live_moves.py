@@ -97,8 +97,8 @@ def test_live_move_keeps_processes_and_stateful_snapshots(cluster: Cluster, coun
     within(10, "the container is reachable from m1 again", lambda: count_via(cluster[1]) > 0)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("counter", [{}, ON_BTRFS], ids=["files", "streams"], indirect=True)
-@pytest.mark.ci_cases("streams")
 def test_copy_to_member_keeps_stateful_snapshots(cluster: Cluster, counter: Counter) -> None:
     counter.api.call("POST", f"{counter.url}/snapshots", {"name": "s", "stateful": True}, timeout=300)
     counter.wait_until_past(counter.count() + 20)
@@ -130,6 +130,7 @@ def test_pre_copy_transfers_memory_while_container_runs(cluster: Cluster, counte
     assert len(rounds) >= 2 and rounds[0] > 1000 and last < rounds[0] / 4
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
 def test_restored_processes_stay_frozen_until_move_commits(cluster: Cluster, counter: Counter) -> None:
     files = cluster[2].directory / "storage-pools/default/containers/c"
@@ -149,6 +150,7 @@ def test_restored_processes_stay_frozen_until_move_commits(cluster: Cluster, cou
     assert has_missed_nothing(counter)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
 def test_container_that_stalls_rsync_can_be_force_stopped(
     cluster: Cluster, counter: Counter, cluster_fingerprint: str
@@ -166,6 +168,7 @@ def test_container_that_stalls_rsync_can_be_force_stopped(
     cluster[2].lxc("move", "c", "--target", "m2")  # Leftovers of the aborted move do not block this one.
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
 def test_container_that_stalls_criu_can_be_force_stopped(cluster: Cluster, counter: Counter) -> None:
     """Container root can stall CRIU with an open file on its own FUSE server, until that is killed."""
@@ -222,6 +225,7 @@ def process_of(member: Daemon) -> psutil.Process:
     return psutil.Process(member.process.pid)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
 def test_client_sees_source_side_transfer_error(cluster: Cluster, counter: Counter) -> None:
     """rsync cannot send a path that is longer than PATH_MAX."""
@@ -253,6 +257,7 @@ def test_container_resumes_on_source_when_target_hangs(cluster: Cluster, counter
     within(30, "the target has deleted its copy", lambda: not present.exists())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
 def test_container_resumes_after_source_crash_during_checkpoint(cluster: Cluster, counter: Counter) -> None:
     status, _headers, _data = counter.api.request("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True})

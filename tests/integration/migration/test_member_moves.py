@@ -75,6 +75,7 @@ def test_move_keeps_config_files_and_snapshots(cluster: Cluster, name: str, new:
     assert volumes(cluster[3], name + new) == [False, False]
 
 
+@pytest.mark.release
 def test_invalid_move_is_rejected(cluster: Cluster, name: str) -> None:
     cluster[1].post("/1.0/containers", {"name": f"{name}-new", "source": {"type": "none"}})
     for target, new, message in [
@@ -96,6 +97,7 @@ def test_invalid_move_is_rejected(cluster: Cluster, name: str) -> None:
     assert cluster[1].get(f"/1.0/containers/{name}")["location"] == "m2" and mark(cluster, name) == "second"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("falls", [2, 3], ids=["old member", "new member"])
 def test_crash_during_move_leaves_one_complete_container(cluster: Cluster, name: str, falls: int) -> None:
     arriving = cluster[3].directory / "storage-pools/default/containers" / name / "rootfs"
@@ -115,6 +117,7 @@ def test_crash_during_move_leaves_one_complete_container(cluster: Cluster, name:
     assert mark(cluster, name) == "second"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("asked", [1, 2, 3])
 def test_copy_to_another_member(cluster: Cluster, name: str, asked: int) -> None:
     """`lxc copy` is run through the source, the target and a third member."""
@@ -133,6 +136,7 @@ def test_copy_to_another_member(cluster: Cluster, name: str, asked: int) -> None
 @pytest.mark.parametrize(
     ("folder", "below"), [("files?path=/root", "/"), ("metadata/templates?path=", "")], ids=["files", "templates"]
 )
+@pytest.mark.ci_cases("files")
 def test_writes_acknowledged_during_move_are_kept(cluster: Cluster, name: str, folder: str, below: str) -> None:
     """Writes that could be lost must fail."""
     files = f"/1.0/containers/{name}/{folder}"

@@ -97,6 +97,7 @@ def test_volumes_move_along_and_return_incrementally(cluster: Cluster, api: Daem
     api.lxc("config", "unset", "cluster.move_cache_expiry")
 
 
+@pytest.mark.release
 def test_undone_move_keeps_an_edit_between_its_steps(cluster: Cluster, api: Daemon) -> None:
     url = "/1.0/instances/edited"
     api.post("/1.0/instances?target=m1", {"name": "edited", "source": {"type": "none"}})
@@ -115,6 +116,7 @@ def test_undone_move_keeps_an_edit_between_its_steps(cluster: Cluster, api: Daem
         assert api.get(url)[field] == before[field] | values
 
 
+@pytest.mark.release
 def test_guest_that_cannot_be_checkpointed_is_evacuated_with_streams(cluster: Cluster, api: Daemon) -> None:
     guest = BootLog(api, "intercepted", "bb", [], {"security.syscalls.intercept.mknod": "true"})
     api.lxc("cluster", "evacuate", "m1", "--force")
@@ -122,6 +124,7 @@ def test_guest_that_cannot_be_checkpointed_is_evacuated_with_streams(cluster: Cl
     within(30, "m1 has a replica", lambda: any(cluster[1].mounted.glob("storage-pools/*/images/.replica-received-*")))
 
 
+@pytest.mark.release
 def test_move_needs_no_room_in_the_limits_of_a_restricted_project(
     cluster: Cluster, api: Daemon, tmp_path: Path
 ) -> None:
@@ -222,6 +225,7 @@ def test_container_runs_again_if_its_source_is_killed_after_the_commit(cluster: 
     failover.wait_for_voters(cluster)
 
 
+@pytest.mark.release
 def test_commands_that_wait_for_a_move_do_not_act_on_the_old_member(cluster: Cluster, api: Daemon) -> None:
     guest = BootLog(api, "queued", "bb", ["default"])
     api.lxc("snapshot", guest.name, "before")
@@ -234,6 +238,7 @@ def test_commands_that_wait_for_a_move_do_not_act_on_the_old_member(cluster: Clu
     api.lxc("restore", guest.name, "before")
 
 
+@pytest.mark.release
 def test_move_tolerates_members_that_lag_behind(cluster: Cluster, api: Daemon) -> None:
     guest = BootLog(api, "lagging", "bb", ["default"])
     with ExitStack() as lag:
@@ -248,6 +253,7 @@ def test_move_tolerates_members_that_lag_behind(cluster: Cluster, api: Daemon) -
     assert (guest.check(), guest.boots) == ("m2", 2)
 
 
+@pytest.mark.release
 def test_volume_that_gains_a_user_ends_the_move_without_a_restart(cluster: Cluster, api: Daemon) -> None:
     guest = BootLog(api, "wanted", "bb", ["plain"])
     api.lxc("init", "bb", "other", "--target", "m1")
@@ -261,6 +267,7 @@ def test_volume_that_gains_a_user_ends_the_move_without_a_restart(cluster: Clust
     assert (guest.check(), guest.boots) == ("m1", 1)
 
 
+@pytest.mark.release
 def test_container_does_not_arrive_on_a_member_that_was_evacuated_meanwhile(cluster: Cluster, api: Daemon) -> None:
     guest = BootLog(api, "diverted", "bb", ["default"])
     with at(cluster[2], "copy") as two, at(cluster[3], "copy") as three:
@@ -274,6 +281,7 @@ def test_container_does_not_arrive_on_a_member_that_was_evacuated_meanwhile(clus
     assert (error, guest.boots) == ("", 2)
 
 
+@pytest.mark.release
 def test_backups_of_a_volume_stay_on_their_member(cluster: Cluster, api: Daemon) -> None:
     guest = BootLog(api, "saved", "bb", ["plain"])
     api.post(f"{PLAIN}/saved/backups", {"name": "b0"})
@@ -288,6 +296,7 @@ def test_backups_of_a_volume_stay_on_their_member(cluster: Cluster, api: Daemon)
     wait_until_gone(cluster, "backups/volume-*")
 
 
+@pytest.mark.release
 def test_cancelled_evacuation_and_restore_leave_the_container_running(cluster: Cluster, api: Daemon) -> None:
     guest = BootLog(api, "cancelled", "bb", POOLS)
     [row] = json.loads(api.command("cluster", "evacuation-plan", "m1", "--format", "json").stdout)
@@ -304,6 +313,7 @@ def test_cancelled_evacuation_and_restore_leave_the_container_running(cluster: C
         assert (guest.check() == "m1") == (action == "restore")
 
 
+@pytest.mark.release
 def test_volume_that_cannot_move_is_named(cluster: Cluster, api: Daemon) -> None:
     guest = BootLog(api, "stuck", "bb", ["plain"])
     devices = {"plain": api.get(guest.url)["devices"]["plain"]}
@@ -334,6 +344,7 @@ def test_volume_that_cannot_move_is_named(cluster: Cluster, api: Daemon) -> None
     assert (guest.check(), guest.boots) == ("m1", 2)
 
 
+@pytest.mark.release
 def test_volume_of_a_profile_stays_only_if_the_target_has_its_own(api: Daemon) -> None:
     for member in ("m1", "m2"):
         api.post(f"{PLAIN}?target={member}", {"name": "cache", "description": member})
@@ -362,6 +373,7 @@ def test_forced_stop_and_skipped_restore(api: Daemon) -> None:
     within(30, "it has booted without a shutdown", lambda: guest.run("cat /root/log").split() == ["boot", "boot"])
 
 
+@pytest.mark.release
 def test_overlay_nic_does_not_tie_a_container_to_its_host(api: Daemon) -> None:
     api.lxc("network", "create", "wide", "--type=overlay")
     api.lxc("init", "--empty", "c", "--target", "m1", "--network", "wide")

@@ -85,6 +85,7 @@ def test_pool_move_includes_snapshots(pools: Cluster, container: str) -> None:
     assert pools[1].lxc("exec", "c2", "--", "cat", "/root/mark").stdout == b"first"
 
 
+@pytest.mark.release
 def test_instance_only_pool_move_drops_snapshots(pools: Cluster, container: str) -> None:
     pools[1].lxc("move", container, "c2", "--storage", "fast", "--instance-only")
     assert pools[1].get("/1.0/containers/c2/snapshots") == []
@@ -93,6 +94,7 @@ def test_instance_only_pool_move_drops_snapshots(pools: Cluster, container: str)
     pools[1].lxc("snapshot", "c2", "one")
 
 
+@pytest.mark.release
 def test_invalid_pool_move_is_rejected(pools: Cluster, container: str) -> None:
     def refused(message: str, **fields: object) -> None:
         with pytest.raises(ApiError, match=message):
@@ -110,6 +112,7 @@ def test_invalid_pool_move_is_rejected(pools: Cluster, container: str) -> None:
     assert _paths_of(pools[2], "c1") == _expected_paths("default", "c1")
 
 
+@pytest.mark.release
 def test_move_to_full_pool_leaves_container_in_place(pools: Cluster, container: str) -> None:
     filler = pools[2].mounted / "storage-pools/fast/filler"
     # btrfs frees the space of the earlier tests' subvolumes in the background.
@@ -126,6 +129,7 @@ def test_move_to_full_pool_leaves_container_in_place(pools: Cluster, container: 
     pools[1].lxc("start", "c1")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pool", ["fast", "default"], ids=["to btrfs", "to dir"])
 def test_crash_during_pool_move_leaves_one_complete_container(pools: Cluster, container: str, pool: str) -> None:
     if pool == "default":
@@ -149,6 +153,7 @@ def test_moved_container_survives_power_loss(pools: Cluster, container: str, tmp
     assert _on_disk(pools[3], tmp_path / "member") == "second"
 
 
+@pytest.mark.release
 def test_moved_volume_survives_power_loss(pools: Cluster, tmp_path: Path) -> None:
     volumes = "/1.0/storage-pools/{}/volumes/custom{}"
     pools[1].post(volumes.format("default", ""), {"name": "data"})

@@ -60,6 +60,7 @@ def test_refresh_updates_files_and_snapshots(cluster: Cluster, source: str, memb
         within(30, "the replaced files are deleted", lambda: not any(pool.glob(".replaced-*")))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("member", [1, 2])
 def test_refresh_notices_new_content_of_the_same_size_and_time(cluster: Cluster, source: str, member: int) -> None:
     server = cluster[1]
@@ -75,6 +76,7 @@ def test_refresh_notices_new_content_of_the_same_size_and_time(cluster: Cluster,
         assert read(server, copy, "version") == b"1.1"
 
 
+@pytest.mark.release
 def test_refresh_into_btrfs_pool(server: Daemon, fingerprint: str) -> None:
     server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
     server.lxc("launch", fingerprint, "runs")

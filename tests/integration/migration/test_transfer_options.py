@@ -79,6 +79,7 @@ def test_one_move_changes_member_pool_project_and_settings(
     assert " /scratch tmpfs" in lxc(api, "b", "exec c2 cat /proc/mounts")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("project", ["a", "b"])
 def test_failed_last_step_undoes_the_whole_move(api: Daemon, cluster: Cluster, other_pool: str, project: str) -> None:
     owner = cluster[2]
@@ -99,6 +100,7 @@ def test_failed_last_step_undoes_the_whole_move(api: Daemon, cluster: Cluster, o
     assert (note.read_text(), snapshots(owner, "/1.0/instances/c1")) == ("text", ["s"])
 
 
+@pytest.mark.release
 def test_overridden_root_disk_chooses_the_pool(api: Daemon, other_pool: str) -> None:
     create(api, "a", "c1", target="m2")
     move = {"migration": True, "profiles": [], "devices": {"root": ROOT | {"pool": other_pool}}}
@@ -107,6 +109,7 @@ def test_overridden_root_disk_chooses_the_pool(api: Daemon, other_pool: str) -> 
     assert api.get(f"/1.0/storage-pools/{other_pool}/volumes/container/c1?project=a")["location"] == "m2"
 
 
+@pytest.mark.release
 def test_starting_all_instances_resumes_frozen_ones(api: Daemon, cluster_fingerprint: str) -> None:
     create(api, "a", "c1", cluster_fingerprint, "m2", start=True)
     lxc(api, "a", "pause c1")
@@ -195,6 +198,7 @@ def test_one_request_copies_or_moves_a_volume_between_members(api: Daemon, clust
 @pytest.mark.extension("custom_volume_refresh_exclude_older_snapshots")
 @pytest.mark.parametrize("target", ["m2", "m3"])
 @pytest.mark.parametrize("url", [VOLUMES, "/1.0/instances"], ids=["volume", "instance"])
+@pytest.mark.ci_cases("volume-m2", "instance-m3")
 def test_refresh_can_leave_out_older_snapshots(api: Daemon, url: str, target: str) -> None:
     def refresh(exclude: bool) -> list[str]:
         source = {"type": "copy", "name": "x", "source": "x", "refresh": True, "refresh_exclude_older": exclude}

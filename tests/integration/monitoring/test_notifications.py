@@ -119,6 +119,7 @@ def test_webhook_is_tested_from_the_leader_or_a_chosen_member(cluster: Cluster, 
 
 
 @pytest.mark.parametrize("security", ["starttls", "tls"])
+@pytest.mark.ci_cases("starttls")
 def test_email_needs_a_trusted_server_and_the_right_password(
     cluster: Cluster, remote: Receivers, security: str
 ) -> None:
@@ -146,6 +147,7 @@ def test_email_needs_a_trusted_server_and_the_right_password(
     assert_no_secret(cluster)
 
 
+@pytest.mark.release
 def test_problem_that_ends_while_the_receiver_is_down_is_still_sent(cluster: Cluster, remote: Receivers) -> None:
     follower = next(member for member in cluster.members if member is not cluster.leader())
     mail = {"smtp.host": remote.address, "smtp.security": "none", "email.from": "a@b.c", "email.to": "spare@b.c"}
@@ -169,6 +171,7 @@ def test_problem_that_ends_while_the_receiver_is_down_is_still_sent(cluster: Clu
     assert_no_secret(cluster)
 
 
+@pytest.mark.release
 def test_new_leader_reports_the_dead_one_and_repeats_nothing(cluster: Cluster, remote: Receivers) -> None:
     leader = cluster.leader()
     other = next(member for member in cluster.members if member is not leader)
@@ -190,6 +193,7 @@ def test_new_leader_reports_the_dead_one_and_repeats_nothing(cluster: Cluster, r
     assert remote.items("ops", NO_QUORUM) == []
 
 
+@pytest.mark.release
 def test_last_member_reports_the_lost_quorum_once_across_its_restart(cluster: Cluster, remote: Receivers) -> None:
     add_webhook(cluster[3], remote, "quorum")
     cluster[3].get(f"{CHANNELS}/quorum")

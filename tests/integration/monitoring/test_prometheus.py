@@ -76,6 +76,7 @@ def test_promtool_accepts_the_rules() -> None:
     assert f"{len(RULES)} rules found" in run("promtool", "check", "rules", str(SHIPPED / "alerts.yml"))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("alert", "metric", "values"),
     [
@@ -128,6 +129,7 @@ def test_every_dashboard_query_returns_data(make: ContainerFactory, prometheus: 
             prometheus.wait_for(re.sub(r"\$\w+", lambda match: VARIABLES[match[0]], query))
 
 
+@pytest.mark.release
 def test_killed_member_fires_an_alert(cluster: Cluster, prometheus: Prometheus) -> None:
     alert = 'ALERTS{alertname="LxdNodeMemberOffline", alertstate="firing", member="m3"}'
     cluster[1].patch("/1.0", {"config": {"cluster.offline_threshold": "5"}})
@@ -142,6 +144,7 @@ def test_killed_member_fires_an_alert(cluster: Cluster, prometheus: Prometheus) 
     prometheus.wait_for(f"absent({alert})")
 
 
+@pytest.mark.release
 def test_monitoring_works_without_quorum(cluster: Cluster, make: ContainerFactory, prometheus: Prometheus) -> None:
     container, anonymous = make(), HttpsClient(cluster[1])
     within(60, "m1 is ready", lambda: anonymous.request("GET", "/readyz") == (200, b"ok\n"))

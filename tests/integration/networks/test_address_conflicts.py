@@ -65,6 +65,7 @@ def test_static_lease_belongs_to_running_container(cluster: Cluster, create: Cre
     assert "of z-copy" in start(api, "original")
 
 
+@pytest.mark.release
 def test_running_container_cannot_be_given_address_in_use(cluster: Cluster, create: Create) -> None:
     api = cluster[2]
     create("older", NIC)
@@ -77,6 +78,7 @@ def test_running_container_cannot_be_given_address_in_use(cluster: Cluster, crea
     assert lease(api, "holder") == "10.95.0.9"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("key", "values"),
     [("ipv6.address", ("fd95::9", "FD95:0::09")), ("hwaddr", ("00:16:3e:0a:0b:0c", "00:16:3E:0A:0B:0C"))],
@@ -90,6 +92,7 @@ def test_only_one_concurrent_start_with_same_address_succeeds(
     assert not success and f'address "{values[0]}" already defined on another NIC' in failure
 
 
+@pytest.mark.release
 def test_addresses_conflict_across_members_only_on_shared_network(cluster: Cluster, create: Create) -> None:
     api, lan = cluster[2], {"type": "nic", "nictype": "bridged", "parent": "lan", "hwaddr": "00:16:3e:0a:0b:0c"}
     for number in (1, 3):

@@ -212,7 +212,7 @@ def test_network_cannot_overlap_member_subnet(cluster: Cluster) -> None:
     cluster[2].delete(f"{NETWORKS}/near")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_unusable_static_address_fails_container_start(cluster: Cluster, cluster_fingerprint: str) -> None:
     cluster[1].post(NETWORKS, {"name": "still", "config": QUIET | {"ipv4.address": "10.97.1.1/24"}})
     nic = {"type": "nic", "nictype": "bridged", "parent": "still", "ipv4.address": "10.97.1.7"}
@@ -313,7 +313,7 @@ def test_failing_member_is_named_and_keeps_its_interface(cluster: Cluster) -> No
     inside(cluster[3], "ip", "link", "del", "three")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_offline_member_catches_up_on_networks(cluster: Cluster) -> None:
     cluster[1].post(NETWORKS, {"name": "old", "config": QUIET})
     cluster[2].kill()

@@ -389,8 +389,8 @@ def test_failover_list_names_the_addresses_that_would_stay(site: Site) -> None:
     site.api.delete(f"{FORWARDS}/10.94.0.103")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("threshold", [0, failover.PATIENT])
-@pytest.mark.slow
 def test_evacuation_ends_when_the_addresses_have_left(site: Site, threshold: int) -> None:
     site.hold_on_m3(threshold)
     planned = site.api.get("/1.0/cluster/members/m3/evacuation")["addresses"]
@@ -404,7 +404,7 @@ def test_evacuation_ends_when_the_addresses_have_left(site: Site, threshold: int
     site.api.lxc("cluster", "restore", "--force", "m3")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_restart_keeps_the_address_and_shutdown_hands_it_over(site: Site) -> None:
     holder = site.hold_on_m3(failover.PATIENT)
     with site.connection(PUBLIC[4]) as ends:
@@ -458,7 +458,7 @@ def test_without_failover_a_dead_holder_needs_force_and_does_not_take_the_addres
         within(30, "clients connect", partial(site.seen_source, address))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_holder_that_loses_the_subnet_passes_the_address_on(site: Site) -> None:
     enter = host_of(site.hold_on_m3(failover.PATIENT)).enter
     run(*enter, "ip", "address", "delete", f"{SEGMENT6}3/64", "dev", "eth0")
@@ -471,7 +471,7 @@ def test_holder_that_loses_the_subnet_passes_the_address_on(site: Site) -> None:
         run(*enter, "ip", "address", "add", f"{SEGMENT6}3/64", "dev", "eth0", "nodad")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.own_cluster
 def test_removed_member_hands_its_addresses_over_and_holds_its_own_when_standalone(site: Site) -> None:
     site.hold_on_m3(failover.PATIENT)

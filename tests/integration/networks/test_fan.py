@@ -112,6 +112,7 @@ def _check_names(cluster: Cluster, addresses: dict[str, str]) -> None:
         cluster[2].start().wait_ready()
 
 
+@pytest.mark.release
 def test_invalid_fan_is_rejected_without_leftovers(cluster: Cluster, fan: None) -> None:
     def refuse(message: str, **config: str) -> None:
         given = {key.replace("__", "."): value for key, value in config.items()}

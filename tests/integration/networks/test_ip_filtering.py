@@ -183,6 +183,7 @@ def test_guest_can_use_only_its_allocated_addresses(guest: Daemon) -> None:
     assert forwarded(guest) == allowed
 
 
+@pytest.mark.release
 def test_filters_change_without_replacing_the_interface(guest: Daemon) -> None:
     set_nic(guest, {})
     guest.lxc("start", "guest")
@@ -221,6 +222,7 @@ def test_filters_apply_before_first_frame_at_start_and_hotplug(guest: Daemon) ->
     assert not [content for content in seen if content[6:12] == MAC]
 
 
+@pytest.mark.release
 def test_unmanaged_bridge_needs_static_address(guest: Daemon) -> None:
     run(*host_of(guest).enter, "ip", "link", "add", "unmanaged", "up", "type", "bridge")
     nic = {"type": "nic", "nictype": "bridged", "parent": "unmanaged", "security.ipv4_filtering": "true"}

@@ -83,6 +83,7 @@ def test_maas_device_follows_container_changes(cluster: Cluster, known: FakeMaas
     assert known.devices == {}
 
 
+@pytest.mark.release
 def test_changes_are_rejected_while_maas_is_unavailable(cluster: Cluster) -> None:
     host, names = host_of(cluster[1]), [f"host-{member.name}" for member in cluster.members]
     devices = {"eth0": nic(maas_subnet_ipv4="containers")}
@@ -109,6 +110,7 @@ def test_changes_are_rejected_while_maas_is_unavailable(cluster: Cluster) -> Non
     forget(cluster)
 
 
+@pytest.mark.release
 def test_maas_error_rolls_back_change(cluster: Cluster, known: FakeMaas) -> None:
     first = nic(maas_subnet_ipv4="containers")
     known.fails = {"link_subnet"}
@@ -129,6 +131,7 @@ def test_maas_error_rolls_back_change(cluster: Cluster, known: FakeMaas) -> None
     cluster[1].delete(url)
 
 
+@pytest.mark.release
 def test_container_cannot_take_over_foreign_maas_device(cluster: Cluster, known: FakeMaas) -> None:
     """A backup carries the name and MAC address of a container that may still be running."""
     devices = {"eth0": nic(maas_subnet_ipv4="containers")}
@@ -143,6 +146,7 @@ def test_container_cannot_take_over_foreign_maas_device(cluster: Cluster, known:
     assert known.devices == before and cluster[1].get("/1.0/containers") == []
 
 
+@pytest.mark.release
 def test_failed_maas_rollback_is_retried(cluster: Cluster, known: FakeMaas) -> None:
     known.fails = {"link_subnet", "DELETE"}
     with pytest.raises(ApiError, match="No more IPs"):
@@ -152,6 +156,7 @@ def test_failed_maas_rollback_is_retried(cluster: Cluster, known: FakeMaas) -> N
     within(15, "the MAAS device is deleted", lambda: known.devices == {})
 
 
+@pytest.mark.release
 def test_malformed_maas_response_does_not_crash_daemon(cluster: Cluster, known: FakeMaas) -> None:
     url = create(cluster[1], "calm", "m2", {"eth0": nic(maas_subnet_ipv4="containers")})
     cluster[1].post(f"{url}/snapshots", {"name": "s"})
@@ -162,6 +167,7 @@ def test_malformed_maas_response_does_not_crash_daemon(cluster: Cluster, known: 
     cluster[2].delete(url)
 
 
+@pytest.mark.release
 def test_snapshot_restore_updates_maas(cluster: Cluster, known: FakeMaas) -> None:
     url = create(cluster[1], "back", "m2", {"eth0": nic(maas_subnet_ipv4="containers")})
     before = known.devices
@@ -173,6 +179,7 @@ def test_snapshot_restore_updates_maas(cluster: Cluster, known: FakeMaas) -> Non
     cluster[1].delete(url)
 
 
+@pytest.mark.release
 def test_profile_changes_reach_maas(cluster: Cluster, cluster_fingerprint: str, known: FakeMaas) -> None:
     profile = {"name": "maas", "devices": {"eth0": nic(maas_subnet_ipv4="containers")}}
     cluster[1].post("/1.0/profiles", profile)
@@ -197,6 +204,7 @@ def test_profile_changes_reach_maas(cluster: Cluster, cluster_fingerprint: str, 
     cluster[1].delete("/1.0/profiles/maas")
 
 
+@pytest.mark.release
 def test_invalid_maas_key_is_reported(cluster: Cluster, known: FakeMaas) -> None:
     with pytest.raises(ApiError, match="three parts"):
         cluster[1].patch("/1.0", {"config": {"maas.api.key": "token"}})
@@ -206,6 +214,7 @@ def test_invalid_maas_key_is_reported(cluster: Cluster, known: FakeMaas) -> None
     assert cluster[1].get("/1.0/containers") == []
 
 
+@pytest.mark.release
 def test_nic_inherits_maas_subnet_of_its_network(cluster: Cluster, known: FakeMaas) -> None:
     cluster[1].patch("/1.0/networks/lxdbr0", {"config": {"maas.subnet.ipv4": "containers"}})
     try:

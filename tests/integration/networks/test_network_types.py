@@ -163,6 +163,7 @@ def test_bridge_keys_reach_dhcp_clients_and_the_kernel(cluster: Cluster, tmp_pat
     cluster[2].delete(f"{NETWORKS}/keys")
 
 
+@pytest.mark.release
 def test_fan_nat_can_be_turned_off(cluster: Cluster) -> None:
     def has_nat() -> bool:
         return "masquerade" in inside(cluster[3], "nft", "list", "table", "inet", "lxd-node-fan0")

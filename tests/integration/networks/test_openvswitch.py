@@ -89,6 +89,7 @@ def test_containers_get_dhcp_dns_and_nat(cluster: Cluster, make: ContainerFactor
     assert cluster[2].get(NETWORK)["type"] == "bridge"
 
 
+@pytest.mark.release
 def test_detached_nics_leave_no_ports(cluster: Cluster, make: ContainerFactory, switches: list[OpenVSwitch]) -> None:
     box, nic = make(), {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}
     box.add_devices(more=nic | {"name": "eth1", "limits.ingress": "2Mbit"})
@@ -107,6 +108,7 @@ def test_detached_nics_leave_no_ports(cluster: Cluster, make: ContainerFactory, 
     within(10, "no port is left", lambda: switches[0].vsctl("list-ports", "lxdbr0").split() == [])
 
 
+@pytest.mark.release
 def test_recreated_bridge_reconnects_containers(
     cluster: Cluster, make: ContainerFactory, switches: list[OpenVSwitch]
 ) -> None:
@@ -131,6 +133,7 @@ def test_recreated_bridge_reconnects_containers(
         within(15, f"the container reaches the host with driver {driver}", reaches_the_host)
 
 
+@pytest.mark.release
 def test_tunnels_and_external_interfaces_become_ports(
     cluster: Cluster, make: ContainerFactory, switches: list[OpenVSwitch]
 ) -> None:
@@ -182,6 +185,7 @@ def test_nic_vlan_applies_by_hotplug_and_at_start(make: ContainerFactory) -> Non
             pass
 
 
+@pytest.mark.release
 @pytest.mark.skipif(not has_module("8021q"), reason="this kernel has no VLANs")
 def test_tagged_frames_pass_between_containers(make: ContainerFactory) -> None:
     for number, box in enumerate((one := make(config=PRIVILEGED), make(config=PRIVILEGED)), 1):
@@ -190,6 +194,7 @@ def test_tagged_frames_pass_between_containers(make: ContainerFactory) -> None:
     one.run("ping", "-c", "1", "-w", "5", "192.168.79.2")
 
 
+@pytest.mark.release
 def test_start_fails_fast_when_switch_is_down(make: ContainerFactory, switches: list[OpenVSwitch]) -> None:
     box = make()
     switches[0].crash()
@@ -202,6 +207,7 @@ def test_start_fails_fast_when_switch_is_down(make: ContainerFactory, switches: 
     gets_a_lease(box)
 
 
+@pytest.mark.release
 def test_network_delete_removes_bridge(cluster: Cluster, switches: list[OpenVSwitch]) -> None:
     cluster[1].post("/1.0/networks", {"name": "short", "config": {"bridge.driver": "openvswitch"}})
     assert "short" in switches[1].vsctl("list-br").split()

@@ -106,6 +106,7 @@ def test_guests_reach_each_other_and_the_outside(cluster: Cluster, site: Site) -
         assert member.output().count("repairing an overlay") < 2, "an intact overlay keeps being repaired"
 
 
+@pytest.mark.release
 def test_other_names_go_to_a_resolver_on_the_loopback_interface(cluster: Cluster, site: Site, tmp_path: Path) -> None:
     (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.53\n")
     assert cluster[1].process is not None
@@ -160,6 +161,7 @@ def _guest(member: Daemon, image: str, devices: dict[str, dict[str, str]], addre
         member.lxc("delete", "--force", "visitor")
 
 
+@pytest.mark.release
 def test_routed_nic_is_off_limits(cluster: Cluster, site: Site, cluster_fingerprint: str) -> None:
     nic = {"type": "nic", "nictype": "routed", "name": "lan", "ipv4.address": "192.0.2.9", "host_name": "custom"}
     with _guest(cluster[1], cluster_fingerprint, {"eth0": nic}, "192.0.2.9") as routed:
@@ -167,6 +169,7 @@ def test_routed_nic_is_off_limits(cluster: Cluster, site: Site, cluster_fingerpr
         assert not deliver(site.here, routed, routed.ipv4)
 
 
+@pytest.mark.release
 @pytest.mark.lab
 def test_unmanaged_bridge_is_off_limits_unless_it_leads_to_a_lan(cluster: Cluster, site: Site) -> None:
     host = station_of(cluster[1].host)
@@ -183,6 +186,7 @@ def test_unmanaged_bridge_is_off_limits_unless_it_leads_to_a_lan(cluster: Cluste
         expect_exchange(site.here, behind)
 
 
+@pytest.mark.release
 def test_internal_connection_does_not_leave_after_a_change_of_the_subnet(
     cluster: Cluster, site: Site, cluster_fingerprint: str
 ) -> None:
@@ -275,6 +279,7 @@ def test_tunnel_requires_the_address_of_a_member_and_a_tag(cluster: Cluster, sit
         assert [frame for frame in captured() if b"forged" in frame] == []
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["bridged", "macvlan", "routed", "proxy"])
 def test_guests_of_other_networks_cannot_inject(
     cluster: Cluster, site: Site, cluster_fingerprint: str, kind: str
@@ -320,6 +325,7 @@ def test_guests_of_other_networks_cannot_inject(
         assert [frame for frame in captured() if b"forged" in frame] == []
 
 
+@pytest.mark.release
 @pytest.mark.lab
 def test_guest_gives_up_addresses_that_it_has_made_up(site: Site) -> None:
     with site.here.changed("ip address add fd07::bad/64 dev eth0", "ip address del fd07::bad/64 dev eth0"):
@@ -374,6 +380,7 @@ def test_acls_apply_between_instances(cluster: Cluster, site: Site) -> None:
     expect_exchange(site.here, site.there)
 
 
+@pytest.mark.release
 def test_addresses_follow_an_instance(cluster: Cluster, site: Site, cluster_fingerprint: str) -> None:
     static = {"ipv4.address": "10.7.0.50"}
     launch(cluster[1], cluster_fingerprint, "mover", "red", static)
@@ -409,6 +416,7 @@ def test_addresses_follow_an_instance(cluster: Cluster, site: Site, cluster_fing
     _expect_name(site.here, "heir.lxd", "NXDOMAIN")
 
 
+@pytest.mark.release
 def test_nic_keys_take_effect_or_are_refused(cluster: Cluster, site: Site) -> None:
     member = cluster[2]
     nic = {"type": "nic", "network": "red", "name": "eth1", "ipv4.address": "10.7.0.60", "hwaddr": "00:16:3e:00:00:60"}
@@ -444,6 +452,7 @@ def test_checkpoints_keep_the_connection(cluster: Cluster, site: Site, cluster_f
     cluster[1].lxc("delete", "--force", "live")
 
 
+@pytest.mark.release
 def test_damage_is_repaired(cluster: Cluster, site: Site) -> None:
     host = station_of(cluster[2].host)
     router = _router(cluster[2])
@@ -466,6 +475,7 @@ def test_damage_is_repaired(cluster: Cluster, site: Site) -> None:
     _expect_name(site.there, "here.lxd", site.here.ipv4)
 
 
+@pytest.mark.release
 def test_advice_for_iptables_legacy_covers_all_overlays(cluster: Cluster, site: Site) -> None:
     host = station_of(cluster[2].host)
     with host.changed("iptables-legacy -P FORWARD DROP", "iptables-legacy -P FORWARD ACCEPT; iptables-legacy -F"):
@@ -476,6 +486,7 @@ def test_advice_for_iptables_legacy_covers_all_overlays(cluster: Cluster, site: 
         within(PATIENCE, "doctor finds nothing", lambda: not _findings(cluster[2]))
 
 
+@pytest.mark.release
 def test_traffic_needs_no_daemon_and_a_restart_changes_nothing(cluster: Cluster, site: Site) -> None:
     def state() -> list[str]:
         listed = _router(cluster[1]).run(
@@ -503,6 +514,7 @@ def test_traffic_needs_no_daemon_and_a_restart_changes_nothing(cluster: Cluster,
         cluster.leader()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("match", "advice"), [("", "Allow UDP port 4789"), ("meta length gt 1400", "carry 1500 bytes")]
 )

@@ -13,7 +13,7 @@ from tests.harness.external_addresses import Neighbor, move, wait_status
 from tests.harness.overlay_guests import PATIENCE, Station, booted, deliver, expect_exchange, launch, station_of
 from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 FORWARDS = "/1.0/networks/red/forwards"
 ADDRESS = "10.94.0.100"
 WITNESS = "10.94.0.33"

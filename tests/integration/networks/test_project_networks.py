@@ -106,6 +106,7 @@ def test_equal_addresses_run_side_by_side(cluster: Cluster, cluster_fingerprint:
     ]
 
 
+@pytest.mark.release
 def test_ports_follow_copies_imports_restores_and_moves(cluster: Cluster, tmp_path: Path) -> None:
     member = cluster[1]
     create(member, "red", "a", target="m1")
@@ -129,6 +130,7 @@ def test_ports_follow_copies_imports_restores_and_moves(cluster: Cluster, tmp_pa
     assert list(leases(cluster, "blue")) == ["b"]
 
 
+@pytest.mark.release
 def test_reverted_subnet_change_restores_addresses(cluster: Cluster) -> None:
     url = f"{NETWORKS}/lxdbr0?project=blue"
     create(cluster[1], "blue", "a", target="m1")
@@ -141,6 +143,7 @@ def test_reverted_subnet_change_restores_addresses(cluster: Cluster) -> None:
     assert leases(cluster, "blue") == before
 
 
+@pytest.mark.release
 def test_restored_backup_has_its_former_address(cluster: Cluster, tmp_path: Path) -> None:
     create(cluster[1], "red", "a", target="m1")
     before = leases(cluster, "red")
@@ -149,6 +152,7 @@ def test_restored_backup_has_its_former_address(cluster: Cluster, tmp_path: Path
     assert leases(cluster, "red") == before
 
 
+@pytest.mark.release
 def test_lxc_attaches_an_overlay_to_a_profile(cluster: Cluster) -> None:
     for command in ("profile create extra", "network attach-profile lxdbr0 extra lan eth1"):
         lxc(cluster[1], "red", command)
@@ -157,6 +161,7 @@ def test_lxc_attaches_an_overlay_to_a_profile(cluster: Cluster) -> None:
         lxc(cluster[1], "red", command)
 
 
+@pytest.mark.release
 def test_overlay_as_a_parent_is_explained(cluster: Cluster, cluster_fingerprint: str) -> None:
     cluster[1].post(NETWORKS, {"name": "wide", "type": "overlay", "config": SUBNET})
     nic = {"type": "nic", "nictype": "bridged", "parent": "wide"}

@@ -53,6 +53,7 @@ def _sorted(ruleset: str) -> list[str]:
     return sorted(ruleset.splitlines())
 
 
+@pytest.mark.release
 def test_blocking_iptables_legacy_policy_is_logged_with_remedy(server: Daemon) -> None:
     inside(server, "iptables-legacy", "-P", "FORWARD", "DROP")
     server.post(NETWORKS, {"name": "fenced", "config": {"ipv4.address": "10.83.0.1/24", "ipv6.address": "none"}})
@@ -65,6 +66,7 @@ def test_blocking_iptables_legacy_policy_is_logged_with_remedy(server: Daemon) -
         server.delete(f"{NETWORKS}/fenced")
 
 
+@pytest.mark.release
 def test_accept_rules_are_added_to_new_firewall_and_removed(server: Daemon) -> None:
     server.post(NETWORKS, {"name": "open", "config": {**QUIET, "ipv4.address": "10.81.0.1/24"}})
     inside(server, "nft", "add table ip filter")
@@ -81,6 +83,7 @@ def test_accept_rules_are_added_to_new_firewall_and_removed(server: Daemon) -> N
         inside(server, "nft", "delete table ip filter")
 
 
+@pytest.mark.release
 def test_repair_of_repeatedly_deleted_bridge_backs_off(server: Daemon) -> None:
     server.post(NETWORKS, {"name": "fought", "config": QUIET})
     deleted, end = 0, time.monotonic() + 3

@@ -99,7 +99,7 @@ def test_deleted_instance_returns_with_its_volume_and_privileged_devices(cluster
     server.lxc("storage", "volume", "delete", "default", "db-data")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_backups_follow_renamed_objects_and_tell_equal_names_apart(cluster: Cluster) -> None:
     server = cluster[1]
     for member in ("m1", "m2"):
@@ -126,7 +126,7 @@ def test_backups_follow_renamed_objects_and_tell_equal_names_apart(cluster: Clus
         server.lxc("storage", "volume", "delete", "default", name)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_copy_goes_to_another_member_project_and_driver(cluster: Cluster, web: Expected) -> None:
     server = cluster[1]
     server.post("/1.0/projects", {"name": "other"})
@@ -144,7 +144,7 @@ def test_copy_goes_to_another_member_project_and_driver(cluster: Cluster, web: E
     check(server, "copy", web, "other")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_copy_obeys_a_strict_placement_group(cluster: Cluster) -> None:
     server = cluster[2]
     server.post("/1.0/placement-groups", {"name": "apart", "config": {"policy": "spread", "rigor": "strict"}})
@@ -159,7 +159,7 @@ def test_copy_obeys_a_strict_placement_group(cluster: Cluster) -> None:
     server.lxc("delete", "left", "right")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_one_volume_is_restored_from_its_instances_backup(cluster: Cluster, web: Expected) -> None:
     server = cluster[2]
     assert "exists" in refused(server, "restore", "fast/web-data")
@@ -215,7 +215,7 @@ def test_instance_and_volume_are_captured_at_one_moment(cluster: Cluster) -> Non
     server.lxc("storage", "volume", "delete", "fast", "counts")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_backup_after_a_move_adds_only_the_changes(cluster: Cluster) -> None:
     server = cluster[1]
     server.lxc("init", "busybox", "mover", "--target", "m1", "--storage", "fast")
@@ -231,7 +231,7 @@ def test_backup_after_a_move_adds_only_the_changes(cluster: Cluster) -> None:
 
 
 def test_restic_alone_restores_the_files(cluster: Cluster, web: Expected, directory: Path, tmp_path: Path) -> None:
-    (saved,) = backups_of(cluster[1], "web")
+    saved = backups_of(cluster[1], "web")[-1]  # Other tests add newer ones.
     vault = directory / "vault"
     restic(vault, "restore", "latest", "--tag", f"backup={saved['id']},part=files", "--target", str(tmp_path))
     assert (tmp_path / "volume-web-data/split").read_text() == (tmp_path / "instance/rootfs/srv/split").read_text()
@@ -320,7 +320,7 @@ def test_tenant_sees_and_restores_only_its_own_backups(cluster: Cluster, web: Ex
     server.lxc("delete", "plain", "--project", "tenant")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_status_follows_schedules_and_their_overrides(cluster: Cluster, web: Expected) -> None:
     server = cluster[2]
     assert "There is no schedule" in refused(server, "status")
@@ -357,7 +357,7 @@ def test_key_appears_in_no_response_history_or_log(cluster: Cluster, web: Expect
     within(30, "no temporary volume is left", lambda: not list(server.mounted.glob("storage-pools/*/images/.scratch*")))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_huge_sparse_files_with_any_name_fit_into_their_small_volume(cluster: Cluster) -> None:
     server = cluster[1]
     server.lxc("launch", "busybox", "hollow", "--target", "m1")
@@ -388,7 +388,7 @@ def test_huge_sparse_files_with_any_name_fit_into_their_small_volume(cluster: Cl
     server.lxc("storage", "volume", "delete", "fast", "small")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_block_volume_returns_on_another_driver(cluster: Cluster) -> None:
     server = cluster[1]
     server.lxc("storage", "volume", "create", "fast", "disk", "size=64MiB", "--type=block", "--target", "m1")
@@ -407,7 +407,7 @@ def test_block_volume_returns_on_another_driver(cluster: Cluster) -> None:
         server.lxc("storage", "volume", "delete", pool, "disk")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_restore_that_a_crash_interrupts_leaves_nothing_and_can_be_repeated(cluster: Cluster) -> None:
     server = cluster[1]
     expected = launch(server, "crash", "fast")
@@ -431,9 +431,8 @@ def test_restore_that_a_crash_interrupts_leaves_nothing_and_can_be_repeated(clus
     server.lxc("storage", "volume", "delete", "fast", "crash-data")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("before", ["stop", "delete"])
-@pytest.mark.ci_cases("stop")
-@pytest.mark.slow
 def test_instance_does_not_start_on_partly_replaced_data(cluster: Cluster, before: str) -> None:
     server = cluster[1]
     name = f"mixed-{before}"
@@ -461,7 +460,7 @@ def test_instance_does_not_start_on_partly_replaced_data(cluster: Cluster, befor
     server.lxc("storage", "volume", "delete", "fast", f"{name}-data")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_backup_outlasts_a_lock_that_vanishes_while_it_is_read(
     cluster: Cluster, web: Expected, directory: Path
 ) -> None:

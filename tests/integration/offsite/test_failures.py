@@ -111,6 +111,7 @@ def test_daemon_killed_during_the_upload(server: Daemon, vault: Path) -> None:
     assert (locks(vault), mebibytes(vault)) == ([], 1)
 
 
+@pytest.mark.release
 def test_backup_without_its_manifest_is_never_listed(server: Daemon, vault: Path) -> None:
     with closed_gate(server.directory, ["--stdin-filename=manifest.json"]) as reached:
         start_backup(server, "db")
@@ -145,6 +146,7 @@ def test_daemon_killed_while_pruning(server: Daemon, vault: Path) -> None:
     assert (read_file(server, "copy/kept"), mebibytes(vault)) == (data, 1)
 
 
+@pytest.mark.release
 def test_lock_of_another_program_stays(server: Daemon, vault: Path) -> None:
     argv = ["restic", "--no-cache", "--quiet", f"--repo={vault}", "backup", "--stdin"]
     with subprocess.Popen(argv, env=os.environ | {"RESTIC_PASSWORD": KEY}, stdin=subprocess.PIPE) as other:
@@ -157,6 +159,7 @@ def test_lock_of_another_program_stays(server: Daemon, vault: Path) -> None:
     assert b"/stdin" in restic(vault, "snapshots")
 
 
+@pytest.mark.release
 def test_backups_show_progress_queue_and_can_be_cancelled(server: Daemon, vault: Path) -> None:
     server.post("/1.0/instances", {"name": "web", "source": {"type": "none"}})
     server.patch("/1.0", {"config": {"backups.concurrency": "1"}})
@@ -177,8 +180,8 @@ def test_backups_show_progress_queue_and_can_be_cancelled(server: Daemon, vault:
     backup(server, "target", "prune", "vault")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("driver", ["dir", "btrfs"])
-@pytest.mark.ci_cases("installed-dir")
 def test_deletion_of_the_pool_ends_the_backup(server: Daemon, vault: Path, driver: str) -> None:
     server.lxc("storage", "create", "doomed", driver)
     server.lxc("init", "--empty", "web", "--storage", "doomed")
@@ -194,6 +197,7 @@ def test_deletion_of_the_pool_ends_the_backup(server: Daemon, vault: Path, drive
     within(30, "the pool is gone", lambda: not list(server.mounted.glob("*/doomed*")))
 
 
+@pytest.mark.release
 def test_full_target(server: Daemon, vault: Path) -> None:
     assert server.process is not None
     enter = ("nsenter", "--mount", f"--target={server.process.pid}")
@@ -218,6 +222,7 @@ def test_full_target(server: Daemon, vault: Path) -> None:
         run(*enter, "umount", str(vault))
 
 
+@pytest.mark.release
 def test_changed_key(server: Daemon, vault: Path, tmp_path: Path) -> None:
     (tmp_path / "new.key").write_text("another key")
     assert "does not open" in refused(server, "target", "set", "vault", "--key-file", str(tmp_path / "new.key"))
@@ -281,6 +286,7 @@ def test_damaged_snapshot_spares_the_other_backups(server: Daemon, vault: Path) 
     assert len(list(vault.glob("snapshots/*"))) == 4
 
 
+@pytest.mark.release
 def test_backup_that_vanishes_is_missing(server: Daemon, vault: Path) -> None:
     backup(server, "run", "db")
     (files,) = json.loads(restic(vault, "snapshots", "--json", "--tag=part=files"))

@@ -86,6 +86,7 @@ def test_missed_backup_is_overdue_and_made_up_once(cluster: Cluster) -> None:
     assert len(backups_of(api, "db")) == before + 1
 
 
+@pytest.mark.release
 def test_failure_reaches_doctor_warnings_metrics_and_a_webhook(cluster: Cluster, directory: Path) -> None:
     api = cluster[1]
     failed = "Backup has failed"
@@ -113,6 +114,7 @@ def test_failure_reaches_doctor_warnings_metrics_and_a_webhook(cluster: Cluster,
         api.delete("/1.0/notification-channels/ops")
 
 
+@pytest.mark.release
 def test_verification_pruning_and_restore_test_follow_their_schedules(cluster: Cluster) -> None:
     api = cluster[1]
     api.patch(VAULT, {"config": {"verify.schedule": "@yearly", "prune.schedule": "@yearly"}})
@@ -129,6 +131,7 @@ def test_verification_pruning_and_restore_test_follow_their_schedules(cluster: C
     api.patch("/1.0/instances/db", {"config": dict.fromkeys(test, "")})
 
 
+@pytest.mark.release
 def test_one_member_reports_an_object_and_tenants_see_only_theirs(cluster: Cluster, tmp_path: Path) -> None:
     api = cluster[1]
     api.post("/1.0/projects", {"name": "tenant", "config": {"features.profiles": "false"}})

@@ -148,8 +148,8 @@ def test_target_keeps_backups_and_shows_no_secret(
         backup(api, "run", "db")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.ci_cases("installed-sftp")
 def test_wrong_login_or_key_adds_no_target(
     kind: str, cluster: Cluster, api: Daemon, remote: Host, key_file: Path, tmp_path: Path
 ) -> None:
@@ -196,6 +196,7 @@ def test_host_key_is_confirmed_by_its_fingerprint(api: Daemon, remote: Host, key
         assert fingerprint in api.command(*argv, stdin=b"y\n").stdout.decode()
 
 
+@pytest.mark.release
 def test_append_only_target_works_and_refuses_deletions(
     api: Daemon, remote: Host, key_file: Path, tmp_path: Path
 ) -> None:
@@ -223,6 +224,7 @@ def test_append_only_target_works_and_refuses_deletions(
         assert len(backups_of(api, "db")) == 3
 
 
+@pytest.mark.release
 def test_new_directory_gets_a_repository_and_a_key(api: Daemon, tmp_path: Path) -> None:
     key_file = tmp_path / "new.key"
     assert "Copy it" in backup(api, "target", "add", "vault", str(tmp_path / "vault"), "--key-file", str(key_file))
@@ -230,6 +232,7 @@ def test_new_directory_gets_a_repository_and_a_key(api: Daemon, tmp_path: Path) 
     run("restic", "--no-cache", f"--repo={tmp_path}/vault", f"--password-file={key_file}", "cat", "config")
 
 
+@pytest.mark.release
 def test_directory_must_be_shared_by_all_members(cluster: Cluster, api: Daemon, key_file: Path, tmp_path: Path) -> None:
     vault = create_repository(tmp_path / "mount/vault")
     assert cluster[1].process is not None
@@ -244,6 +247,7 @@ def test_directory_must_be_shared_by_all_members(cluster: Cluster, api: Daemon, 
     assert api.get(TARGETS) == []
 
 
+@pytest.mark.release
 def test_member_without_restic_names_the_package(cluster: Cluster, api: Daemon, key_file: Path, tmp_path: Path) -> None:
     argv = ("target", "add", "vault", str(create_repository(tmp_path / "vault")), "--key-file", str(key_file))
     assert cluster[1].process is not None

@@ -27,6 +27,7 @@ def record(member: Daemon, size: int) -> Any:
     return member.post("/1.0/instances/c1/exec?project=p", body)["metadata"]["output"]["1"]
 
 
+@pytest.mark.release
 def test_project_over_its_budgets_can_stop_start_move_and_delete(
     cluster: Cluster, member: Daemon, cluster_fingerprint: str
 ) -> None:
@@ -71,6 +72,7 @@ def test_container_inherits_no_logs(cluster: Cluster, member: Daemon) -> None:
     assert not directory.exists()
 
 
+@pytest.mark.release
 def test_copy_in_another_project_keeps_its_own_mac_address(member: Daemon) -> None:
     def mac(project: str) -> str:
         return str(member.get(f"/1.0/instances/web?project={project}")["config"]["volatile.eth0.hwaddr"])
@@ -108,6 +110,7 @@ def test_dynamic_lease_of_another_project_cannot_be_taken(
         assert nic["ipv4.address"] not in within(60, "the static lease", entries)[0]
 
 
+@pytest.mark.release
 def test_volumes_obey_cluster_restrictions(cluster: Cluster, member: Daemon, tmp_path: Path) -> None:
     tenant = Client.generate(tmp_path / "tenant").trust(cluster.members, ["p"])
     member.post("/1.0/cluster/groups", {"name": "tenants", "members": ["m3"]})

@@ -38,6 +38,7 @@ def check_arrived(member: Daemon, project: str, name: str) -> None:
 
 @pytest.mark.extension("container_copy_project")
 @pytest.mark.parametrize("target", ["m2", "m3"])
+@pytest.mark.ci_cases("m3")
 def test_copy_to_another_project(cluster: Cluster, projects: None, target: str) -> None:
     lxc(cluster[1], "a", f"copy c1 c1 --target-project b --target {target}")
     check_arrived(cluster[1], "b", "c1")
@@ -55,6 +56,7 @@ def test_move_to_another_project(cluster: Cluster, projects: None) -> None:
     lxc(cluster[1], "b", "start c1")
 
 
+@pytest.mark.release
 def test_move_is_refused_if_the_project_lacks_a_profile(cluster: Cluster, projects: None) -> None:
     lxc(cluster[1], "a", "profile create extra")
     lxc(cluster[1], "a", "profile add c1 extra")
@@ -63,6 +65,7 @@ def test_move_is_refused_if_the_project_lacks_a_profile(cluster: Cluster, projec
     assert read_note(cluster[1], "a", "c1") == "new"
 
 
+@pytest.mark.release
 def test_move_between_members_leaves_the_namesake_alone(
     cluster: Cluster, projects: None, cluster_fingerprint: str
 ) -> None:
@@ -74,6 +77,7 @@ def test_move_between_members_leaves_the_namesake_alone(
     assert [read_note(cluster[1], "b", name) for name in ("c1", "c2")] == ["other", "other"]
 
 
+@pytest.mark.release
 def test_export_and_import_into_another_project(cluster: Cluster, projects: None, tmp_path: Path) -> None:
     lxc(cluster[1], "a", f"export c1 {tmp_path}/c1.tar --compression none")
     lxc(cluster[1], "b", f"import {tmp_path}/c1.tar")

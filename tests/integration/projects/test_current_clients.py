@@ -87,6 +87,7 @@ def test_preseed_creates_volumes_and_profiles_in_projects(cluster: Cluster) -> N
     assert b'needs a "pool"' in refused.stderr
 
 
+@pytest.mark.release
 def test_dump_recreates_a_volume_on_its_member(cluster: Cluster) -> None:
     member = cluster[1]
     url = "/1.0/storage-pools/default/volumes/custom/data?project=blue"
@@ -98,6 +99,7 @@ def test_dump_recreates_a_volume_on_its_member(cluster: Cluster) -> None:
     assert (volume["location"], volume["config"]["user.size"]) == ("m3", "1")
 
 
+@pytest.mark.release
 def test_conflict_with_ssh_keys_is_reported_by_the_edit(cluster: Cluster) -> None:
     member = cluster[3]
     conflict = {"config": {"cloud-init.user-data": "#cloud-config\nusers: {eve: true}"}}
@@ -115,6 +117,7 @@ def test_conflict_with_ssh_keys_is_reported_by_the_edit(cluster: Cluster) -> Non
     member.delete("/1.0/profiles/users")
 
 
+@pytest.mark.release
 def test_tokens_have_a_requestor(cluster: Cluster) -> None:
     trust = {"type": "client", "name": "bob", "token": True}
     for path, body in (("certificates", trust), ("cluster/members", {"server_name": "m4"})):
@@ -176,6 +179,7 @@ def test_forced_deletion_removes_everything_or_refuses_first(cluster: Cluster, c
     within(30, "the volumes and their descriptions are deleted", lambda: not list(pool.glob("*/doomed_*")))
 
 
+@pytest.mark.release
 def test_forced_deletion_stops_instances_and_spares_shared_objects(
     cluster: Cluster, cluster_fingerprint: str, client: Client
 ) -> None:

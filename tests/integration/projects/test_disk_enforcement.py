@@ -100,6 +100,7 @@ def test_volume_cannot_be_shrunk_or_restored_below_its_data(limited: Daemon) -> 
     assert volume_file(limited, "p_v").read_bytes() == b"little"
 
 
+@pytest.mark.release
 def test_root_disk_keeps_its_allocation_until_its_files_fit(limited: Daemon) -> None:
     lxc(limited, "p", "profile device set default root size=64MiB")
     create(limited, "p", "c")
@@ -137,6 +138,7 @@ def test_image_is_unpacked_within_the_root_disk(limited: Daemon) -> None:
             limited.call("POST", f"/1.0/instances/{name}/files?path=/more&project=p", DATA * 2)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("size", ["8MiB", "16MiB"], ids=["far-too-small", "within-transfer-quota"])
 def test_larger_container_cannot_enter(limited: Daemon, tmp_path: Path, size: str) -> None:
     lxc(limited, "p", f"profile device set default root size={size}")
@@ -159,6 +161,7 @@ def test_larger_container_cannot_enter(limited: Daemon, tmp_path: Path, size: st
     assert read_note(limited, "p", "old") == "kept"
 
 
+@pytest.mark.release
 def test_container_and_volume_that_fit_can_enter(limited: Daemon) -> None:
     lxc(limited, "p", "profile device set default root size=40MiB")
     for options in ("", "--refresh"):
@@ -170,6 +173,7 @@ def test_container_and_volume_that_fit_can_enter(limited: Daemon) -> None:
     assert volume_file(limited, "p_new").read_bytes() == DATA
 
 
+@pytest.mark.release
 def test_larger_volume_cannot_enter(limited: Daemon) -> None:
     small = {"config": {"size": "16MiB"}}
     source = {"type": "copy", "pool": POOL_NAME, "name": "big", "project": "free"}
@@ -186,6 +190,7 @@ def test_larger_volume_cannot_enter(limited: Daemon) -> None:
     assert not volume_file(limited, "p_v").exists()
 
 
+@pytest.mark.release
 def test_backup_is_not_decompressed_far_beyond_the_limit(limited: Daemon, tmp_path: Path) -> None:
     create(limited, "p", "c")
     lxc(limited, "p", f"export c {tmp_path}/plain --compression none")

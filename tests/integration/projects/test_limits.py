@@ -183,7 +183,7 @@ def test_project_sees_and_uses_only_the_listed_pools(cluster: Cluster, sized: di
         member.delete(client.url)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("target", ["m2", "m3"], ids=["same-member", "other-member"])
 def test_restricted_client_refreshes_and_rebuilds(
     cluster: Cluster, sized: dict[str, str], tmp_path: Path, target: str

@@ -163,7 +163,7 @@ def test_features_decide_what_is_inherited(cluster: Cluster, cluster_fingerprint
     member.delete(f"{VOLUMES}/custom/data")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_image_files_stay_until_the_last_project_deletes_the_image(cluster: Cluster) -> None:
     content = unique_image(36)
     with temporary_project(cluster[1], "a", {}), temporary_project(cluster[1], "b", {}):
@@ -225,7 +225,7 @@ def test_events_operations_and_history_name_the_project(cluster: Cluster) -> Non
     delete_containers(cluster[1], "default")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_preseed_creates_and_dumps_projects(cluster: Cluster) -> None:
     preseed = {
         "projects": [{"name": "seeded", "config": {"features.images": False}}],

@@ -56,6 +56,7 @@ def test_same_names_in_two_projects(server: Daemon, fingerprint: str, driver: st
         server.delete(f"{volumes}/data")
 
 
+@pytest.mark.release
 def test_orphans_are_adopted_into_their_project(server: Daemon) -> None:
     pool = server.directory / "storage-pools/default"
     (pool / "containers/lost_web/rootfs").mkdir(parents=True)

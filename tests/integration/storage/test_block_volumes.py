@@ -70,6 +70,7 @@ def disks(request: pytest.FixtureRequest, pools: Cluster) -> Iterator[Disks]:
 
 @pytest.mark.extension("custom_block_volumes")
 @pytest.mark.parametrize("member", [2, 3])
+@pytest.mark.ci_cases("default-3", "fast-2")
 def test_block_volume_copy_keeps_snapshots_and_holes(disks: Disks, member: int) -> None:
     assert disks.copy("disk", "copied", member=member) == ""
     assert disks.read("copied", member) == ("now", SIZE)
@@ -91,6 +92,7 @@ def test_block_volume_grows_but_never_shrinks(disks: Disks) -> None:
     assert disks.read("disk") == ("before", 2 * SIZE)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("member", [2, 3])
 def test_refresh_copies_grown_block_volume_completely(disks: Disks, member: int) -> None:
     assert disks.copy("disk", "copied", member=member) == ""
@@ -102,6 +104,7 @@ def test_refresh_copies_grown_block_volume_completely(disks: Disks, member: int)
     assert disks.api.get(f"{disks.url}/copied")["config"]["size"] == str(2 * SIZE)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("member", [2, 3])
 def test_filesystem_volume_cannot_be_refreshed_from_block_volume(disks: Disks, member: int) -> None:
     disks.do("create", "files", "--target", f"m{member}")
@@ -109,11 +112,13 @@ def test_filesystem_volume_cannot_be_refreshed_from_block_volume(disks: Disks, m
     assert not disks.file("files", member).exists()
 
 
+@pytest.mark.release
 def test_block_volume_larger_than_declared_size_is_rejected(disks: Disks) -> None:
     os.truncate(disks.file("disk"), 2 * SIZE)
     assert "larger than the volume's size of 8388608 bytes" in disks.copy("disk", "copied", member=3)
 
 
+@pytest.mark.release
 def test_block_volume_cannot_be_attached_to_container(disks: Disks) -> None:
     device = {"type": "disk", "pool": disks.pool, "source": "disk", "path": "/srv"}
     with pytest.raises(ApiError, match="Custom block volumes cannot be used on containers"):

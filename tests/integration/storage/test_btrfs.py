@@ -125,7 +125,7 @@ def test_profile_root_size_applies_to_existing_container(pool: Daemon) -> None:
     pool.delete("/1.0/profiles/sized")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_optimized_export_of_container_at_quota(pool: Daemon, tmp_path: Path) -> None:
     path, large = "/1.0/containers/{}/files?path=/root/large", os.urandom(8 << 20)
     pool.lxc("init", "busybox", "c1", "--storage", "fast")
@@ -151,7 +151,7 @@ def test_custom_volume_quota_is_enforced(pool: Daemon) -> None:
     pool.delete(volume)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_nearly_full_pool_is_reported_in_log_and_status(pool: Daemon) -> None:
     directory = pool.mounted / "storage-pools/fast"
     space = os.statvfs(directory)
@@ -177,7 +177,7 @@ def test_pool_is_remounted_after_reboot(pool: Daemon) -> None:
     assert info["config"] == {"size": "1GiB", "source": str(pool.directory / "disks/fast.img")}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_each_member_has_its_own_loop_file(cluster: Cluster) -> None:
     for number in (1, 2, 3):
         cluster[1].lxc("storage", "create", "fast", "btrfs", "size=200MiB", "--target", f"m{number}")
@@ -188,7 +188,7 @@ def test_each_member_has_its_own_loop_file(cluster: Cluster) -> None:
     assert not (cluster[3].directory / "disks/fast.img").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_move_preserves_shared_extents_and_quota(cluster: Cluster, image: bytes) -> None:
     def used(member: str) -> int:
         resources: dict[str, dict[str, int]] = cluster[1].get(f"{POOL}/resources?target={member}")
@@ -261,7 +261,7 @@ def test_pool_resize_completes_after_crash(pool: Daemon) -> None:
     assert pool.get(f"{POOL}/resources")["space"]["total"] == 2 << 30
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_status_reports_unreadable_pool(pool: Daemon) -> None:
     directory = pool.mounted / "storage-pools/fast/containers"
     directory.symlink_to("x" * 300)  # Simulates the I/O error of a failed btrfs.

@@ -63,6 +63,7 @@ def test_images_and_backups_move_to_volumes_and_back(server: Daemon, fingerprint
     check_usable("after")
 
 
+@pytest.mark.release
 def test_pool_defaults_limit_volumes_and_a_failed_move_is_rolled_back(server: Daemon, fingerprint: str) -> None:
     config = {"size": "1GiB", "volume.size": "20MiB", "volume.security.shifted": "true"}
     with temporary_pool(server, "small", "btrfs", config):

@@ -47,6 +47,7 @@ def _on_host(server: Daemon, *command: str) -> str:
     return subprocess.run([*enter, *command], capture_output=True, text=True).stdout
 
 
+@pytest.mark.release
 def test_concurrent_creates_unpack_image_once(pool: Daemon, large: str) -> None:
     names = [f"c{number}" for number in range(20)]
     with ThreadPoolExecutor(len(names)) as clients:

@@ -8,7 +8,7 @@ import pytest
 from tests.harness.daemons import Daemon
 from tests.harness.namespaces import run
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture(scope="module", params=["dir", "btrfs"])

@@ -9,7 +9,7 @@ from tests.harness.daemons import ApiError, Cluster, Daemon
 from tests.harness.hidden_programs import without_programs
 from tests.harness.servers import PREFIX
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture(scope="module")

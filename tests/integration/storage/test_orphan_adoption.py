@@ -72,6 +72,7 @@ def test_adopt_recovers_objects_created_after_backup(alone: Daemon, tmp_path: Pa
     alone.lxc("delete", "--force", "new")
 
 
+@pytest.mark.release
 def test_adopt_reports_name_conflict_with_existing_container(alone: Daemon, tmp_path: Path) -> None:
     make(alone, "twice")
     alone.lxc("stop", "--force", "twice")
@@ -85,6 +86,7 @@ def test_adopt_reports_name_conflict_with_existing_container(alone: Daemon, tmp_
     alone.lxc("start", "twice")
 
 
+@pytest.mark.release
 def test_adopt_guesses_config_without_old_database_record(alone: Daemon, tmp_path: Path) -> None:
     """This is the case of a container directory that was copied from another server without its backup.yaml."""
     make(alone, "own")

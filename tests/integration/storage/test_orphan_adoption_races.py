@@ -11,7 +11,7 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.servers import POOL, PREFIX
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 _VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 

@@ -12,7 +12,7 @@ from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.cluster import orphan_metadata
 from lxdnode.node.storage.records import Volume as Custom
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 HOST = Range(1000000, 10 * MIN_RANGE_SIZE)
 

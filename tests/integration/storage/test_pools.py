@@ -271,7 +271,7 @@ def test_pool_with_orphaned_volume_cannot_be_deleted(cluster: Cluster) -> None:
     assert not _on(cluster, "holds", 3)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_offline_member_keeps_orphans_of_deleted_pool(cluster: Cluster) -> None:
     file = _plant(cluster, "keeps")
     cluster[3].kill()
@@ -302,7 +302,7 @@ def test_offline_member_catches_up_on_pools(cluster: Cluster) -> None:
     assert not _on(cluster, "old", 3) and not _on(cluster, "new", 3)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_leader_finishes_pool_creation_of_dead_member(cluster: Cluster) -> None:
     within(10, "there are three voters", lambda: _voters(cluster) == 3)
     cluster[3].signal(signal.SIGSTOP)

@@ -22,8 +22,11 @@ pytestmark = pytest.mark.slow
 
 
 def alternating(kind: str, ways: Iterable[str]) -> Iterator[str]:
-    """Yield the ID of one case for each way, on `dir` and btrfs in turn. Only btrfs has optimized exports."""
-    for name, driver in zip(ways, cycle(("dir", "btrfs") if kind == "instance" else ("btrfs", "dir"))):
+    """Yield the ID of one case for each basic way, on `dir` and btrfs in turn. Only btrfs has optimized exports."""
+    basic = ("copy", "copy-to-member", "move-to-pool", "pull", "refresh", "export", "export-optimized", "offsite")
+    basic_of_instances = ("copy-to-idmap", "move-running-and-return", "undelete", "publish")
+    chosen = [name for name in ways if name in basic or (kind == "instance" and name in basic_of_instances)]
+    for name, driver in zip(chosen, cycle(("dir", "btrfs") if kind == "instance" else ("btrfs", "dir"))):
         yield f"{'btrfs' if 'optimized' in name else driver}-{kind}-{name}"
 
 

@@ -16,7 +16,7 @@ from tests.harness.daemons import PASSWORD, Cluster, within
 from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
 from tests.harness.snapshot_history import LIMIT, SIZE
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 _COPY = "copy original copy --target m1"
 _TO_FAR = "copy near:default/original far:fast/copy"
@@ -72,9 +72,6 @@ def site(directory: Path) -> Iterator[Site]:
 
 
 @pytest.mark.parametrize("name", WAYS)
-@pytest.mark.ci_cases(
-    "instance-copy-to-server", "instance-move-to-member", "instance-refresh", "instance-import", "volume-move-to-pool"
-)
 def test_unchanged_data_is_sent_and_stored_once(site: Site, name: str, tmp_path: Path) -> None:
     way = WAYS[name]
     kind = name.partition("-")[0]

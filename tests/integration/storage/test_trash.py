@@ -17,6 +17,8 @@ from tests.harness.projects import SHARED_IMAGES, create, delete_containers, lxc
 from tests.harness.restricted import Client
 from tests.harness.servers import POOL, PREFIX, PROFILE, ROOT_ALONE
 
+pytestmark = pytest.mark.slow
+
 VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 slow = pytest.mark.slow
 
@@ -152,6 +154,7 @@ def test_entries_expire_and_a_project_can_opt_out(api: Daemon) -> None:
     assert names(api) == ["kept"]
 
 
+@pytest.mark.release
 @slow
 def test_only_deletions_by_clients_go_to_the_trash(api: Daemon) -> None:
     add_project(api, "other", {})
@@ -182,6 +185,7 @@ def test_only_deletions_by_clients_go_to_the_trash(api: Daemon) -> None:
     assert api.get("/1.0/trash?all-projects=true&recursion=1") == []
 
 
+@pytest.mark.release
 @slow
 def test_restore_follows_renames_and_names_what_is_missing(api: Daemon) -> None:
     disks = {name: {"type": "disk", "pool": "default", "source": name, "path": f"/{name}"} for name in "abc"}
@@ -219,6 +223,7 @@ def test_restore_follows_renames_and_names_what_is_missing(api: Daemon) -> None:
     api.delete("/1.0/profiles/base")
 
 
+@pytest.mark.release
 @slow
 def test_entries_give_way_to_the_limits_of_their_project(api: Daemon) -> None:
     add_project(api, "blue", {"limits.disk": "60MiB", "limits.instances": "1"})
@@ -243,6 +248,7 @@ def test_entries_give_way_to_the_limits_of_their_project(api: Daemon) -> None:
     assert names(api, "green") == ["d"]
 
 
+@pytest.mark.release
 @slow
 def test_data_that_outgrows_its_new_size_stays_in_the_trash(api: Daemon) -> None:
     add_project(api, "blue", {"limits.disk": "60MiB"})
@@ -290,6 +296,7 @@ def test_tenant_sees_only_its_own_entries_and_restrictions_apply(api: Daemon, cl
     assert (names(api, "blue"), names(api)) == ([], ["secret"])
 
 
+@pytest.mark.release
 @slow
 def test_protected_container_gets_a_new_replica_and_its_overlay_address(api: Daemon, cluster: Cluster) -> None:
     def replicas() -> list[Path]:
@@ -367,6 +374,7 @@ def test_killed_daemon_or_failed_rename_loses_nothing(pair: Cluster) -> None:
     assert names(api) == stored(api) == api.get("/internal/unknown") == []
 
 
+@pytest.mark.release
 @slow
 def test_restricted_project_keeps_its_newest_entries(pair: Cluster) -> None:
     add_project(pair[1], "blue", {"restricted": "true"})
@@ -375,6 +383,7 @@ def test_restricted_project_keeps_its_newest_entries(pair: Cluster) -> None:
     assert names(pair[1], "blue") == ["c", "b"]
 
 
+@pytest.mark.release
 @slow
 def test_member_removal_and_database_restore(pair: Cluster, tmp_path: Path) -> None:
     api, leaving = pair.members

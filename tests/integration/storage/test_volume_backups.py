@@ -54,6 +54,7 @@ def test_volume_is_exported_and_imported(cluster: Cluster, tmp_path: Path, kind:
     volume(client, "delete", "default", "new")
 
 
+@pytest.mark.release
 def test_export_chooses_among_volumes_of_the_same_name(cluster: Cluster, tmp_path: Path) -> None:
     client, first, second = cluster.members
     for member in (first, second):
@@ -64,6 +65,7 @@ def test_export_chooses_among_volumes_of_the_same_name(cluster: Cluster, tmp_pat
         assert index and f"user.owner: {second.name}" in index.read().decode()
 
 
+@pytest.mark.release
 def test_backups_are_renamed_and_deleted_with_their_volume(cluster: Cluster) -> None:
     client, owner, backups = cluster[1], cluster[2], f"{VOLUMES}/kept/backups"
     volume(owner, "create", "default", "kept")
@@ -77,6 +79,7 @@ def test_backups_are_renamed_and_deleted_with_their_volume(cluster: Cluster) -> 
     assert list((owner.directory / "backups").iterdir()) == []
 
 
+@pytest.mark.release
 def test_backup_is_deleted_when_it_expires(cluster: Cluster) -> None:
     client, backups = cluster[1], f"{VOLUMES}/brief/backups"
     volume(cluster[2], "create", "default", "brief")
@@ -86,6 +89,7 @@ def test_backup_is_deleted_when_it_expires(cluster: Cluster) -> None:
     volume(client, "delete", "default", "brief")
 
 
+@pytest.mark.release
 def test_project_restricts_export_and_import(cluster: Cluster, tmp_path: Path) -> None:
     client, backup = cluster[1], str(tmp_path / "backup")
     client.lxc("project", "create", "small")
@@ -165,6 +169,7 @@ def test_pool_alone_is_enough_for_recovery(
     assert volume(server, "get", "old", "described/daily", "user.note") == "volume"
 
 
+@pytest.mark.release
 def test_failing_background_task_is_reported_until_it_works(server: Daemon) -> None:
     def failures() -> list[str]:
         warnings = server.get("/1.0/warnings?recursion=1")

@@ -81,6 +81,7 @@ def test_volume_is_shifted_to_container_idmap(server: Daemon, launch: Launch, fi
     assert run(server, "one", "stat -c %u:%g /srv/f") == "1000:5\n"
 
 
+@pytest.mark.release
 def test_containers_with_different_idmaps_take_turns(server: Daemon, launch: Launch) -> None:
     launch("one")
     run(server, "one", "echo x > /srv/f; chown 1000:5 /srv/f")
@@ -125,6 +126,7 @@ def test_sharing_across_idmaps_requires_security_shifted(server: Daemon, launch:
     assert file.stat().st_uid == 1000
 
 
+@pytest.mark.release
 def test_only_one_of_two_concurrent_idmaps_gets_volume(server: Daemon, launch: Launch) -> None:
     for name, config in (("one", {}), ("other", OTHER)):
         server.lxc("stop", "--force", launch(name, config))
@@ -133,6 +135,7 @@ def test_only_one_of_two_concurrent_idmaps_gets_volume(server: Daemon, launch: L
     assert run(server, name, "stat -c %u:%g /srv") == "0:0\n"
 
 
+@pytest.mark.release
 def test_legacy_volume_keeps_its_path_and_is_shared(server: Daemon, launch: Launch) -> None:
     directory = server.directory / "storage-pools/default/custom"
     (directory / "early").mkdir(parents=True)
@@ -149,6 +152,7 @@ def test_legacy_volume_keeps_its_path_and_is_shared(server: Daemon, launch: Laun
     assert (directory / "default_taken/f").exists()
 
 
+@pytest.mark.release
 def test_volume_is_not_shifted_during_copy(server: Daemon, launch: Launch, files: Path) -> None:
     server.lxc("stop", "--force", launch("other", OTHER))
     launch("one")
@@ -165,6 +169,7 @@ def test_volume_is_not_shifted_during_copy(server: Daemon, launch: Launch, files
     server.delete(f"{URL}/copied")
 
 
+@pytest.mark.release
 def test_copied_volume_is_shifted_to_its_user(server: Daemon, launch: Launch) -> None:
     launch("one")
     run(server, "one", "echo x > /srv/f; chown 1000:5 /srv/f")
@@ -212,6 +217,7 @@ def on_btrfs(server: Daemon, launch: Launch) -> Iterator[tuple[Path, dict[str, s
     server.lxc("storage", "delete", "fast")
 
 
+@pytest.mark.release
 def test_file_with_too_many_xattrs_does_not_block_shift(
     server: Daemon, launch: Launch, on_btrfs: tuple[Path, dict[str, str]]
 ) -> None:
@@ -222,6 +228,7 @@ def test_file_with_too_many_xattrs_does_not_block_shift(
     assert run(server, launch("other", OTHER, data=disk), "stat -c %u /srv/a/odd /srv/a/b/f") == "0\n7\n"
 
 
+@pytest.mark.release
 def test_partially_shifted_volume_cannot_be_copied_or_moved(
     server: Daemon, launch: Launch, on_btrfs: tuple[Path, dict[str, str]]
 ) -> None:

@@ -132,8 +132,8 @@ def test_a_snapshot_is_migrated_through_its_own_url(pool: Pool) -> None:
     assert pool.states("one", 3) == ["older"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("member", [2, 3], ids=["on its member", "to another member"])
-@pytest.mark.ci_cases("dir-on its member", "btrfs-to another member")
 def test_copy_includes_snapshots_unless_volume_only(pool: Pool, pools: dict[str, Pool], member: int) -> None:
     (pool.path() / "link").hardlink_to(pool.path() / "state")
     pool.copy("v", "fast/whole", member=member)
@@ -208,6 +208,7 @@ def user(pool: Pool, cluster_fingerprint: str) -> Iterator[str]:
     pool.api.delete("/1.0/profiles/data")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
 def test_half_refreshed_volume_cannot_be_used(pool: Pool, user: str) -> None:
     pool.copy("v/older", "default/w")
@@ -224,6 +225,7 @@ def test_half_refreshed_volume_cannot_be_used(pool: Pool, user: str) -> None:
     pool.api.lxc("start", user)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
 def test_new_restore_supersedes_failed_one(pool: Pool) -> None:
     pool.keep("newest")
@@ -236,6 +238,7 @@ def test_new_restore_supersedes_failed_one(pool: Pool) -> None:
     assert pool.states("v") == ["newest", "older", "newer", "newest"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
 @pytest.mark.parametrize("member", [2, 3], ids=["on its member", "to another member"])
 def test_refresh_replaces_snapshot_with_reused_name(pool: Pool, member: int) -> None:
@@ -252,6 +255,7 @@ def test_refresh_replaces_snapshot_with_reused_name(pool: Pool, member: int) -> 
     assert len(before - set(directory.iterdir())) == 1
 
 
+@pytest.mark.release
 def test_formerly_hard_linked_files_stay_separate(pool: Pool) -> None:
     (pool.path() / "large").write_bytes(os.urandom(LARGE))
     for name in "abcxyz":
@@ -271,6 +275,7 @@ def test_formerly_hard_linked_files_stay_separate(pool: Pool) -> None:
         assert [(path / name).stat().st_nlink for name in ("twin", "large")] == [1, 7]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
 def test_volume_used_through_profile_cannot_be_renamed_or_moved(pool: Pool, user: str) -> None:
     pool.api.lxc("start", user)
@@ -279,6 +284,7 @@ def test_volume_used_through_profile_cannot_be_renamed_or_moved(pool: Pool, user
             pool.api.post(f"{pool.url}/v", wanted)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
 def test_container_cannot_start_while_its_volume_moves(pool: Pool, pools: dict[str, Pool], user: str) -> None:
     """Its writes would be lost with the old volume."""
@@ -293,6 +299,7 @@ def test_container_cannot_start_while_its_volume_moves(pool: Pool, pools: dict[s
     assert b"is being moved" in refusal
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
 def test_refresh_rejects_invalid_idmap(pool: Pool) -> None:
     """The client passes on the keys that the remote server reported."""
@@ -311,6 +318,7 @@ def test_refresh_rejects_invalid_idmap(pool: Pool) -> None:
         pool.cluster[3].post(pool.url, {"name": "w", "config": {"volatile.idmap.last": "junk"}, "source": source})
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
 def test_restore_of_missing_snapshot_fails_before_forwarding(pool: Pool) -> None:
     """An older member would treat the request as an empty configuration and report success."""
@@ -320,6 +328,7 @@ def test_restore_of_missing_snapshot_fails_before_forwarding(pool: Pool) -> None
     assert status == 404
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
 def test_quota_applies_while_volume_is_received(pool: Pool) -> None:
     (pool.path() / "large").write_bytes(os.urandom(LARGE) * 8)
@@ -331,6 +340,7 @@ def test_quota_applies_while_volume_is_received(pool: Pool) -> None:
     pool.copy("v", "fast/x", "--volume-only", member=3)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
 def test_refresh_replaces_file_that_fills_most_of_quota(pool: Pool) -> None:
     pool.do("set", "v", "size", "12MiB")
@@ -342,6 +352,7 @@ def test_refresh_replaces_file_that_fills_most_of_quota(pool: Pool) -> None:
     assert (pool.path("w", 3) / "large").read_bytes() == new
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
 @pytest.mark.parametrize("before", ["", "100MiB"])
 def test_copy_includes_snapshot_larger_than_current_quota(pool: Pool, before: str) -> None:

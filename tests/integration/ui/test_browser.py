@@ -101,7 +101,7 @@ def test_profile_edit_survives_a_conflict_and_is_reverted(ui: Ui, cluster: Clust
     assert cluster[1].get(url)["config"] == {"user.theirs": "1"}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_rename_instance(ui: Ui, cluster: Cluster) -> None:
     create(cluster[1], "default", "old", target="m2")
     ui.go("/instances/old")
@@ -111,7 +111,7 @@ def test_rename_instance(ui: Ui, cluster: Cluster) -> None:
     assert ui.take_errors(DELETED) == []
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_editing_the_settings_as_yaml_keeps_the_password(ui: Ui, cluster: Cluster, tmp_path: Path) -> None:
     ui.go("/settings")
     expect(ui.field("core.trust_password")).to_have_attribute("placeholder", "(unchanged)")
@@ -123,7 +123,7 @@ def test_editing_the_settings_as_yaml_keeps_the_password(ui: Ui, cluster: Cluste
     client.call(cluster[1], "POST", "/1.0/certificates", {"type": "client", "password": PASSWORD})
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_deleting_an_object_with_a_hostile_name_deletes_only_that_object(ui: Ui, cluster: Cluster) -> None:
     member = cluster[1]
     with temporary_project(member, "tenant"):
@@ -179,7 +179,7 @@ def test_every_page_is_accessible_and_shows_markup_as_text(
     assert violations + ui.accessibility_violations() == []
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_idle_list_makes_no_requests(ui: Ui, cluster: Cluster) -> None:
     create(cluster[1], "default", "idle")
     ui.page.clock.install()
@@ -225,7 +225,7 @@ def add_row(ui: Ui, noun: str, fields: dict[str, str]) -> None:
     ui.fill(fields, ui.page.get_by_role("group", name=noun).last)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_tenant_manages_its_network(browser: Browser, cluster: Cluster, tmp_path: Path) -> None:
     member = cluster[1]
     ui = Ui(browser, member)
@@ -278,7 +278,7 @@ def test_tenant_manages_its_network(browser: Browser, cluster: Cluster, tmp_path
         assert ui.take_errors(DELETED, r"status of 503.*/state") == []
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_notification_channels(ui: Ui, cluster: Cluster, tmp_path: Path) -> None:
     with receivers(tmp_path / "receivers", cluster.switch.up(4)[3]) as remote:
         ui.go("/notifications")
@@ -405,7 +405,7 @@ def test_target_is_added_with_its_credentials(ui: Ui, cluster: Cluster, tmp_path
         cluster[1].delete(f"{TARGETS}/{kind}")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_evacuate_and_restore(ui: Ui, cluster: Cluster, cluster_fingerprint: str) -> None:
     create(cluster[1], "default", "web", cluster_fingerprint, "m2", config={"cluster.evacuate": "migrate"})
     ui.button("Evacuate m2").click()
@@ -421,7 +421,7 @@ def test_evacuate_and_restore(ui: Ui, cluster: Cluster, cluster_fingerprint: str
     assert cluster[1].get("/1.0/instances/web")["location"] == "m2"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_pages_load_without_quorum_and_recover(ui: Ui, cluster: Cluster) -> None:
     create(cluster[1], "default", "web", target="m2")
     failover.wait_for_voters(cluster)
@@ -453,7 +453,7 @@ def test_pages_load_without_quorum_and_recover(ui: Ui, cluster: Cluster) -> None
     assert ui.take_errors("net::ERR_", "status of 503", "WebSocket connection to") == []
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_deleted_instance_is_restored_from_the_trash(ui: Ui, cluster: Cluster) -> None:
     api = cluster[1]
     api.patch("/1.0", {"config": {"trash.retention": "7d"}})

@@ -21,7 +21,7 @@ from tests.harness.projects import create, delete_containers, temporary_project
 from tests.harness.restricted import Client
 from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 SEARCH = "/1.0/remote-images"
 SSH_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl me@laptop"
 
@@ -133,7 +133,6 @@ def test_lxd_server_offers_its_public_images(member: Daemon, cluster_fingerprint
     assert [image["fingerprint"] for image in member.post(SEARCH, body)] == [cluster_fingerprint]
 
 
-@pytest.mark.release
 def test_download_from_an_image_server(ui: Ui, member: Daemon, site: HttpsSite) -> None:
     remote = SimplestreamsRemote(site, "/download", seed=2)
     ui.go("/images")
@@ -142,7 +141,6 @@ def test_download_from_an_image_server(ui: Ui, member: Daemon, site: HttpsSite) 
     assert member.get("/1.0/images/aliases/fetched")["target"] == remote.fingerprint
 
 
-@pytest.mark.release
 def test_launch_form_searches_and_configures(ui: Ui, member: Daemon, site: HttpsSite) -> None:
     remote = SimplestreamsRemote(site, "/launch", seed=3)
     for target in ("?target=m1", "?target=m2", ""):
@@ -177,7 +175,6 @@ def test_launch_form_searches_and_configures(ui: Ui, member: Daemon, site: Https
     assert instance["config"].items() >= expected.items()
 
 
-@pytest.mark.release
 def test_list_charts_and_project_show_usage(ui: Ui, member: Daemon, cluster_fingerprint: str) -> None:
     config = {"healthcheck.command": "true", "healthcheck.interval": "1"}
     create(member, "default", "web", cluster_fingerprint, "m2", config=config, start=True)
@@ -201,7 +198,6 @@ def test_list_charts_and_project_show_usage(ui: Ui, member: Daemon, cluster_fing
     assert ui.accessibility_violations() == []
 
 
-@pytest.mark.release
 def test_typing_into_the_console(ui: Ui, member: Daemon, cluster_fingerprint: str) -> None:
     create(member, "default", "web", cluster_fingerprint, "m2", start=True)
     member.lxc("exec", "web", "--", "sh", "-c", "setsid sh < /dev/console > /dev/console 2>&1 &")  # It has no getty.
@@ -217,7 +213,6 @@ def test_typing_into_the_console(ui: Ui, member: Daemon, cluster_fingerprint: st
     expect(ui.field("Terminal input")).to_be_focused()
 
 
-@pytest.mark.release
 def test_console_is_taken_over(ui: Ui, member: Daemon, cluster_fingerprint: str) -> None:
     def is_connected(tab: Ui, mark: str) -> bool:
         member.lxc("exec", "web", "--", "sh", "-c", f"echo {mark} > /dev/console")
@@ -237,7 +232,6 @@ def test_console_is_taken_over(ui: Ui, member: Daemon, cluster_fingerprint: str)
     within(60, "the second tab has the console", lambda: is_connected(other, "second-mark"))
 
 
-@pytest.mark.release
 def test_project_is_deleted_with_its_contents(ui: Ui, member: Daemon) -> None:
     member.post("/1.0/projects", {"name": "old", "config": {"features.profiles": "false"}})
     create(member, "old", "web", target="m2")
@@ -250,7 +244,6 @@ def test_project_is_deleted_with_its_contents(ui: Ui, member: Daemon) -> None:
     assert ui.take_errors("status of 404.*/projects/old") == []
 
 
-@pytest.mark.release
 def test_certificate_logs_in_until_it_is_removed(cluster: Cluster, member: Daemon, tmp_path: Path) -> None:
     client = Client.generate(tmp_path / "laptop")
     with chromium(cluster, client.pair) as browser:
@@ -268,7 +261,6 @@ def test_certificate_logs_in_until_it_is_removed(cluster: Cluster, member: Daemo
         ui.see("Log in to lxd-node")
 
 
-@pytest.mark.release
 def test_risks_show_findings_gaps_and_silent_members(ui: Ui, cluster: Cluster, member: Daemon) -> None:
     def expect_area(name: str, text: str) -> None:
         expect(ui.page.get_by_role("article", name=name)).to_contain_text(text)

@@ -18,7 +18,6 @@ from tests.harness.metrics import scrape
 from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE
 from tests.harness.sftp import Sftp
 
-pytestmark = pytest.mark.slow
 URL = "/1.0/instances/v1"
 
 
@@ -183,6 +182,7 @@ def test_devlxd_is_relayed(api: Daemon) -> None:
         within(60, "the event", is_notified)
 
 
+@pytest.mark.release
 def test_agent_is_served_by_the_next_daemon(members: Cluster, api: Daemon) -> None:
     members[1].kill()
     members[1].start().wait_ready(60)
@@ -190,6 +190,7 @@ def test_agent_is_served_by_the_next_daemon(members: Cluster, api: Daemon) -> No
     assert json.loads(devlxd(api, "/1.0/devices"))["eth0"]["name"] == "lan"
 
 
+@pytest.mark.release
 def test_guest_without_agent_has_its_leased_address(api: Daemon) -> None:
     leased = within(90, "an address", lambda: ipv4_addresses(api.get(f"{URL}/state"), "lan"))
     assert api.lxc("exec", "v1", "--", "sh", "-c", "kill -9 $PPID", check=False).returncode
@@ -198,6 +199,7 @@ def test_guest_without_agent_has_its_leased_address(api: Daemon) -> None:
     assert b"agent isn't currently running: wait until" in api.lxc("exec", "v1", "true", check=False).stderr
 
 
+@pytest.mark.release
 def test_files_of_a_frozen_or_stopped_machine_are_refused(api: Daemon) -> None:
     for action, reason in (("freeze", "is frozen"), ("stop", "is not running")):
         api.put(f"{URL}/state", {"action": action, "force": True})
@@ -222,6 +224,7 @@ def test_agent_gives_a_template_its_owner_and_mode(members: Cluster, api: Daemon
     assert vms.run(api, "v1", "stat -c '%u %g %a' /own") == ("0 0 644" if is_lxd_agent else "5 6 750")
 
 
+@pytest.mark.release
 def test_creation_templates_are_not_offered_again(members: Cluster, api: Daemon) -> None:
     """An agent reboots the guest whenever it has written a cloud-init seed."""
     api.lxc("stop", "--force", "v1", check=False)

@@ -124,6 +124,7 @@ def test_root_disk_grows_but_never_shrinks(api: Daemon, raw: Path) -> None:
     check_disk(root_image(api, "v"), raw, 20 * MIB)
 
 
+@pytest.mark.release
 def test_holes_of_a_huge_disk_are_never_read(api: Daemon, pair: tuple[Daemon, Daemon], tmp_path: Path) -> None:
     huge = raw_disk(tmp_path / "huge", 1 << 40)
     import_image(api, converted(huge))
@@ -144,6 +145,7 @@ def test_holes_of_a_huge_disk_are_never_read(api: Daemon, pair: tuple[Daemon, Da
         assert {f"backup/{VM}.img", f"backup/{VM}-snapshots/old.img", f"backup/{VM}/backup.yaml"} < {*backup.getnames()}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["raw", "qcow2", "vmdk", "vmdk -o subformat=streamOptimized"])
 def test_disk_image_is_imported_as_a_virtual_machine(api: Daemon, raw: Path, kind: str) -> None:
     lxc(api, f"import {converted(raw, *kind.split())} v --storage default")
@@ -169,6 +171,7 @@ def test_dangerous_disk_image_is_refused(api: Daemon, raw: Path, options: str, e
         api.call("POST", "/1.0/images", unified_image(evil))
 
 
+@pytest.mark.release
 def test_truncated_disk_image_is_refused(api: Daemon, raw: Path) -> None:
     qcow2 = converted(raw)
     qcow2.write_bytes(qcow2.read_bytes()[:MIB])
@@ -176,6 +179,7 @@ def test_truncated_disk_image_is_refused(api: Daemon, raw: Path) -> None:
     assert not root_image(api, "v").parent.exists()
 
 
+@pytest.mark.release
 def test_backup_in_lxd_format_loses_its_special_files(api: Daemon, raw: Path) -> None:
     victim = raw.with_name("victim")
     victim.write_text("host")
@@ -202,6 +206,7 @@ def test_backup_in_lxd_format_loses_its_special_files(api: Daemon, raw: Path) ->
     assert victim.read_text() == "host"
 
 
+@pytest.mark.release
 def test_orphaned_disk_is_adopted_as_a_virtual_machine(api: Daemon, raw: Path) -> None:
     disk = root_image(api, "lost")
     disk.parent.mkdir(parents=True)
@@ -241,6 +246,7 @@ def test_iso_volume_is_imported_and_keeps_its_size(api: Daemon, raw: Path) -> No
     assert "cannot be empty" in refusal(api, "storage volume create default empty --type iso")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("metadata_type", "disk_type"), [("lxd.tar.xz", "disk1.img"), ("incus.tar.xz", "disk-kvm.img")]
 )

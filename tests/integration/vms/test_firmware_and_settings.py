@@ -102,6 +102,7 @@ def test_setting_without_effect_is_refused(api: Daemon, fields: dict[str, Any], 
     assert api.get("/1.0/instances") == []
 
 
+@pytest.mark.release
 def test_server_key_makes_new_machines_stateful(api: Daemon) -> None:
     api.patch("/1.0", {"config": {"instances.migration.stateful": "true"}})
     create(api)
@@ -110,6 +111,7 @@ def test_server_key_makes_new_machines_stateful(api: Daemon) -> None:
     assert [one["config"]["migration.stateful"] for one in api.get("/1.0/instances?recursion=1")] == ["true", "false"]
 
 
+@pytest.mark.release
 def test_refused_edit_of_a_running_machine_grows_no_disk(api: Daemon) -> None:
     root = {"type": "disk", "path": "/", "pool": "default", "size": "8MiB"}
     api.lxc("storage", "volume", "create", "default", "data", "--type=block", "size=8MiB")
@@ -123,6 +125,7 @@ def test_refused_edit_of_a_running_machine_grows_no_disk(api: Daemon) -> None:
         create(api, name="v2", devices=api.get(URL)["devices"], start=True)
 
 
+@pytest.mark.release
 def test_profile_change_that_needs_a_restart_blocks_no_other_edit(api: Daemon) -> None:
     api.post("/1.0/profiles", {"name": "later", "config": BIOS})
     create(api, config={}, profiles=["default", "later"], start=True)
@@ -170,6 +173,7 @@ def test_state_is_not_saved_while_a_change_waits_for_a_restart(api: Daemon) -> N
     assert b'"tpm" has changed' in api.lxc("stop", "--stateful", "v1", check=False).stderr
 
 
+@pytest.mark.release
 def test_uefi_variables_from_lxd_are_kept_until_secure_boot_is_switched(tmp_path: Path) -> None:
     imported = Path("/usr/share/OVMF/OVMF_VARS_4M.fd").read_bytes()[:-4] + b"kept"
     (tmp_path / firmware.NVRAM).write_bytes(imported)
@@ -179,6 +183,7 @@ def test_uefi_variables_from_lxd_are_kept_until_secure_boot_is_switched(tmp_path
         assert b"Microsoft" in variables.read()
 
 
+@pytest.mark.release
 def test_export_is_imported_after_its_profile_got_a_smaller_size(api: Daemon, tmp_path: Path) -> None:
     root = {"type": "disk", "path": "/", "pool": "default", "size": "16MiB"}
     api.post("/1.0/profiles", {"name": "sized", "devices": {"root": root}})
@@ -191,6 +196,7 @@ def test_export_is_imported_after_its_profile_got_a_smaller_size(api: Daemon, tm
     assert (api.mounted / "storage-pools/default/containers/v1/root.img").stat().st_size == 16 << 20
 
 
+@pytest.mark.release
 def test_both_types_share_a_profile(api: Daemon, fingerprint: str) -> None:
     devices = {
         "seed": {"type": "disk", "source": "cloud-init:config"},
@@ -203,6 +209,7 @@ def test_both_types_share_a_profile(api: Daemon, fingerprint: str) -> None:
     assert [one["status"] for one in api.get("/1.0/instances?recursion=1")] == ["Running", "Running"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("fields", "error"),
     [
@@ -231,6 +238,7 @@ def test_symlinks_in_the_volume_do_not_lead_to_the_host(api: Daemon, tmp_path: P
         api.put(f"{URL}/state", {"action": "start"})
 
 
+@pytest.mark.release
 def test_machine_that_died_with_the_daemon_is_cleaned_up_and_started(api: Daemon) -> None:
     create(api, devices={"tpm": {"type": "tpm"}}, start=True)
     pid = api.get(f"{URL}/state")["pid"]

@@ -178,6 +178,7 @@ def test_full_storage_pauses_the_guest_without_losing_a_write(api: Daemon, vm_cl
         on_host("umount --lazy $0")
 
 
+@pytest.mark.release
 def test_root_disk_grows_while_the_guest_runs(api: Daemon) -> None:
     api.lxc("config", "device", "override", "v1", "root", "size=11GiB")
     until(api, f"grep -q {11 << 21} /sys/block/sda/size")
@@ -222,6 +223,7 @@ def test_lxc_offers_a_spice_socket_for_several_channels(api: Daemon) -> None:
             assert channel.recv(4) == b"REDQ"
 
 
+@pytest.mark.release
 def test_browser_shows_the_screen_and_types_on_it(api: Daemon, vm_cluster: Cluster) -> None:
     is_red = """() => {
         const [red, green] = document.querySelector("canvas").getContext("2d").getImageData(300, 200, 1, 1).data;
