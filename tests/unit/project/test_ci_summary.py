@@ -31,9 +31,9 @@ def test_setup(cluster): pass
 
 
 def run_steps(directory: Path, *commands: str) -> tuple[int, list[str]]:
-    """Run shell commands as steps of CI, and return the exit status and the lines of the summary."""
-    steps = [f"step bash -c {shlex.quote(command)} || true" for command in commands]
-    script = "\n".join(["set -euo pipefail", f"source {shlex.quote(f'{ROOT}/scripts/lib/steps')}", *steps])
+    """Run shell commands as concurrent steps of CI, and return the exit status and the lines of the summary."""
+    steps = [f"step bash -c {shlex.quote(command)} &" for command in commands]
+    script = "\n".join(["set -euo pipefail", f"source {shlex.quote(f'{ROOT}/scripts/lib/steps')}", *steps, "wait"])
     done = subprocess.run(["bash", "-c", script], cwd=directory, capture_output=True, text=True)
     return done.returncode, done.stdout.rpartition("== Summary")[2].splitlines()
 
