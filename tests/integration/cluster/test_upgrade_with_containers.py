@@ -94,7 +94,7 @@ def test_containers_keep_running_through_a_rolling_upgrade(old_cluster: Cluster,
         stop_daemon(member)
         assert page(member) == names[member]
         member.extra["PYTHONPATH"] = str(versions.ROOT / "src")
-        member.start().wait_ready()
+        member.start().wait_ready(30)
         for through in old_cluster.members:
             within(20, "all containers keep their PIDs", lambda through=through: running_pids(through) == pids)
             assert through.lxc("exec", names[member], "--", "hostname").stdout.decode().strip() == names[member]
@@ -141,7 +141,7 @@ def test_data_and_snapshots_move_between_old_and_upgraded_members(old_cluster: C
 
     stop_daemon(first)
     first.extra["PYTHONPATH"] = str(versions.ROOT / "src")
-    first.start().wait_ready()
+    first.start().wait_ready(30)
     for pool in pools:
         for source, target in (("m1", "m2"), ("m2", "m1")):
             lxc(f"move {pool} --target {target}")
@@ -201,7 +201,7 @@ def test_loaded_cluster_loses_no_write_and_gains_the_new_features(old_cluster: C
             for member, writer in writers.items():
                 writer.wait_for_rows(member.name)
             upgraded.extra["PYTHONPATH"] = str(versions.ROOT / "src")
-            upgraded.start().wait_ready()
+            upgraded.start().wait_ready(30)
             failover.wait_for_voters(old_cluster)
             for member, writer in writers.items():
                 writer.wait_for_rows(member.name)

@@ -105,7 +105,7 @@ def change_to(source: Path, member: Daemon) -> None:
         return
     end(member)
     use(member, source)
-    member.start().wait_ready()
+    member.start().wait_ready(30)
 
 
 def shown(member: Daemon) -> dict[str, Any]:
@@ -214,7 +214,7 @@ def test_upgraded_member_resyncs_from_older_members(old_three: Cluster) -> None:
     damage(follower, "journal")
     use(follower, ROOT)
     old_three[1].post("/1.0/profiles", {"name": "meanwhile"})
-    follower.start().wait_ready()
+    follower.start().wait_ready(30)
     assert {"before", "meanwhile"} <= profiles(follower)
     follower.post("/1.0/profiles", {"name": "later"})
     within(10, "the follower is a voter again", lambda: shown(old_three[1])[follower.name]["role"] != "spare")
@@ -267,7 +267,7 @@ def test_schema_version_rises_when_all_upgrade_and_blocks_older_member(four: Clu
     assert level(four[1]) == SCHEMA_VERSION, "an offline member must block the schema upgrade"
     assert (shown(four[1])["m1"]["status"], shown(four[1])["m2"]["status"]) == ("Online", "Online")
     use(four[3], coming)
-    four[3].start().wait_ready()
+    four[3].start().wait_ready(30)
     for member in four.members[:3]:
         within(5, "the schema version is raised", lambda member=member: level(member) == NEXT_LEVEL)
 
@@ -322,7 +322,7 @@ def test_clock_skew_is_reported(four: Cluster, directory: Path) -> None:
     (directory / "clock" / "sitecustomize.py").write_text(FAST_CLOCK)
     end(wrong)
     wrong.extra["PYTHONPATH"] += f":{directory / 'clock'}"
-    wrong.start().wait_ready()
+    wrong.start().wait_ready(30)
     # Only the first measurement is logged, and the slow replies of a starting daemon would distort it.
     (directory / "clock" / "sitecustomize.py.fast").touch()
     for member in four.members[:3]:
