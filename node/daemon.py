@@ -57,7 +57,7 @@ from lxdnode.node.instances.manager import InstanceManager
 from lxdnode.node.instances.qemu.driver import QemuDriver
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.peers import Peers, dial_raft
+from lxdnode.node.members.peers import Peers
 from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.networks.external.holder import ExternalAddresses
 from lxdnode.node.networks.manager import Networks
@@ -275,7 +275,7 @@ class _Daemon:
         """
         if self._peers is None:
             raise OSError("This cluster member is still starting. Try again")
-        return await dial_raft(self._directory, partial(self._peers.address_and_pins, number))
+        return await self._peers.connect_raft(number)
 
     async def _start_host(self, parts: Services, sessions: RaftSupervisor) -> None:
         """Finish startup while the API is already serving: listen on the network, record the start, set up the host."""

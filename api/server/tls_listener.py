@@ -29,7 +29,7 @@ from lxdnode.api.server.listener import BACKLOG, Server, accept
 from lxdnode.node.auth.identity import Peer
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.keepalive import enable_tcp_keepalive
-from lxdnode.node.members.peers import MEMBER_SNI
+from lxdnode.node.members.peers import HTTP_PROTOCOL, MEMBER_SNI, RAFT_PROTOCOL
 from lxdnode.node.settings.keys import METRICS_SCHEME
 from lxdnode.node.tls.chain_limits import ScreenedConnection, reject_expensive_chains
 from lxdnode.node.tls.fingerprint import fingerprint_of
@@ -38,7 +38,8 @@ from lxdnode.node.tls.stream import TLSStream
 
 logger = structlog.get_logger(__name__)
 
-RAFT = b"lxd-node-raft/1"
+RAFT = RAFT_PROTOCOL.encode()
+MEMBER_HTTP = HTTP_PROTOCOL.encode()
 HTTP = b"http/1.1"
 _SSL_MODE_ENABLE_PARTIAL_WRITE = 1
 _CIPHERS = (
@@ -236,7 +237,7 @@ class TlsListener:
         with self._untrusted.track(host) as scope:
             if not await self._handshake(stream, queue):
                 return
-            peer = self._peer(stream.certificate, f"[{host}]:{port}" if ":" in host else f"{host}:{port}", metrics_only)
+            peer = self._peer(stream, f"[{host}]:{port}" if ":" in host else f"{host}:{port}", metrics_only)
             if self._server.trusts(peer):
                 self._untrusted.untrack(scope)
             if stream.protocol == RAFT and not metrics_only:
@@ -257,7 +258,8 @@ class TlsListener:
             return False
         return True
 
-    def _peer(self, certificate: bytes, address: str, metrics_only: bool) -> Peer:
+    def _peer(self, stream: TLSStream, address: str, metrics_only: bool) -> Peer:
+        certificate = stream.certificate
         signed = self._authority is None or (
             is_signed(certificate, self._authority)
             and x509.load_der_x509_certificate(certificate).serial_number not in self._revoked_serials
@@ -270,6 +272,7 @@ class TlsListener:
             fingerprint=fingerprint,
             signed=signed,
             metrics_only=metrics_only,
+            is_unreleased=stream.server_name == _OWN_NAME and stream.protocol not in (RAFT, MEMBER_HTTP),
         )
 
 
@@ -373,8 +376,8 @@ def make_context(pair: KeyPair, authority: str | None = None) -> SSL.Context:
 
 
 def _select_alpn(_connection: SSL.Connection, offered: Sequence[bytes]) -> bytes:
-    """ALPN callback that prefers Raft over HTTP/1.1. If neither is offered, continue without ALPN as HTTP/1.1."""
-    for protocol in (RAFT, HTTP):
+    """ALPN callback that prefers the protocols of members. If none is known, continue without ALPN as HTTP/1.1."""
+    for protocol in (RAFT, MEMBER_HTTP, HTTP):
         if protocol in offered:
             return protocol
     # Accepted by pyOpenSSL but missing from its types.

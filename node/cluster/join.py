@@ -22,7 +22,7 @@ from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.connection import request
 from lxdnode.node.members.db import find_member, finish_join
 from lxdnode.node.members.join_request import JoinPayload, JoinResource
-from lxdnode.node.members.peers import RevocableStream, dial, dial_raft
+from lxdnode.node.members.peers import RevocableStream, UnreleasedPeer, dial, dial_raft
 from lxdnode.node.members.records import is_witness
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.settings.db import advertised_address, change
@@ -138,6 +138,8 @@ class Join:
         )
         try:
             metadata = await self._request("/internal/cluster/accept", joiner)
+        except UnreleasedPeer as error:
+            raise NodeError(f"{error}. If it runs LXD instead, it cannot be joined") from None
         except NodeError as error:
             raise NodeError(_join_error_message(str(error))) from error
         return msgspec.convert(metadata, JoinResponse)

@@ -10,9 +10,11 @@ from lxdnode.node.images.replication import Shortfall
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import BLOCKED, OFFLINE, daemon_version, member_status
 from lxdnode.node.notifications.records import NO_QUORUM
+from lxdnode.node.store.schema_version import UPGRADE_TOGETHER
 from lxdnode.node.tls import keypair
 
 _MEMBERS_URL = "/1.0/cluster/members"
+_OUTDATED = "Outdated cluster member"
 
 
 async def check_members(context: Context) -> list[Finding]:
@@ -29,6 +31,11 @@ async def check_members(context: Context) -> list[Finding]:
     threshold = node.settings.number("cluster.offline_threshold")
     for member in member_db.members(view):
         name, status = member.name, member_status(view, member, daemon_version(member, reports), ages, threshold)
+        url = f"{_MEMBERS_URL}/{name}"
+        if member.number in node.store.unreleased_members and member.number not in node.members.reachable():
+            message = f"Member {name} is refused: it runs a development version from before release 0.1.0"
+            findings.append(Finding(_OUTDATED, "high", message, UPGRADE_TOGETHER, name, url, cluster_wide=True))
+            continue
         if status.status == OFFLINE and member.number != context.member:
             type = "Offline cluster member"
             remedy = (
@@ -36,11 +43,11 @@ async def check_members(context: Context) -> list[Finding]:
                 f"lxd-node cluster remove {name} --force"
             )
         elif status.status == BLOCKED:
-            type, remedy = "Outdated cluster member", f"Upgrade lxd-node on {name} and restart it"
+            type, remedy = _OUTDATED, f"Upgrade lxd-node on {name} and restart it"
         else:
             continue
         message = f"Member {name} is {status.status.lower()}: {status.message}"
-        findings.append(Finding(type, "moderate", message, remedy, name, f"{_MEMBERS_URL}/{name}", cluster_wide=True))
+        findings.append(Finding(type, "moderate", message, remedy, name, url, cluster_wide=True))
     return findings
 
 

@@ -25,7 +25,7 @@ from lxdnode.node.members.records import (
 from lxdnode.node.settings import candid
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import required_release
+from lxdnode.node.store.schema_version import FIRST_RELEASED_SCHEMA_VERSION, required_release, unreleased_peer_message
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.keypair import KeyPair, have_same_key
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
@@ -289,6 +289,8 @@ def accept(tx: Tx, joiner: Member) -> Member:
     check_name(joiner.name)
     if not joiner.address:
         raise Invalid("node address must not be empty")
+    if joiner.level < FIRST_RELEASED_SCHEMA_VERSION:
+        raise Invalid(unreleased_peer_message("The joining server", "Upgrade it first"))
     if joiner.level < tx.state.level:
         raise Invalid(
             f"schema version mismatch: cluster has {tx.state.level}, the joining server {joiner.level}: "

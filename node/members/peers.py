@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from functools import lru_cache, partial
 from pathlib import Path
 
+import structlog
 import trio
 from OpenSSL import SSL
 from OpenSSL.crypto import FILETYPE_ASN1, X509, dump_certificate
@@ -16,6 +17,7 @@ from lxdnode.node.http.keepalive import enable_tcp_keepalive
 from lxdnode.node.members.db import find_member, name_of, pins
 from lxdnode.node.members.members import REACHABLE_WITHIN
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.store.schema_version import unreleased_peer_message
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls.chain_limits import reject_expensive_chains
@@ -24,8 +26,10 @@ from lxdnode.node.tls.stream import Step, TLSStream
 from lxdnode.node.trio_util import StreamWrapper, run_until, take_turn, unwrap_exception_groups
 from lxdnode.raft.consensus.membership import is_removed
 
-RAFT_PROTOCOL = "lxd-node-raft/1"
-HTTP_PROTOCOL = "http/1.1"
+logger = structlog.get_logger(__name__)
+RAFT_PROTOCOL = "lxd-node-raft/2"
+HTTP_PROTOCOL = "lxd-node-http/1"
+"""ALPN name of HTTP/1.1 between members. Daemons from before release 0.1.0 know neither name, and so are recognized."""
 MEMBER_SNI = "member.lxd-node"
 """TLS server name (SNI) that asks a member to present its own certificate instead of the cluster's."""
 _CONNECT_TIMEOUT = 4.0
@@ -35,6 +39,10 @@ _MIN_OFFLINE_WAIT = 0.5
 """Minimum seconds before a member is declared offline, because a new leader has not heard from anyone yet."""
 _QUERY_LIMIT = 120.0
 """Seconds after which a query fails although the member still sends heartbeats."""
+
+
+class UnreleasedPeer(Unavailable):
+    """The server does not speak the protocols of members, because it is from before release 0.1.0."""
 
 
 class Peers:
@@ -56,10 +64,31 @@ class Peers:
         keys = pins(member)
         try:
             return await dial_member(self._directory, member.address, keys)
+        except UnreleasedPeer:
+            raise UnreleasedPeer(unreleased_peer_message(f"Member {member.name}")) from None
         except Unavailable as error:
             raise Unavailable(f"{error}. Start lxd-node on member {member.name}, or check its network") from error
 
-    def address_and_pins(self, number: int) -> tuple[str, set[str]]:
+    async def connect_raft(self, number: int) -> trio.abc.Stream:
+        """Open a Raft stream to a member, and update `Store.unreleased_members`.
+
+        Raises:
+            OSError: The member is unreachable, or is refused.
+        """
+        unreleased = self._store.unreleased_members
+        try:
+            stream = await dial_raft(self._directory, partial(self._address_and_pins, number))
+        except OSError as error:
+            if not isinstance(error.__cause__, UnreleasedPeer):
+                unreleased.discard(number)
+            elif number not in unreleased:
+                unreleased.add(number)
+                logger.error(unreleased_peer_message(f"Member {name_of(self._store.view(), number)}"))
+            raise
+        unreleased.discard(number)
+        return stream
+
+    def _address_and_pins(self, number: int) -> tuple[str, set[str]]:
         """Return a member's address and accepted key fingerprints, or empty values if it has no record."""
         view = self._store.view()
         member = find_member(view, number)
@@ -194,6 +223,7 @@ async def dial(
 
     Raises:
         Unavailable: The server is unreachable or presented another certificate.
+        UnreleasedPeer: The server does not know `protocol`.
     """
     host, _colon, port = address.rpartition(":")
     if not port.isdecimal():
@@ -207,7 +237,10 @@ async def dial(
             enable_tcp_keepalive(raw.socket)
             try:
                 step = _run_now if protocol == RAFT_PROTOCOL else partial(_run_in_turn, timeout)
-                return await _pinned_handshake(raw, _own_context(directory, protocol), pins, name, step)
+                stream = await _pinned_handshake(raw, _own_context(directory, protocol), pins, name, step)
+                if stream.protocol != protocol.encode():
+                    raise UnreleasedPeer(unreleased_peer_message(f"The server at {address}"))
+                return stream
             except BaseException:
                 await trio.aclose_forcefully(raw)
                 raise
@@ -244,8 +277,7 @@ async def _pinned_handshake(
 class _PinVerifier:
     """Checks the server's certificate against pinned fingerprints during the TLS handshake.
 
-    A mismatch then fails the handshake on both sides. Members running the previous release exit if a peer disconnects
-    right after a successful handshake.
+    A mismatch then fails the handshake on both sides.
     """
 
     def __init__(self, pins: Collection[str]) -> None:
@@ -291,7 +323,7 @@ def _context(directory: Path, protocol: str, _written: int) -> SSL.Context:
     context.set_min_proto_version(SSL.TLS1_2_VERSION)
     context.use_certificate_chain_file(str(directory / "server.crt"))
     context.use_privatekey_file(str(directory / "server.key"))
-    context.set_alpn_protos([protocol.encode()])
+    context.set_alpn_protos([protocol.encode(), b"http/1.1"])  # LXD fails the handshake if it knows none.
     context.set_verify(SSL.VERIFY_PEER, _verify)
     reject_expensive_chains(context)
     return context

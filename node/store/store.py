@@ -18,7 +18,7 @@ from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.commit_markers import CommitMarkers, marker_index
 from lxdnode.node.store.evaluation import Evaluator
-from lxdnode.node.store.schema_version import outdated_message
+from lxdnode.node.store.schema_version import outdated_message, unreleased_peer_message
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.errors import (
     DiskFull,
@@ -97,6 +97,8 @@ class Store:
         self.log = log
         self._admit = admit
         self.member = member
+        self.unreleased_members: set[int] = set()
+        """IDs of the members that were refused when they were last dialled, for being from before release 0.1.0."""
         self._commit_markers = CommitMarkers()
         self._evaluator = Evaluator()
         self.history_allowance = budgets.Allowance(budgets.HISTORY, budgets.HISTORY_REFILL)
@@ -419,6 +421,9 @@ class Store:
         """Return the error message for a write without quorum, naming the unreachable members."""
         if self.exclusion_reason:
             return self.exclusion_reason
+        if unreleased := self.unreleased_members.intersection(error.missing):
+            peer = f"Member {self._names([min(unreleased)])}"
+            return f"No quorum: nothing was changed. {unreleased_peer_message(peer)}"
         names = self._names(error.missing)
         if not names:
             return f"No quorum: {error}. Nothing was changed; try again in a moment"

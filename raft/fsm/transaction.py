@@ -13,8 +13,8 @@ import msgspec
 TRANSACTION_LIMIT = 512 * 1024
 
 # Highest schema version that this daemon supports. Transactions, entries and snapshots record the version they require
-# (raft/DESIGN.md, "Versions"). Version 2 added projects.
-SCHEMA_VERSION = 6
+# (raft/DESIGN.md, "Versions"). Version 7 is that of release 0.1.0.
+SCHEMA_VERSION = 7
 
 
 class Expect(msgspec.Struct, frozen=True, tag="document", tag_field="kind"):

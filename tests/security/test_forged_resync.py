@@ -19,6 +19,7 @@ _LIE = """
 import socket, ssl, sys
 from contextlib import suppress
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.set_alpn_protocols(["lxd-node-raft/2", "lxd-node-http/1"])
 context.load_cert_chain(sys.argv[1] + "/server.crt", sys.argv[1] + "/server.key")
 server = context.wrap_socket(socket.create_server(("", 8443)), server_side=True)
 members = sys.argv[3].encode()

@@ -37,7 +37,7 @@ def request_token(address: str, directory: str) -> None:
 
 def raise_term(address: str, directory: str) -> None:
     """Greet a member with its own Raft identity, and announce term 1000 after the pause."""
-    connection = _connect(address, directory, "lxd-node-raft/1")
+    connection = _connect(address, directory, "lxd-node-raft/2")
 
     def send(message: dict[str, Any]) -> None:
         with suppress(OSError):

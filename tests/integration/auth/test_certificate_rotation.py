@@ -332,7 +332,7 @@ import socket, ssl, sys
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
 context.load_cert_chain(sys.argv[2] + "/server.crt", sys.argv[2] + "/server.key")
-context.set_alpn_protocols(["lxd-node-raft/1"])
+context.set_alpn_protocols(["lxd-node-raft/2"])
 for hello in (b"", b"", b"\\xff" * 9, bytes.fromhex("0000001a82a474797065a568656c6c6fa7636c7573746572a56f74686572")):
     with context.wrap_socket(socket.create_connection((sys.argv[1], 8443), 5)) as stream:
         stream.sendall(hello)
@@ -355,7 +355,7 @@ _POSE = """
 import socket, ssl, sys
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 context.load_cert_chain(sys.argv[2] + "/cluster.crt", sys.argv[2] + "/cluster.key")
-context.set_alpn_protocols(["lxd-node-raft/1", "http/1.1"])
+context.set_alpn_protocols(["lxd-node-raft/2", "lxd-node-http/1"])
 heard = 0
 with socket.create_server((sys.argv[1], 8443)) as listening:
     listening.settimeout(20)

@@ -31,7 +31,7 @@ import socket, ssl, sys
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
 context.load_cert_chain(sys.argv[2] + "/server.crt", sys.argv[2] + "/server.key")
-context.set_alpn_protocols(["lxd-node-raft/1"])
+context.set_alpn_protocols(["lxd-node-raft/2"])
 stream = context.wrap_socket(socket.create_connection((sys.argv[1], 8443)))
 assert b"hello" in stream.recv(65536)
 stream.sendall(bytes.fromhex("00000012 81 a161 c70cff 3b9ac9ff 0000003afff4417f"))  # rounded to the year 10000
@@ -40,6 +40,7 @@ stream.recv(65536)
 LIE = """
 import socket, ssl, sys
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.set_alpn_protocols(["lxd-node-raft/2", "lxd-node-http/1"])
 context.load_cert_chain(sys.argv[1] + "/server.crt", sys.argv[1] + "/server.key")
 server = context.wrap_socket(socket.create_server(("", 8443)), server_side=True)
 print("listening", flush=True)
@@ -392,7 +393,7 @@ import msgspec, socket, ssl, sys
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
 context.load_cert_chain(sys.argv[2] + "/server.crt", sys.argv[2] + "/server.key")
-context.set_alpn_protocols(["lxd-node-raft/1"])
+context.set_alpn_protocols(["lxd-node-raft/2"])
 stream = context.wrap_socket(socket.create_connection((sys.argv[1], 8443)))
 hello = msgspec.msgpack.decode(stream.recv(65536)[4:])
 print(flush=True)

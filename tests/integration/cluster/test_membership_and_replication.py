@@ -273,7 +273,7 @@ directory, host, port = sys.argv[1:]
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
 context.load_cert_chain(directory + "/server.crt", directory + "/server.key")
-context.set_alpn_protocols(["lxd-node-raft/1"])
+context.set_alpn_protocols(["lxd-node-raft/2"])
 with context.wrap_socket(socket.create_connection((host, int(port)))) as stream:
     stream.sendall(b"\\0\\0")
 """

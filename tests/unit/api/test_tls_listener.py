@@ -80,7 +80,8 @@ async def test_alpn_selects_raft_or_http(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:
         context = client_context(tmp_path, site.node.client_keypair)
         for offered, chosen in (
-            (["lxd-node-raft/1"], "lxd-node-raft/1"),
+            (["lxd-node-raft/2"], "lxd-node-raft/2"),
+            (["lxd-node-http/1", "http/1.1"], "lxd-node-http/1"),
             (["h2", "http/1.1"], "http/1.1"),
             (["acme"], None),
         ):
@@ -89,7 +90,7 @@ async def test_alpn_selects_raft_or_http(tmp_path: Path) -> None:
             stream = await trio.open_ssl_over_tcp_stream(host, int(port), ssl_context=context, https_compatible=True)
             await stream.do_handshake()
             assert stream.selected_alpn_protocol() == chosen
-            if chosen == "lxd-node-raft/1":
+            if chosen == "lxd-node-raft/2":
                 assert await stream.receive_some(1000) == b"raft for " + site.node.client_keypair.fingerprint.encode()
             await trio.aclose_forcefully(stream)
 

@@ -246,7 +246,7 @@ def test_invalid_profile_config_is_400_on_create_and_on_update(world: FakeDataba
 
 
 def joiner(name: str = "b", address: str = "192.0.2.2:8443", fingerprint: str = "fb") -> Member:
-    return Member(number=0, name=name, address=address, fingerprint=fingerprint)
+    return Member(number=0, name=name, address=address, fingerprint=fingerprint, level=SCHEMA_VERSION)
 
 
 @pytest.fixture
@@ -290,7 +290,7 @@ def test_interrupted_join_is_found_by_fingerprint(clustered: FakeDatabase) -> No
         (joiner(name="a"), "cluster already has node with name a"),
         (joiner(address="192.0.2.1:8443"), "cluster already has node with address 192.0.2.1:8443"),
         (joiner(address=""), "node address must not be empty"),
-        (msgspec.structs.replace(joiner(), level=0), "schema version mismatch"),
+        (msgspec.structs.replace(joiner(), level=6), "from before release 0.1.0.*Upgrade it first"),
     ],
 )
 def test_conflicting_or_invalid_joiner_is_rejected(clustered: FakeDatabase, other: Member, message: str) -> None:
@@ -341,7 +341,7 @@ def test_joiner_with_old_schema_version_is_rejected(clustered: FakeDatabase) -> 
     clustered.transact(lambda draft: member_db.remove(draft, clustered.view.get(MEMBERS, "2") or joiner()))
     clustered.transact(schema_version.raise_schema_version)
     assert clustered.state.level == SCHEMA_VERSION + 1
-    message = f"^schema version mismatch: cluster has {SCHEMA_VERSION + 1}, .* server 1: install lxd-node 0.2.0"
+    message = f"^schema version mismatch: cluster has {SCHEMA_VERSION + 1}, .* {SCHEMA_VERSION}: install lxd-node 0.2.0"
     with pytest.raises(Invalid, match=message):
         clustered.transact(lambda draft: member_db.accept(draft, joiner()))
 

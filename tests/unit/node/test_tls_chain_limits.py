@@ -229,6 +229,7 @@ async def test_member_is_identified_by_leaf_certificate_only(
     keypair.load_or_generate(tmp_path, "server")
     first, *others = chain()
     context, info = context_presenting(others, version, first), fingerprint_of(first.public_bytes(Encoding.DER))
+    context.set_alpn_select_callback(lambda _connection, offered: offered[0])
     async with serving(context) as port, serving(context) as again:
         started = time.thread_time()
         with pytest.raises(Unavailable, match=f"the server presented certificate {info}"):

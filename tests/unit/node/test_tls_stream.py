@@ -156,7 +156,6 @@ async def test_certificate_other_than_pinned_is_rejected(tmp_path: Path) -> None
 
 
 async def test_pin_mismatch_aborts_before_handshake_completes(tmp_path: Path) -> None:
-    """A member of the last release exits if its peer disconnects between the handshake and the first message."""
     pair = keypair.load_or_generate(tmp_path, "server")
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = f"127.0.0.1:{listener.socket.getsockname()[1]}"
