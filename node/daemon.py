@@ -50,7 +50,6 @@ from lxdnode.node.images.replication import ImageReplicator
 from lxdnode.node.instances import logs, placement_groups, ports
 from lxdnode.node.instances.availability import policy as failover_policy
 from lxdnode.node.instances.driver.interface import Drivers
-from lxdnode.node.instances.healthchecks import schema as health_schema
 from lxdnode.node.instances.idmap_shift import VolumeShifter
 from lxdnode.node.instances.lxc.driver import LxcDriver
 from lxdnode.node.instances.manager import InstanceManager
@@ -378,7 +377,6 @@ def _admit(tx: Tx) -> None:
     admission.check_transaction(tx)
     ports.update_affected(tx)
     failover_policy.check_transaction(tx)
-    health_schema.check_transaction(tx)
     placement_groups.update_memberships(tx)
     drop_orphaned_permissions(tx)
 

@@ -30,7 +30,6 @@ from lxdnode.node.projects.records import project_names
 from lxdnode.node.settings.keys import TRUST_CA
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.lifecycle_events import url
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime
 from lxdnode.node.tls.fingerprint import fingerprint_of
@@ -104,7 +103,6 @@ async def create_identity(request: ApiRequest) -> Response:
 
 def _check_new(tx: Tx, body: access.IdentitiesTlsPost) -> list[str]:
     """Check that an identity can be created, and return the IDs of its groups."""
-    require_schema_version(tx, Feature.IDENTITIES)
     if any(entry.name == body.name for entry in directory.list_all(tx, TLS)):
         raise AlreadyExists(f'Identity "{body.name}" already exists. Delete it, or choose another name')
     return groups.ids_of(tx, body.groups)

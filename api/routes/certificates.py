@@ -119,7 +119,6 @@ async def _issue_token(request: ApiRequest, body: CertificatesPost) -> Response:
     id = ownerless_id()
 
     def issue(tx: Tx) -> Token:
-        certificate_db.check_description(tx, body.description)
         issued = msgspec.structs.replace(
             token, description=body.description, projects=certificate_db.project_ids(tx, body.projects)
         )

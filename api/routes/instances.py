@@ -61,7 +61,6 @@ from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, get_project, qualify, with_project
 from lxdnode.node.storage import backup_db
 from lxdnode.node.storage.records import POOLS
-from lxdnode.node.store.schema_version import Feature
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import Sliced
 
@@ -325,7 +324,7 @@ async def show_container(request: ApiRequest) -> Response:
     live_state = _live_state(request, reachable)
     rendered = render_container(view, instance, live_state, request.caller.grants)
     is_complete = config_secrets.may_read(request.caller.grants, instance.project, instance.id)
-    etag = _etag(view, instance) if is_complete else etag_of(rendered)  # The hash would confirm a guessed secret.
+    etag = _etag(instance) if is_complete else etag_of(rendered)  # The hash would confirm a guessed secret.
     if not request.recursion:
         return sync(rendered, etag=etag)
     state = None
@@ -341,7 +340,7 @@ async def show_container(request: ApiRequest) -> Response:
 async def replace_container(request: ApiRequest) -> Response:
     """Replace an instance's config, devices, profiles, ephemeral flag and description, or restore a snapshot."""
     container = await find_local_container(request)
-    request.check_etag(_etag(request.node.store.view(), container))
+    request.check_etag(_etag(container))
     body = await request.json(InstancePut)
     if body.restore:
         restore, requestor = request.services.containers.snapshots.restore, request.caller.author
@@ -370,7 +369,7 @@ async def replace_container(request: ApiRequest) -> Response:
 async def patch_container(request: ApiRequest) -> Response:
     """Update an instance, merging config by key and devices by name. Omitted fields are unchanged."""
     container = await find_local_container(request)
-    request.check_etag(_etag(request.node.store.view(), container))
+    request.check_etag(_etag(container))
     body = await request.json(InstancePut)
     if body.restore:
         raise Invalid(with_remedy("Can't call PATCH in restore mode", "Use PUT to restore a snapshot"))
@@ -400,7 +399,7 @@ def _kept_architecture(old: Expanded, body: InstancePut) -> dict[str, str]:
 
 async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
     await request.services.containers.lifecycle.update(
-        id, request.caller.author, lambda old: request.check_etag(_etag(request.node.store.view(), old)), change
+        id, request.caller.author, lambda old: request.check_etag(_etag(old)), change
     )
 
 
@@ -692,10 +691,8 @@ def start_operation(
     )
 
 
-def _etag(view: View, instance: Expanded) -> str:
+def _etag(instance: Expanded) -> str:
     """Return an instance's ETag, without the keys that a start or stop writes and an edit cannot overwrite."""
     container = instance.container
-    config = instance.local
-    if view.state.level >= Feature.STABLE_ETAGS.level:  # One member may issue the ETag, and an older one check it.
-        config = {key: value for key, value in config.items() if not volatile.is_protected(key)}
+    config = {key: value for key, value in instance.local.items() if not volatile.is_protected(key)}
     return etag_of([number(container.architecture), config, container.devices, container.ephemeral, instance.profiles])

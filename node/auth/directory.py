@@ -14,7 +14,6 @@ from lxdnode.node.auth.identity import Identity, IdentityKind
 from lxdnode.node.auth.records import IDENTITIES, OIDC, TLS, IdentityRecord
 from lxdnode.node.certificates.records import CERTIFICATES, TOKENS, Certificate, Token
 from lxdnode.node.errors import Invalid, not_found
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 METHODS = (OIDC, TLS)
@@ -107,7 +106,6 @@ def update(tx: Tx, entry: Entry, groups: list[str], *, blocked: bool) -> None:
     record = msgspec.structs.replace(entry.record, groups=groups, blocked=blocked)
     if record == entry.record:
         return
-    require_schema_version(tx, Feature.IDENTITIES)
     if entry.certificate and not entry.certificate.restricted and set(groups) - set(entry.record.groups):
         raise Invalid(
             f'Certificate "{entry.name}" has full access, so groups would have no effect. First set '

@@ -17,7 +17,6 @@ from lxdnode.node.auth.records import GROUPS, PROVIDER_GROUPS, Group, GroupPermi
 from lxdnode.node.errors import AlreadyExists, Invalid, not_found
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.projects.records import PROJECTS
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State
 
@@ -26,7 +25,6 @@ _FOREIGN_NAME = re.compile(r"(?!\.{1,2}$)[^\x00-\x1f\x7f]{1,255}")
 
 def create(tx: Tx, name: str, description: str, permissions: Iterable[GroupPermission]) -> str:
     """Create a group and return its ID. Raises Invalid or AlreadyExists for a bad name."""
-    require_schema_version(tx, Feature.IDENTITIES)
     id = str(uuid.uuid4())
     _register_name(tx, name, id)
     tx.put(GROUPS, id, Group(name=name, description=description, permissions=sorted(set(permissions))))
@@ -107,7 +105,6 @@ def get_mapping(view: View, name: str) -> ProviderGroup:
 def create_mapping(tx: Tx, name: str, ids: list[str]) -> None:
     """Map a provider's group to the groups with these IDs. Raises Invalid or AlreadyExists for a bad name."""
     check_foreign_name(name)
-    require_schema_version(tx, Feature.IDENTITIES)
     if tx.get(PROVIDER_GROUPS, name):
         raise AlreadyExists(f'Identity provider group "{name}" already exists')
     tx.put(PROVIDER_GROUPS, name, ProviderGroup(groups=ids))

@@ -9,7 +9,6 @@ from lxdnode.node.auth.identity import IdentityKind
 from lxdnode.node.auth.records import IDENTITIES, OIDC, IdentityRecord
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.store.lifecycle_events import attributed_to
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 
@@ -57,7 +56,6 @@ def login_change(view: View, user: User) -> IdentityRecord | None:
 def record_login(tx: Tx, user: User) -> str:
     """Store what a verified token says about its user, and return the user's ID. A new user is in no group."""
     if new := login_change(tx, user):
-        require_schema_version(tx, Feature.IDENTITIES)
         tx.put(IDENTITIES, user.id, new, OIDC)
     return user.id
 

@@ -13,7 +13,6 @@ from lxdnode.node.auth.records import IDENTITIES, TLS, IdentityRecord
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES, Certificate
 from lxdnode.node.errors import AlreadyExists, Invalid, not_found
 from lxdnode.node.projects.records import get_project, project_id
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of
 
@@ -22,12 +21,6 @@ def check_type(kind: str) -> None:
     """Check that a certificate type is "client" or "metrics"."""
     if kind not in TABLES:
         raise Invalid("Invalid certificate type")
-
-
-def check_description(tx: Tx, description: str) -> None:
-    """Raise Invalid if there is a description, and an older member would drop it."""
-    if description:
-        require_schema_version(tx, Feature.CERTIFICATE_DESCRIPTIONS)
 
 
 def decode(text: str) -> bytes:
@@ -127,7 +120,6 @@ def add(
     fingerprint = fingerprint_of(der)
     if _get(tx, fingerprint) is not None:
         raise AlreadyExists("Certificate already in trust store")
-    check_description(tx, description)
     pem = ssl.DER_cert_to_PEM_cert(der)
     record = Certificate(
         name=name, type=kind, certificate=pem, restricted=restricted, projects=sorted(projects), description=description
@@ -146,7 +138,6 @@ def change(
     if kind != record.type:
         check_type(kind)
         raise Invalid("The certificate type cannot be changed: remove the certificate and add it again")
-    check_description(tx, description)
     ids = sorted(project_ids(tx, projects).values())
     table = CERTIFICATES if tx.get(CERTIFICATES, full) else METRICS_CERTIFICATES
     tx.put(

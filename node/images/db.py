@@ -25,7 +25,6 @@ from lxdnode.node.images.records import (
 )
 from lxdnode.node.projects.records import IMAGES_FEATURE, check_has_feature, qualify
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
 
 _LAST_USED_RESOLUTION = 60.0
@@ -159,10 +158,6 @@ def add(tx: Tx, project: str, fingerprint: str, image: Image, member: int) -> No
     if project in projects_with(tx, fingerprint):
         raise AlreadyExists("Image with same fingerprint already exists")
     check_same_files(tx, fingerprint, image)
-    if image.disk_size:
-        require_schema_version(tx, Feature.VIRTUAL_MACHINES)
-    if image.properties.get("type") == "oci":
-        require_schema_version(tx, Feature.APPLICATIONS)
     if project != DEFAULT_PROJECT:
         if is_deleted(tx, fingerprint):
             tx.delete(IMAGES, fingerprint)

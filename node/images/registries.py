@@ -9,7 +9,6 @@ from lxdnode.drivers.oci.reference import registry_name
 from lxdnode.node.errors import Invalid
 from lxdnode.node.images.records import REGISTRIES, Registry, Remote
 from lxdnode.node.projects.records import get_project
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 
@@ -35,7 +34,6 @@ def put(tx: Tx, registry: Registry) -> None:
     _check(registry)
     if not (registry.username or registry.certificate):
         raise Invalid(f'Nothing to store for registry "{registry.name}": give credentials or a certificate')
-    require_schema_version(tx, Feature.APPLICATIONS)
     get_project(tx, registry.project)
     if (id := tx.find(REGISTRIES.kind, registry.name, registry.project)) is None:
         id = str(uuid.uuid4())

@@ -59,14 +59,13 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import nic_acls
 from lxdnode.node.networks.records import NETWORKS, find_network_id, ports_of
 from lxdnode.node.profiles import bounds
-from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, require_features
+from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import limits, trash
 from lxdnode.node.projects.records import HELD_ALLOCATIONS, HeldAllocation, get_project, qualify, with_project
 from lxdnode.node.storage import backup_db
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 Reconfigure = Callable[[Tx], None]
@@ -157,7 +156,7 @@ def owner(view: View, project: str, name: str) -> int:
 def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -> Instance:
     """Insert a container in the `pending` phase, reserving its name, MAC addresses and UID/GID range."""
     project = get_project(tx, wanted.project).name  # Conflicts with a concurrent deletion of the project.
-    validation.check_name_in_project(tx, project, wanted.name)
+    validation.check_name(wanted.name)
     member_db.check_not_witness(tx, host.member)
     member_db.check_not_evacuated(tx, host.member)
     if (other := tx.find(KIND, wanted.name, project)) is not None:
@@ -186,12 +185,10 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
     volatile_keys |= {"volatile.apply_template": wanted.trigger} if wanted.trigger else {}
     volatile_keys = volatile.without_foreign_macs(tx.peek, project, volatile_keys)
     volatile_keys = volatile.fill(tx, id, cloud_init.new_id() | volatile_keys, devices)
-    require_features(tx, own, local)
     if wanted.type == CONTAINER:
         volatile_keys = volatile.with_kind(volatile_keys, own)
         volatile.set_idmap(tx, id, host.member, host.range, config, volatile_keys)
     else:
-        require_schema_version(tx, Feature.VIRTUAL_MACHINES)
         volatile_keys |= volatile.new_generation()
     pool = validation.root_disk_pool(devices)
     container = Instance(
@@ -300,7 +297,6 @@ def update(
         validation.check_addresses(tx, old.container, expanded_devices, old.devices)
         nic_acls.check_changed(tx, old.project, expanded_devices, old.devices)
         ports.check_new_macs(tx, id, volatile_keys)
-        require_features(tx, own, local)
     volatile_keys = volatile.fill(tx, id, volatile.merge_update(old.status.volatile, volatile_keys), expanded_devices)
     if old.type == CONTAINER:
         volatile_keys = volatile.with_kind(volatile_keys, own)
@@ -464,7 +460,7 @@ def rename(tx: Tx, id: str, new: str, project: str = "", reconfigure: Reconfigur
     """
     container = _get(tx, id)
     renamed = msgspec.structs.replace(container, name=new, project=project or container.project)
-    validation.check_name_in_project(tx, renamed.project, new)
+    validation.check_name(new)
     name_reservations.check_free(tx, renamed.qualified_name, id)
     if is_running(tx, id):
         raise NodeError(RENAME_RUNNING_ERROR)

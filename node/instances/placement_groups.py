@@ -20,7 +20,6 @@ from lxdnode.node.profiles.instance_keys import PLACEMENT_GROUP
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import get_project
 from lxdnode.node.store.lifecycle_events import url
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 EXTENSION = "instance_placement_groups"
@@ -42,7 +41,6 @@ PLACEMENT_GROUP_KEYS = Table(
 
 def create(tx: Tx, group: PlacementGroup) -> None:
     """Create a placement group. Raises Invalid, AlreadyExists, or NotFound for its project."""
-    require_schema_version(tx, Feature.PLACEMENT_GROUPS)
     get_project(tx, group.project)
     id = str(uuid.uuid4())
     _register(tx, group.project, group.name, id)

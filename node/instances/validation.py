@@ -21,7 +21,6 @@ from lxdnode.drivers.devices.registry import (
     without_kept_keys,
 )
 from lxdnode.drivers.errors import InvalidSetting, with_remedy
-from lxdnode.drivers.network.dnsmasq import dns_label
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.oci.config import application_of, is_application
@@ -31,11 +30,10 @@ from lxdnode.node.networks import nic_acls
 from lxdnode.node.networks.records import find_bridge, find_network, is_on_overlay, network_project
 from lxdnode.node.profiles.instance_keys import APPLICATION_KEYS, CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project, qualify
+from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS
-from lxdnode.node.store.schema_version import Feature, require_schema_version
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store.tables import View
 
 LocalConfig = tuple[Config, Devices]
 """The local configuration and devices of a container."""
@@ -154,13 +152,6 @@ def check_name(name: str) -> None:
         hostname(name)
     except ValueError as error:
         raise Invalid(f"Invalid instance name: {error}") from None
-
-
-def check_name_in_project(tx: Tx, project: str, name: str) -> None:
-    """Check a container name like `check_name`, and that all members can derive its DNS name."""
-    check_name(name)
-    if dns_label(qualify(project, name)) != qualify(project, name):
-        require_schema_version(tx, Feature.LONG_NAMES)
 
 
 def reject_snapshot_name(name: str) -> None:

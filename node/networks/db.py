@@ -15,7 +15,6 @@ from lxdnode.node.members.db import hosts, is_clustered, members
 from lxdnode.node.networks import acls, forwards, port_addresses, used_by
 from lxdnode.node.networks.records import KIND, NETWORKS, NOUN, OVERLAY, Network, find_network
 from lxdnode.node.projects.records import ALLOCATION_LOCKS, NETWORKS_FEATURE, check_has_feature
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
 
 _FIRST_VNI = 1 << 16
@@ -81,7 +80,7 @@ def begin(tx: Tx, network: Network, local_member: int) -> str:
     _check_type(tx, network)
     check_has_feature(tx, network.project, NETWORKS_FEATURE)
     _check_no_member_in_subnet(tx, network, network.config)
-    _check_requirements(tx, network, network.config)
+    acls.of_network(tx, network.config, network.project)  # Raises Invalid if an ACL is missing.
     if network.type == OVERLAY:
         network = _numbered(tx, network)
     known = find_network(tx, network.name, network.project)
@@ -95,16 +94,8 @@ def begin(tx: Tx, network: Network, local_member: int) -> str:
     return id
 
 
-def _check_requirements(tx: Tx, network: Network, config: Mapping[str, str]) -> None:
-    """Raise Invalid if a network's configuration names a missing ACL, or has a key that older members would ignore."""
-    acls.of_network(tx, config, network.project)
-    if network.type == "bridge" and config.get("dns.nameservers"):
-        require_schema_version(tx, Feature.NAMESERVERS)
-
-
 def _numbered(tx: Tx, overlay: Network) -> Network:
     """Return a new overlay with a number and VXLAN identifiers that no other has, including those being deleted."""
-    require_schema_version(tx, Feature.OVERLAYS)
     # Reading all networks through the transaction would make it conflict with every member's reports.
     tx.put(ALLOCATION_LOCKS, "overlays", Marker())
     others = [other for _id, other in tx.peek.all(NETWORKS)]
@@ -167,7 +158,7 @@ def replace(
     new |= member_config
     changed = {key for key in old.keys() | new.keys() if old.get(key) != new.get(key)}
     _check_no_member_in_subnet(tx, network, {key: new[key] for key in changed if key in new})
-    _check_requirements(tx, network, new)
+    acls.of_network(tx, new, network.project)  # Raises Invalid if an ACL is missing.
     forwards.check_still_valid(tx, id, new)
     needs_apply = any(not key.startswith("user.") for key in changed)
     shared = {key: value for key, value in new.items() if key not in member_config}

@@ -11,7 +11,6 @@ from lxdnode.node.errors import Invalid, error_context
 from lxdnode.node.instances.records import CONTAINERS, ChangedInstances, Devices, Expanded, expand
 from lxdnode.node.networks import acls, used_by
 from lxdnode.node.networks.records import OVERLAY, find_acl, find_nic_network, network_project
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.node import RaftNode
@@ -27,9 +26,7 @@ def check_changed(tx: Tx, project: str, devices: Devices, old: Devices) -> None:
         for name, nic in devices.items()
         if nic.get(acl.KEY) and any(nic.get(key) != old.get(name, {}).get(key) for key in relevant)
     }
-    if changed:
-        require_schema_version(tx, Feature.NIC_ACLS)
-        check(tx, project, changed)
+    check(tx, project, changed)
 
 
 def check(view: View, project: str, devices: Devices) -> None:

@@ -24,7 +24,6 @@ from lxdnode.node.errors import Invalid
 from lxdnode.node.history.queries import HIDDEN
 from lxdnode.node.notifications.records import CHANNELS, SEVERITIES, Channel
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 
@@ -145,7 +144,6 @@ def exist(view: View) -> bool:
 
 def create(tx: Tx, name: str, type: str, description: str, config: Mapping[str, str]) -> None:
     """Create a channel. Raises Invalid or AlreadyExists."""
-    require_schema_version(tx, Feature.NOTIFICATIONS)
     try:
         hostname(name)
     except ValueError as error:

@@ -22,7 +22,6 @@ from lxdnode.node.offsite.records import (
     TargetState,
 )
 from lxdnode.node.store.lifecycle_events import url
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 _MAX_KEPT = 1000
@@ -137,9 +136,8 @@ def add(tx: Tx, id: str, target: Target) -> None:
 
     Raises:
         AlreadyExists: The name is taken.
-        Invalid: Another target has the location, or a member is too old.
+        Invalid: Another target has the location.
     """
-    require_schema_version(tx, Feature.OFFSITE_BACKUPS)
     tx.register_name(TARGETS.kind, target.name, id, f'Backup target "{target.name}" already exists')
     _put(tx, id, target)
     tx.event("backup-target-created", target_url(target.name))

@@ -16,10 +16,9 @@ from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.instances.records import CONTAINERS, Instance, expand, profile_users
 from lxdnode.node.networks.records import find_nic_network, get_acl
 from lxdnode.node.profiles import bounds
-from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, require_features, validate_config
+from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import DEFAULT, KIND, PROFILES, Profile
 from lxdnode.node.projects.records import PROFILES_FEATURE, check_has_feature
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 Devices = Mapping[str, Mapping[str, str]]
@@ -51,7 +50,6 @@ def _check_nics(tx: Tx, project: str, devices: Devices, previous: Devices) -> No
     for name, device in sorted(devices.items()):
         nic = expand_network(device)
         for acl_name in split_list(nic.get(acl.KEY, "")) if device != previous.get(name) else ():
-            require_schema_version(tx, Feature.NIC_ACLS)
             get_acl(tx, acl_name, project)
         if device == previous.get(name) or nic.get("nictype") != "bridged":
             continue
@@ -73,7 +71,6 @@ def create(tx: Tx, profile: Profile) -> str:
     except ValueError as error:
         raise Invalid(str(error)) from None
     check_has_feature(tx, profile.project, PROFILES_FEATURE)
-    require_features(tx, profile.config, profile.devices)
     if tx.find(KIND, profile.name, profile.project) is not None:
         raise Invalid(f'Error inserting "{profile.name}" into database: The profile already exists')
     id = str(uuid.uuid4())
@@ -93,7 +90,6 @@ def replace(tx: Tx, project: str, name: str, description: str, config: Mapping[s
     except ValueError as error:
         raise Invalid(str(error)) from None
     if changed != profile:
-        require_features(tx, changed.config, changed.devices)
         tx.put(PROFILES, id, changed)
     if changed.devices != profile.devices:
         _check_root_disks(tx, id)

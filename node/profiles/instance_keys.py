@@ -28,18 +28,14 @@ from lxdnode.drivers.config import (
     size,
     uint32,
 )
-from lxdnode.drivers.devices.disk import initial_volume_config, is_tmpfs, subpath
 from lxdnode.drivers.linux import seccomp_keys
 from lxdnode.drivers.linux.idmap import parse_raw
 from lxdnode.drivers.linux.limits import HUGE_PAGE_SIZES
 from lxdnode.drivers.network.keys import domain_name
-from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.oci.process import check_command, check_directory
 from lxdnode.drivers.storage.keys import check_expiry
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, check_backup_schedule, check_pattern, check_schedule
 from lxdnode.node.profiles import healthcheck_keys, ssh_keys
-from lxdnode.node.store.schema_version import Feature, require_schema_version
-from lxdnode.node.store.tables import Tx
 
 UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
 """Daemon environment variable that, if `true`, requires every container to use a user namespace."""
@@ -468,26 +464,6 @@ def allows_guest_images(config: Mapping[str, str]) -> bool:
     """Return whether an instance may download images through /dev/lxd. `false` under either name forbids it."""
     values = (config.get("security.devlxd.images"), config.get("security.guestapi.images"))
     return any(map(is_true, values)) and not any(map(is_false, values))
-
-
-def require_features(tx: Tx, config: Mapping[str, str], devices: Mapping[str, Mapping[str, str]]) -> None:
-    """Raise Invalid if an instance or profile has settings that some member would misread."""
-    if is_application(config) or any(config.get(key.name) for key in APPLICATION_KEYS):
-        require_schema_version(tx, Feature.APPLICATIONS)
-    if is_true(config.get("boot.autorestart")):
-        require_schema_version(tx, Feature.AUTORESTARTS)
-    if is_true(config.get(START_PROTECTION)):
-        require_schema_version(tx, Feature.START_PROTECTION)
-    if is_true(config.get("security.syscalls.intercept.sysinfo")):
-        require_schema_version(tx, Feature.SYSINFO)
-    if any(key.startswith(ssh_keys.PREFIX) for key in config):
-        require_schema_version(tx, Feature.SSH_KEYS)
-    if any(is_tmpfs(device) or subpath(device) for device in devices.values()):
-        require_schema_version(tx, Feature.DISK_SOURCES)
-    if any(map(initial_volume_config, devices.values())):
-        require_schema_version(tx, Feature.INITIAL_VOLUME_KEYS)
-    if config.get("security.guestapi") or config.get("security.guestapi.images"):
-        require_schema_version(tx, Feature.GUEST_API_KEYS)
 
 
 def _check_sysctls(config: Mapping[str, str]) -> None:

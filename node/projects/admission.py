@@ -34,7 +34,6 @@ from lxdnode.node.projects.records import (
     project_id,
 )
 from lxdnode.node.storage.records import POOLS, VOLUMES, custom_volumes
-from lxdnode.node.store.schema_version import Feature
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
 
 _LIMIT_ERRORS = {
@@ -281,9 +280,7 @@ class _Admission:
         wanted = {one.limit: one.amount or 0 for one in new}
         before = held | {limits.general_limit(one.limit): one.amount or 0 for one in old if one.limit in project.config}
         amounts = {limit: amount for limit, amount in before.items() if amount > wanted[limit] > 0}
-        if self._tx.level < Feature.HELD_ALLOCATIONS.level:
-            amounts = {}
-        elif amounts:
+        if amounts:
             self._tx.put(HELD_ALLOCATIONS, id, HeldAllocation(amounts=amounts))
         elif held:
             self._tx.delete(HELD_ALLOCATIONS, id)

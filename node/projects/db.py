@@ -9,7 +9,6 @@ import msgspec
 
 from lxdnode.drivers.config import InvalidKey, split_list, without_empty
 from lxdnode.drivers.errors import with_remedy
-from lxdnode.node import budgets
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, error_context
 from lxdnode.node.images.records import IMAGES, REGISTRIES, image_group
 from lxdnode.node.instances.records import CONTAINERS, PLACEMENT_GROUPS
@@ -32,10 +31,8 @@ from lxdnode.node.projects.records import (
     project_id,
     with_project,
 )
-from lxdnode.node.settings.keys import TRASH_RETENTION
 from lxdnode.node.storage.records import POOLS, custom_volume_url, custom_volumes
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Tx, View, names_group
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,62}")
@@ -73,7 +70,6 @@ def create(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> No
         name=name, description=description, config=dict.fromkeys(FEATURES, "true") | without_empty(config)
     )
     _check_config(project)
-    _check_schema_version(tx, project)
     _check_cluster_groups(tx, project)
     _check_pool_keys(tx, project.config)
     id = str(uuid.uuid4())
@@ -96,7 +92,6 @@ def replace(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> N
         features = {key: value for key, value in old.config.items() if key in (*FEATURES, NETWORKS_FEATURE)}
         new = msgspec.structs.replace(new, config=features | new.config)
     _check_config(new)
-    _check_schema_version(tx, new)
     if new == old:
         return
     _check_cluster_groups(tx, new)
@@ -177,17 +172,6 @@ def _check_config(project: Project) -> None:
         raise Invalid(str(error)) from None
 
 
-def _check_schema_version(tx: Tx, project: Project) -> None:
-    if project.config.keys() & {budgets.RECORDS.key, budgets.LOGS.key}:
-        require_schema_version(tx, Feature.BUDGETS)
-    if project.has(NETWORKS_FEATURE) and project.name != DEFAULT_PROJECT:
-        require_schema_version(tx, Feature.PROJECT_NETWORKS)
-    if restrictions.SPOOFING in project.config:
-        require_schema_version(tx, Feature.REQUIRED_FILTERS)
-    if TRASH_RETENTION in project.config:
-        require_schema_version(tx, Feature.TRASH)
-
-
 def _check_cluster_groups(tx: Tx, project: Project) -> None:
     for name in split_list(project.config.get(restrictions.CLUSTER_GROUPS, "")):
         if name != DEFAULT_GROUP and tx.get(CLUSTER_GROUPS, name) is None:
@@ -197,8 +181,6 @@ def _check_cluster_groups(tx: Tx, project: Project) -> None:
 def _check_pool_keys(tx: Tx, added: Iterable[str]) -> None:
     """Check the keys for single pools among those that a project gains. An older key may name a deleted pool."""
     for key in sorted(added):
-        if key.startswith((limits.POOL_PREFIX, restrictions.POOL_ACCESS)):
-            require_schema_version(tx, Feature.POOL_LIMITS)
         pool = key.removeprefix(limits.POOL_PREFIX)
         if pool != key and tx.find(POOLS.kind, pool) is None:
             raise Invalid(f'Invalid project configuration key "{key}": storage pool "{pool}" does not exist')

@@ -9,7 +9,6 @@ from lxdnode.node.acme.records import ACME_ACCOUNTS, ACME_CERTIFICATES, CURRENT,
 from lxdnode.node.errors import Invalid
 from lxdnode.node.settings import acme_keys as keys
 from lxdnode.node.settings.settings import value_of
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 
@@ -72,11 +71,10 @@ def apply_change(tx: Tx, changed: Collection[str]) -> None:
     """Let a failed order be retried at once if ACME keys have changed, or delete the records if ACME is now off.
 
     Raises:
-        Invalid: The new settings are incomplete, or a member is too old for them.
+        Invalid: The new settings are incomplete.
     """
     if not any(key.name in changed for key in keys.KEYS):
         return
-    require_schema_version(tx, Feature.ACME)
     settings = read(tx)
     if (account := tx.get(ACME_ACCOUNTS, CURRENT)) is None:
         return

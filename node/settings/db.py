@@ -10,12 +10,8 @@ from lxdnode.node.settings.keys import (
     CLUSTER_ADDRESS,
     METRICS_ADDRESS,
     METRICS_SCHEME,
-    OVERLAY_ENCRYPTION,
     PASSWORD,
     SERVER_KEYS,
-    TRASH_RETENTION,
-    VM_EMULATION,
-    VM_VSOCK_BACKEND,
     covers,
     is_wildcard,
     normalise,
@@ -23,7 +19,6 @@ from lxdnode.node.settings.keys import (
 from lxdnode.node.settings.records import SETTINGS, Setting
 from lxdnode.node.settings.settings import effective, group_of
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx
 
 Values = Mapping[str, object]
@@ -82,14 +77,6 @@ def change(tx: Tx, member: int, values: Values, hashed: str, replace: bool) -> s
     changed = {
         name for name, value in stored.items() if value != current.get(name, "") and _differs(name, value, current)
     }
-    if OVERLAY_ENCRYPTION in changed:
-        require_schema_version(tx, Feature.OVERLAYS)
-    if changed & {VM_EMULATION, VM_VSOCK_BACKEND}:
-        require_schema_version(tx, Feature.VIRTUAL_MACHINES)
-    if any(name.startswith("oidc.") for name in changed):
-        require_schema_version(tx, Feature.SINGLE_SIGN_ON)
-    if TRASH_RETENTION in changed:
-        require_schema_version(tx, Feature.TRASH)
     for name in changed:
         _write(tx, member, name, stored[name])
     if changed:

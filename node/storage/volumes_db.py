@@ -13,7 +13,6 @@ from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.storage import block_volume_files, keys, registry
 from lxdnode.drivers.storage.base import ContentType
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.drivers.storage.initial_owner import INITIAL_KEYS
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Instance, expand
@@ -43,7 +42,6 @@ from lxdnode.node.storage.records import (
     to_driver_snapshot,
     to_driver_volume,
 )
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 ALREADY_EXISTS = "Volume by that name already exists"
@@ -177,10 +175,6 @@ def reserve(tx: Tx, pool_id: str, pool: Pool, volume: Volume, id: str = "") -> s
         check_has_feature(tx, volume.project, VOLUMES_FEATURE)
     if pool.phase not in ("creating", "created"):
         raise NodeError(f'storage pool "{pool.name}" is not ready: its state is {pool.phase}')
-    if volume.content_type == "iso" or (volume.is_block and pool.driver not in ("btrfs", "dir")):
-        require_schema_version(tx, Feature.VIRTUAL_MACHINES)
-    if any(map(volume.config.get, INITIAL_KEYS)):
-        require_schema_version(tx, Feature.INITIAL_OWNERS)
     try:
         keys.check_volume(volume.keys_of(pool.driver), volume.config, f"{volume.project}_{volume.name}")
     except InvalidKey as error:

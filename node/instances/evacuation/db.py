@@ -19,7 +19,7 @@ def set_evacuated(tx: Tx, member: int, evacuated: bool) -> None:
     """Mark a member as evacuated, or as in service.
 
     Raises:
-        Invalid: The server is not clustered, or some members are not upgraded.
+        Invalid: The server is not clustered.
     """
     if not member_db.is_clustered(tx):
         raise Invalid("This server is not clustered")

@@ -40,7 +40,6 @@ from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx, View
 
 DIVERGED = "-diverged-"
@@ -220,7 +219,7 @@ def cached_replicas(view: View, id: str) -> list[tuple[int, Replica]]:
 
 def _can_be_cached(tx: Tx, replica: Replica) -> bool:
     drivers = {policy.pool_driver(tx.peek, copy.volume.pool) for copy in replica.copies}
-    return bool(drivers) and drivers <= set(registry.CACHING_MOVES) and tx.level >= Feature.PLANNED_MOVES.level
+    return bool(drivers) and drivers <= set(registry.CACHING_MOVES)
 
 
 def may_replicate(view: View, id: str, member: int, move: str) -> bool:
@@ -295,14 +294,13 @@ def request_handover(tx: Tx, id: str, handover: Handover) -> None:
     """Record a handover. Only one that accepts a loss replaces another that is pending.
 
     Raises:
-        Invalid: The container cannot be handed over, or some members are not upgraded.
+        Invalid: The container cannot be handed over.
     """
     name = expand(tx, id).name
     if reason := handover_obstacle(tx, id, handover.source):
         raise Invalid(f'Cannot fail over container "{name}": {reason}')
     if pending_handover(tx, id) and not handover.accepts_loss:
         raise Invalid(f'Container "{name}" is already failing over')
-    require_schema_version(tx, Feature.HANDOVERS)
     tx.put(HANDOVERS, id, handover)
 
 

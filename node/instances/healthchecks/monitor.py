@@ -19,7 +19,6 @@ from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.profiles.healthcheck_keys import Check, check_of
 from lxdnode.node.state import Node
 from lxdnode.node.store.lifecycle_events import url
-from lxdnode.node.store.schema_version import Feature, require_schema_version
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import run_until
 
@@ -110,7 +109,6 @@ class HealthMonitor:
             if health.status == STARTING:
                 tx.delete(HEALTH, live.id)
                 return
-            require_schema_version(tx, Feature.HEALTH_CHECKS)
             tx.put(HEALTH, live.id, Health(status=health.status, message=health.message, since=time.time()))
             source = url("instances", instance.name, project=instance.project)
             if health.status == HEALTHY:

@@ -69,7 +69,7 @@ def begin(
     if live and name != container.name:
         raise NodeError(_STATEFUL_RENAME_ERROR.format(container.name, name))
     if name != container.name:
-        validation.check_name_in_project(tx, container.project, name)
+        validation.check_name(name)
         name_reservations.reserve(tx, id, qualify(container.project, name))
     tx.put(CONTAINERS, id, msgspec.structs.replace(container, phase="moving", operation=operation))
 

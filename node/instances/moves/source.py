@@ -35,7 +35,6 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.optimized_transfer import TransferSpec
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import Feature, common_schema_version, require_schema_version
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import run_until
 
@@ -140,7 +139,7 @@ class MoveSource:
         """
         view = self._node.store.view()
         pools = {get_instance(self._node, id).pool, *(group[-1].pool for group in handover.volumes)}
-        if handover.live or common_schema_version(view) < Feature.PLANNED_MOVES.level:
+        if handover.live:
             return False
         has_replica = any(replica.state != "discarded" for _member, replica in view.all(REPLICAS, id))
         is_useful = handover.streams or bool(handover.volumes) or has_replica or policy.is_eligible(view, id)
@@ -472,8 +471,6 @@ class MoveSource:
 
 
 def _begin(tx: Tx, id: str, handover: HandoverRequest) -> None:
-    if handover.volumes or handover.is_replicated:
-        require_schema_version(tx, Feature.PLANNED_MOVES)
     move_db.begin(tx, id, handover.name, handover.operation, live=handover.live, restarts=handover.streams)
 
 

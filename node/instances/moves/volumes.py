@@ -13,7 +13,6 @@ from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.storage import snapshots_db, volumes_db
 from lxdnode.node.storage.records import to_driver_volume
-from lxdnode.node.store.schema_version import Feature, common_schema_version
 from lxdnode.node.store.tables import View
 
 LIVE_ERROR = "An instance cannot be live-migrated with its custom volumes. Use --stateless or cluster.evacuate=migrate"
@@ -59,8 +58,6 @@ def carried(view: View, instance: Expanded, target: int, *, needs_all: bool = Fa
             names = {user.name if user.project == instance.project else "another project" for user in others}
             raise Invalid(f"The {label} cannot move: it is also attached to {', '.join(sorted(names))}. Detach it")
         volumes_db.check_not_reserved(volume)
-        if common_schema_version(view) < Feature.PLANNED_MOVES.level:
-            raise Invalid(f"The {label} cannot move until all cluster members are upgraded")
         snapshots = (VolumeRef(one, pool, Kind.CUSTOM_SNAPSHOT, one) for one in snapshots_db.list_snapshots(view, id))
         groups[id] = [*snapshots, VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(volume).name)]
     return [groups[id] for id in sorted(groups)]  # This is also the order of their locks.

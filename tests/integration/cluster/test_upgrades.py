@@ -238,17 +238,6 @@ def test_last_release_joins_through_upgraded_member(directory: Path, released: P
         created.stop()
 
 
-def test_new_feature_is_refused_until_all_members_are_upgraded(mixed: Cluster) -> None:
-    project = {"name": "blue", "config": {"limits.logs": "1MB"}}
-    with pytest.raises(ApiError, match="cannot be used until all cluster members are upgraded: upgrade m2, m3"):
-        mixed[1].post("/1.0/projects", project)
-    with pytest.raises(ApiError, match="Retention periods .* cannot be used until"):
-        mixed[1].patch("/1.0", {"config": {"trash.retention": "1d"}})
-    for member in mixed.members:
-        change_to(ROOT, member)
-    mixed[3].post("/1.0/projects", project)
-
-
 def test_older_member_preserves_unknown_fields_and_tables(four: Cluster, coming: Path) -> None:
     change_to(coming, four[1])
     four[1].post("/1.0/profiles", {"name": "early", "config": {"user.a": "1"}})

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.harness import failover, versions
+from tests.harness import failover
 from tests.harness.crash.paused_steps import at
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.images import start_operation
@@ -379,28 +379,3 @@ def test_overlay_nic_does_not_tie_a_container_to_its_host(api: Daemon) -> None:
     api.lxc("init", "--empty", "c", "--target", "m1", "--network", "wide")
     api.lxc("cluster", "evacuate", "m1", "--force")
     assert api.get("/1.0/instances/c")["location"] != "m1"
-
-
-@pytest.mark.release
-def test_only_volumes_need_all_members_upgraded(directory: Path, tmp_path: Path, image: bytes) -> None:
-    mixed = Cluster(directory / "mixed", 3, PREFIX + "x", "10.96.7")
-    try:
-        old = versions.release(tmp_path / "old")
-    except versions.NotInThisClone as error:
-        pytest.skip(str(error))
-    mixed[1].extra["PYTHONPATH"] = str(old / "src")
-    with ExitStack() as stack:
-        stack.callback(mixed.stop)
-        api = mixed.start().form(storage_pools=[{"name": "default", "driver": "btrfs"}])[2]
-        fingerprint = api.call("POST", "/1.0/images", image)["metadata"]["fingerprint"]
-        api.post("/1.0/images/aliases", {"name": "bb", "target": fingerprint})
-        guest = BootLog(api, "mixed", "bb", [], {"cluster.evacuate": "migrate"})
-        api.lxc("cluster", "evacuate", "m1", "--force")
-        api.lxc("storage", "volume", "create", "default", "data", "--target", guest.check())
-        api.lxc("storage", "volume", "attach", "default", "data", guest.name, "/data")
-        other = "m3" if guest.check() == "m2" else "m2"
-        with pytest.raises(ApiError, match="until all cluster members are upgraded"):
-            api.post(f"{guest.url}?target={other}", MOVE)
-        api.lxc("storage", "volume", "detach", "default", "data", guest.name)
-        api.lxc("cluster", "restore", "m1", "--force")
-        assert (guest.check(), guest.boots) == ("m1", 3)

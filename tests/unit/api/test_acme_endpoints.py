@@ -13,9 +13,7 @@ from lxdnode.node.acme.responder import CHALLENGE_PATH
 from lxdnode.node.http.client import connect_tls
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.settings.acme import AcmeSettings
-from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import generate
-from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from tests.harness.inprocess_api import client_context, single_member
 from tests.harness.raft.cluster import within
 
@@ -23,14 +21,9 @@ DOMAIN = "lxd.example.com"
 COMPLETE = {"acme.domain": DOMAIN, "acme.email": "ops@example.com", "acme.agree_tos": "true"}
 
 
-def upgrade(tx: Tx) -> None:
-    tx.level = SCHEMA_VERSION
-
-
 async def test_settings_that_cannot_work_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     async with single_member(tmp_path) as site:
-        await site.node.store.transact(upgrade, requestor="test", request="TEST")
         assert b"apt install lego" in (await site.request("PATCH", "/1.0", {"config": COMPLETE})).body
         (tmp_path / "lego").touch(0o755)
         for key, value in (

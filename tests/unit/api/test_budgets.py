@@ -28,7 +28,7 @@ from lxdnode.node.http.operation_websockets import CONTROL, OperationWebsockets
 from lxdnode.node.operations.events import Events
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import generate
-from lxdnode.raft.fsm.transaction import SCHEMA_VERSION, Event
+from lxdnode.raft.fsm.transaction import Event
 from tests.harness.inprocess_api import ApiMember, HttpResponse, cluster, node_of, route, routes_of
 
 pytestmark = pytest.mark.slow
@@ -75,7 +75,6 @@ async def members(tmp_path: Path) -> AsyncIterator[list[ApiMember]]:
     """Two members that trust `PAIR` as a restricted client."""
 
     def trust(tx: Tx) -> None:
-        tx.level = SCHEMA_VERSION
         der = ssl.PEM_cert_to_DER_cert(PAIR.certificate)
         certificate_db.add(tx, der, "tenant", restricted=True, projects=["default"])
 

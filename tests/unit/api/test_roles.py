@@ -18,7 +18,6 @@ from lxdnode.node.auth.identities import User, record_login
 from lxdnode.node.auth.identity import Caller, Identity, Peer
 from lxdnode.node.settings.oidc import ISSUER
 from lxdnode.node.settings.records import CLUSTER, SETTINGS, Setting
-from lxdnode.node.store.schema_version import Feature
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.keypair import KeyPair, generate
 from lxdnode.raft.fsm.state import State
@@ -50,10 +49,6 @@ async def send(site: ApiMember, pair: KeyPair, method: str, path: str, body: obj
 
 
 async def add_team(site: ApiMember) -> None:
-    def upgrade(tx: Tx) -> None:
-        tx.level = Feature.IDENTITIES.level
-
-    await site.node.store.transact(upgrade, requestor="test", request="TEST")
     await call(site, "POST", GROUPS, {"name": "team", "description": "Ours", "permissions": [VIEWER]})
 
 
@@ -209,7 +204,6 @@ async def test_forwarded_identity_must_be_confirmed(tmp_path: Path) -> None:
             assert response.status == status, author
         assert trust.is_revoked(site.node.store.view(), Identity.parse("oidc:alice"), NO_ACCESS)
 
-        assert b"until all cluster members are upgraded" in (await site.request("POST", GROUPS, {"name": "x"})).body
         await add_team(site)
         viewer = {REQUESTOR_HEADER: f"certificate:{(await join_team(site)).fingerprint}"}
         assert (await member.request("GET", "/1.0/profiles", None, viewer | {PROJECTS_HEADER: "default"})).status == 200

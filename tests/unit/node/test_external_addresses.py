@@ -24,7 +24,6 @@ from lxdnode.node.projects.records import PROJECTS
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.settings.records import CLUSTER_EXTRA, SETTINGS, Setting
 from lxdnode.node.store.tables import Tx
-from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from tests.harness.fakes.container_db import ContainerDatabase
 
 ADDRESS = "192.0.2.100"
@@ -36,7 +35,6 @@ class Cluster(ContainerDatabase):
 
     def __init__(self) -> None:
         super().__init__()
-        self.transact(lambda tx: setattr(tx, "level", SCHEMA_VERSION))
         self.transact(lambda tx: project_db.create(tx, "p", "", {"features.networks": "true", "restricted": "true"}))
         self.net = self.add_network("net")
         for number in (1, 2, 3):

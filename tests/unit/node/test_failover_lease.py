@@ -32,7 +32,6 @@ from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
 from lxdnode.node.storage.records import KIND, POOLS, Pool
 from lxdnode.node.store.applied_index import WatermarkWriter
-from lxdnode.node.store.schema_version import OLDEST_SCHEMA_VERSION
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.transaction import Transaction
@@ -47,7 +46,6 @@ def configure(tx: Tx, id: str, config: dict[str, str]) -> None:
 
 
 def populate(tx: Tx) -> None:
-    tx.level = OLDEST_SCHEMA_VERSION
     tx.put(CLUSTERS, CLUSTER, Cluster(enabled=True))
     tx.put(SETTINGS, HEALING_THRESHOLD, Setting(str(THRESHOLD)), CLUSTER_EXTRA)
     tx.put(POOLS, "p1", Pool(name="default", driver="btrfs"))

@@ -118,7 +118,6 @@ def test_storm_fits_one_message_and_is_forgotten() -> None:
 )
 def test_bad_configuration_is_refused_without_quoting_a_secret(type: str, config: dict[str, str], error: str) -> None:
     tx = Tx(State())
-    tx.level = 6
     with pytest.raises(Invalid, match=error) as caught:
         channels.create(tx, "ops", type, "", config)
     assert "s3cret" not in str(caught.value)

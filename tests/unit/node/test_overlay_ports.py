@@ -17,17 +17,15 @@ from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import ports
 from lxdnode.node.instances.records import CONTAINERS, expand
-from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.networks import acls, used_by
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks.records import NETWORKS, NOUN, OVERLAY, PORT_BACKLOG, PORTS, Acl, Network, Port, ports_of
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.projects import addresses, admission
 from lxdnode.node.projects import db as project_db
-from lxdnode.node.store.schema_version import OLDEST_SCHEMA_VERSION
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import apply
-from lxdnode.raft.fsm.transaction import SCHEMA_VERSION, TRANSACTION_LIMIT, Conflict, encode
+from lxdnode.raft.fsm.transaction import TRANSACTION_LIMIT, Conflict, encode
 from tests.harness.fakes.container_db import HOST, ROOT, ContainerDatabase
 
 SUBNETS = {"ipv4.address": "10.0.0.1/16", "ipv6.address": "fd00::1/64"}
@@ -43,7 +41,6 @@ class Database(ContainerDatabase):
 
     def __init__(self) -> None:
         super().__init__()
-        self.transact(lambda tx: setattr(tx, "level", SCHEMA_VERSION))
         self.net = self.add_network("net", SUBNETS)
         self.add_network("lxdbr0", {}, kind="bridge")
         self.transact(lambda tx: project_db.create(tx, "p", "", {"features.networks": "true", "restricted": "true"}))
@@ -292,22 +289,6 @@ def test_restricted_project_cannot_weaken_the_acls_of_a_shared_network(db: Datab
     db.transact(lambda tx: project_db.create(tx, "q", "", {"restricted": "true"}))
     with pytest.raises(Forbidden, match="shared network"):
         db.set_profile(nic({"security.acls.default.egress.action": "allow"}), "q")
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        lambda tx: network_db.begin(tx, Network(name="net", type=OVERLAY), 1),
-        lambda tx: network_db.begin(tx, Network(name="net", config={"dns.nameservers": "192.0.2.53"}), 1),
-        lambda tx: project_db.create(tx, "p", "", {"features.networks": "true"}),
-        lambda tx: profile_db.replace(tx, "default", "default", "", {}, nic({"security.acls": "web"})),
-    ],
-)
-def test_older_member_blocks_what_it_would_misread(change: Callable[[Tx], object]) -> None:
-    tx = Tx(ContainerDatabase().state)
-    tx.put(MEMBERS, "1", Member(number=1, name="old", level=OLDEST_SCHEMA_VERSION))
-    with pytest.raises(Invalid, match="upgrade old"):
-        change(tx)
 
 
 @pytest.mark.parametrize("saved", ["10.0.0.2", "10.0.0.1", "10.9.0.7", "fd00::7%a b", "nonsense"])

@@ -26,7 +26,6 @@ from lxdnode.node.projects.keys import FEATURES, PROJECT_KEYS
 from lxdnode.node.projects.records import Project
 from lxdnode.node.projects.uploads import Upload
 from lxdnode.node.storage.records import VOLUMES, Volume
-from lxdnode.node.store.schema_version import OLDEST_SCHEMA_VERSION
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import apply
 from lxdnode.raft.fsm.transaction import Conflict
@@ -45,7 +44,6 @@ class Database(ContainerDatabase):
         super().__init__()
 
         def prepare(tx: Tx) -> None:
-            tx.level = OLDEST_SCHEMA_VERSION
             tx.put(NETWORKS, "n1", Network(name="lxdbr0", phase="created"))
             tx.register_name(NETWORKS.kind, "lxdbr0", "n1")
             for kind in ("macvlan", "physical"):

@@ -8,7 +8,6 @@ import pytest
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.cluster.accept_join import check_certificate
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, NotFound
-from lxdnode.node.instances.validation import check_name_in_project
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.profiles import db as profile_db
@@ -365,13 +364,3 @@ def test_member_rename_gives_lxd_errors(clustered: FakeDatabase) -> None:
 def test_only_member_cannot_be_removed_without_force(clustered: FakeDatabase) -> None:
     with pytest.raises(NodeError, match="^node is the only node in the cluster"):
         member_db.check_removable(clustered.view)
-
-
-@pytest.mark.parametrize(("project", "name"), [("example.org", "web"), ("blue", "c" * 63)])
-def test_name_that_older_members_would_publish_wrongly_waits_for_them(
-    clustered: FakeDatabase, project: str, name: str
-) -> None:
-    clustered.transact(lambda draft: member_db.accept(draft, joiner()))
-    clustered.transact(lambda draft: check_name_in_project(draft, "blue", "web"))
-    with pytest.raises(Invalid, match="until all cluster members are upgraded"):
-        clustered.transact(lambda draft: check_name_in_project(draft, project, name))
