@@ -190,8 +190,6 @@ async def _delegate(request: ApiRequest, member: int, body: InstancesPut) -> Non
     async def exchange() -> str:
         path = with_project(INSTANCES, request.project)
         started = await peers.request(member, "PUT", path, msgspec.to_builtins(body), headers)
-        if started.status == 501:
-            return "its version of lxd-node cannot change all instances at once: upgrade it, or name the instances"
         url = f"/1.0/operations/{started.metadata()['id']}/wait"
         done = (await peers.request(member, "GET", url, headers=headers)).metadata()
         return with_remedy(done["err"], done.get("remedy", ""))

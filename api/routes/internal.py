@@ -145,7 +145,7 @@ async def record_database_loss(request: ApiRequest) -> Response:
         if was_member and not trust.member_of(key):
             raise NotFound("This server was removed from the cluster")
         raise Forbidden()
-    return sync(await request.services.cluster.begin_resync(request.caller.member, request.query.get("life")))
+    return sync(await request.services.cluster.begin_resync(request.caller.member, request.query.get("life", "")))
 
 
 @blueprint.api_route("POST", "/internal/cluster/drop", permission=Permission.ADMIN, body=Drop)

@@ -178,7 +178,7 @@ async def _log_usage(request: ApiRequest, view: View, name: str) -> int:
     sizes = [await compute(logs.usage, node.directory, view, name)]
 
     async def ask(member: int) -> None:
-        with suppress(NodeError, KeyError):  # An older member does not report logs.
+        with suppress(NodeError):
             response = await node.peers.query(member, f"{_url(name)}/state")
             sizes.append(response.metadata()["resources"]["logs"]["Usage"])
 

@@ -483,8 +483,6 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
     volume, body = find(request, view), await request.json(VolumePut)
     if volume.kind != "container":
         member, id = locate(request, view)
-        if body.restore:  # Check before forwarding: an older member ignores `restore` and would clear the config.
-            snapshots_db.find(view, id, body.restore)
         if member != request.node.member:
             return forward(request, member)
     request.check_etag(_etag(volume))

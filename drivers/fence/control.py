@@ -38,11 +38,6 @@ class Fence:
         """A directory for this boot's external addresses, with or without a lease. `stop` leaves it alone."""
         return self.directory.with_suffix(".addresses")
 
-    @property
-    def withdraws_addresses(self) -> bool:
-        """Whether the running process knows external addresses. One that an older daemon has started does not."""
-        return (self.directory / ADDRESSES).exists()
-
     def running(self) -> Watchdog | None:
         """Return the watchdog of the running fence process, or None if no such process runs."""
         try:

@@ -27,7 +27,7 @@ _PINNED_FILES = {
     "cpu": ("cpu.shares", "cpu.cfs_period_us", "cpu.cfs_quota_us", "cpu.weight", "cpu.max"),
     "memory": (
         *("memory.limit_in_bytes", "memory.memsw.limit_in_bytes", "memory.soft_limit_in_bytes", "memory.swappiness"),
-        *("memory.max", "memory.high", "memory.low", "memory.swap.max"),
+        *("memory.max", "memory.low", "memory.swap.max"),
     ),
 }
 """The v1 and v2 cgroup files that are kept open: those used from the event loop and those that set limits."""

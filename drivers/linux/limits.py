@@ -188,8 +188,7 @@ def memory(
     return [
         # Under memory pressure, the kernel first reclaims what exceeds memory.low, as with the soft limit of v1.
         Setting("memory", "memory.low", str(limit) if limit is not None and soft else "0"),
-        # memory.high stalls a container even on an idle host. One that an earlier version started may still have it.
-        Setting("memory", "memory.high", "max"),
+        # memory.high is not used, because it stalls a container even on an idle host.
         Setting("memory", "memory.max", hard),
         # cgroup v2 accounts swap separately. Approximate LXD's combined limit by allowing as much swap as memory.
         Setting("memory", "memory.swap.max", "0" if is_false(swap) else hard),

@@ -24,7 +24,7 @@ from lxdnode.drivers.network.keys import NETWORK, is_set
 _USERS = ("lxd", "nobody")
 _LINK, _PID_FILE = "dnsmasq.pid", "private/dnsmasq.pid"
 """dnsmasq chowns its PID file to an unprivileged user that other processes may share. The file is therefore in a
-root-only directory, with a symlink at the usual path. Earlier versions put the file itself there.
+root-only directory, with a symlink at the usual path.
 """
 _SESSION = "private/dnsmasq.session"
 _REMOTE_NAMES = "dnsmasq.remote"
@@ -72,7 +72,7 @@ async def ensure_command(
     if any(arg.startswith("--dhcp-leasefile=") for arg in command):
         make_root_only(directory / "dnsmasq.leases")
     if _running_command(directory) == command and raw.exists() and raw.read_text() == wanted_raw:
-        if not (directory / _SESSION).exists():  # Started by an earlier version.
+        if not (directory / _SESSION).exists():  # The daemon died right after starting it.
             _record_session(directory)
         return
     await stop(directory)
@@ -388,7 +388,7 @@ def _running_command(directory: Path, pid: int = 0) -> list[str] | None:
     except (OSError, ValueError):
         return None
     command = [os.fsdecode(arg) for arg in cmdline[:-1]]
-    return command if any(f"--pid-file={directory / name}" in command for name in (_PID_FILE, _LINK)) else None
+    return command if f"--pid-file={directory / _PID_FILE}" in command else None
 
 
 def _open(directory: Path, pid: int = 0) -> process.Process | None:

@@ -1,8 +1,7 @@
 """Base class for the mounting drivers that can take over existing data (`source.recover`): ZFS, LVM and Ceph.
 
 Such a pool has no file system of its own, so the description of each custom volume and snapshot is an attribute of
-its dataset, logical volume or RBD image. Rejected: a dedicated volume for description files, which older members would
-take for foreign data.
+its dataset, logical volume or RBD image.
 """
 
 import base64

@@ -62,10 +62,7 @@ def check_parsable(der: bytes) -> bytes:
 
 
 def list_all(view: View) -> list[tuple[str, Certificate]]:
-    """Return (fingerprint, record) for each certificate in the trust store, sorted by fingerprint.
-
-    An older member can add a metrics certificate again as a client certificate. It then is one, and is listed as one.
-    """
+    """Return (fingerprint, record) for each certificate in the trust store, sorted by fingerprint."""
     return sorted((dict(view.all(METRICS_CERTIFICATES)) | dict(view.all(CERTIFICATES))).items())
 
 

@@ -21,7 +21,7 @@ class Certificate(Record, frozen=True):
 
 CERTIFICATES = Table("certificates", Certificate)
 METRICS_CERTIFICATES = Table("metrics_certificates", Certificate)
-"""Certificates that may only read metrics. Older versions give full access to everything in `CERTIFICATES`."""
+"""Certificates that may only read metrics."""
 TABLES = {"client": CERTIFICATES, "metrics": METRICS_CERTIFICATES}
 """The tables of the trust store, by certificate type."""
 
@@ -40,7 +40,7 @@ class Token(Record, frozen=True):
         projects: The IDs of projects by the names that they had when the token was issued.
         claimed_by: Key fingerprint of the server that has begun to join with the token, and alone may try again.
         groups: The IDs of the groups of a pending identity, or None for any other token.
-        requestor: The issuer as an operation shows it. An older member may drop it, which does no harm.
+        requestor: The issuer as an operation shows it.
     """
 
     name: str

@@ -16,7 +16,6 @@ class PeerInfo(msgspec.Struct):
     """Address and keys of a cluster member, for a server that has not received the database yet.
 
     Attributes:
-        proves: Tells members of schema version 4 to accept only these keys.
         next_fingerprint: Its new key during a rotation, which may be in use long before the rotation is recorded as
             complete.
     """
@@ -24,7 +23,6 @@ class PeerInfo(msgspec.Struct):
     number: int
     address: str
     fingerprint: str
-    proves: bool = True
     next_fingerprint: str = ""
 
     @property

@@ -23,9 +23,7 @@ def first_transaction(own: KeyPair, addresses: Mapping[str, str]) -> Transaction
     tx.level = SCHEMA_VERSION
     member_db.first_member(
         tx,
-        Member(
-            number=FIRST_MEMBER_ID, voter=True, fingerprint=own.fingerprint, certificate=own.certificate, proves_of=0
-        ),
+        Member(number=FIRST_MEMBER_ID, voter=True, fingerprint=own.fingerprint, certificate=own.certificate),
     )
     profile_db.create(tx, Profile(name=DEFAULT, description="Default LXD profile"))
     change(tx, FIRST_MEMBER_ID, addresses, "", replace=False)

@@ -23,7 +23,6 @@ from lxdnode.node.http.connection import request
 from lxdnode.node.members.db import find_member, finish_join
 from lxdnode.node.members.join_request import JoinPayload, JoinResource
 from lxdnode.node.members.peers import RevocableStream, UnreleasedPeer, dial, dial_raft
-from lxdnode.node.members.records import is_witness
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.settings.db import advertised_address, change
 from lxdnode.node.state import Node
@@ -97,8 +96,6 @@ class Join:
                 accepted.cluster, accepted.epoch, accepted.number, self._dial
             )
             await self._catch_up(self._session.log)
-            if self._join_request.is_witness and not is_witness(View(self._session.log.state), accepted.number):
-                raise NodeError("Cannot join as a witness: upgrade all cluster members first")
             self._resources.check_empty(
                 node.store.view(), node.member
             )  # Something may have been created in the meantime.
@@ -121,7 +118,6 @@ class Join:
         """Ask the cluster to accept this server, which assigns its member ID."""
         wanted = self._join_request
         joiner = JoinPayload(
-            proves=True,
             witness=wanted.is_witness,
             has_authority=self._node.ca_certificate is not None,
             name=wanted.name,

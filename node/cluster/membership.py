@@ -122,7 +122,6 @@ class Membership:
         def rule(tx: Tx) -> JoinResponse:
             check(tx)
             wanted = Member(
-                proves_of=0,
                 number=0,
                 name=joiner.name,
                 address=joiner.address,
@@ -170,12 +169,12 @@ class Membership:
 
     # Resynchronizing a member that lost its database
 
-    async def begin_resync(self, number: int, incarnation: str | None) -> ResyncResponse | str:
+    async def begin_resync(self, number: int, incarnation: str) -> ResyncResponse | str:
         """Record that a member has lost its database, and return the parameters with which it resynchronizes.
 
         Args:
-            incarnation: The member's fencing token, `Member.life`. Older versions send none. If it is outdated, nothing
-                changes and the current token is returned instead.
+            incarnation: The member's fencing token, `Member.incarnation_id`. If it is outdated, nothing changes
+                and the current token is returned instead.
         """
         node = self._node
         try:

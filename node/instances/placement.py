@@ -352,7 +352,7 @@ def _least_loaded(
     limits = _usage.limits + Counter((number, other.memory) for number, other in planned)
     counts = _usage.counts + Counter(number for number, _other in planned)
     uncommitted = Counter[int]()
-    # Members that run an older release report no memory, and could not be compared.
+    # A member whose first report has not arrived yet could not be compared.
     if workload.memory and memory.keys() >= set(candidates):
         uncommitted.update({number: memory[number].memory_total for number in candidates})
         for (number, limit), count in limits.items():

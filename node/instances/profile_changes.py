@@ -28,7 +28,7 @@ from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced
 
 logger = structlog.get_logger(__name__)
-_APPLY_PATH, _APPLY_TIMEOUT = "/internal/containers/settle", 5.0  # The path is kept from the first release.
+_APPLY_PATH, _APPLY_TIMEOUT = "/internal/containers/settle", 5.0
 _NOT_APPLIED = "The following containers failed to update (profile change still saved):"
 
 

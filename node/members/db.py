@@ -184,8 +184,6 @@ def record_start(tx: Tx, number: int, own: KeyPair, version: str) -> Member:
         old,
         incarnation=old.incarnation + 1,
         level=SCHEMA_VERSION,
-        level_of=old.incarnation + 1,
-        proves_of=old.incarnation + 1,
         phase="member" if old.phase in ("joining", "learner") else old.phase,
         fingerprint=own.fingerprint,
         certificate=own.certificate,
@@ -338,14 +336,14 @@ class IncarnationMismatch(Exception):
     """
 
 
-def demote_after_data_loss(tx: Tx, number: int, incarnation_id: str | None) -> None:
+def demote_after_data_loss(tx: Tx, number: int, incarnation_id: str) -> None:
     """Demote a member that has lost its database to a non-voter, until it has resynchronized.
 
     Raises:
-        IncarnationMismatch: `incarnation_id` is given and does not identify the member's latest recorded daemon run.
+        IncarnationMismatch: `incarnation_id` does not identify the member's latest recorded daemon run.
     """
     known = _get_member(tx, number)
-    if incarnation_id not in (None, known.incarnation_id):
+    if incarnation_id != known.incarnation_id:
         raise IncarnationMismatch(known.incarnation_id)
     phase: Phase = "learner" if known.phase == "member" else known.phase
     tx.put(MEMBERS, str(number), msgspec.structs.replace(known, phase=phase, voter=False))
@@ -370,7 +368,7 @@ def cancel_removal(tx: Tx, number: int, remover: int) -> None:
     """
     member = find_member(tx, number)
     if member is not None and member.phase != "removed":
-        if member.phase == "leaving" and member.remover in (0, remover):
+        if member.phase == "leaving" and member.remover == remover:
             member = msgspec.structs.replace(member, phase="member", remover=0)
         tx.put(MEMBERS, str(number), member)
 

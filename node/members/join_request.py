@@ -18,7 +18,6 @@ class JoinPayload(msgspec.Struct):
         member_config: (entity, name, key, value) tuples. If empty, as with a preseed, `pools` and `networks` must match
             the cluster's.
         addresses: The server's address settings.
-        proves: Tells members of schema version 4 that it presents its own key.
         has_authority: Whether it is in PKI mode.
         password: The trust password, or a join token.
         witness: It joins with the role `witness`, and gets no pools and networks.
@@ -33,7 +32,6 @@ class JoinPayload(msgspec.Struct):
     pools: list[JoinResource] = []
     networks: list[JoinResource] = []
     addresses: dict[str, str] = {}
-    proves: bool = False
     has_authority: bool = True
     architecture: str = ""
     hypervisor: str = ""

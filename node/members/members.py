@@ -180,7 +180,7 @@ def local_report(memory: Memory | None = None, flags: _Flags | None = None) -> b
 def daemon_version(member: Member, reports: Mapping[int, bytes]) -> DaemonVersion:
     """Return a member's daemon version from its latest heartbeat report, or else from its record."""
     report = reports.get(member.number)
-    return _decoder.decode(report) if report else DaemonVersion(member.version, member.supported_schema_version)
+    return _decoder.decode(report) if report else DaemonVersion(member.version, member.level)
 
 
 def member_status(

@@ -24,11 +24,9 @@ class Member(Record, frozen=True):
         certificate: The member's own PEM certificate, which it presents as a client.
         next_fingerprint: Fingerprint of the certificate that it is switching to, or "".
         incarnation: Incremented at each daemon start.
-        level: Supported schema version, as reported by incarnation `level_of`. Read it through
-            `supported_schema_version`.
-        proves_of: Equals `incarnation`. Members of schema version 4 would otherwise accept the cluster key from it.
-        remover: ID of the member that is removing this one, or 0 if there is none or it runs an older version.
-        architecture: The host's native CPU architecture, or "" if only older versions have run on it.
+        level: The highest schema version that its daemon supported when it last started.
+        remover: ID of the member that is removing this one, or 0 if there is none.
+        architecture: The host's native CPU architecture, or "" if it is unknown.
         hypervisor: How the host could run virtual machines when the daemon started: `kvm`, `emulation` or "".
     """
 
@@ -42,9 +40,7 @@ class Member(Record, frozen=True):
     next_fingerprint: str = ""
     incarnation: int = 0
     level: int = 1
-    level_of: int = 0
     version: str = ""
-    proves_of: int = -1
     remover: int = 0
     architecture: str = ""
     hypervisor: str = ""
@@ -53,15 +49,6 @@ class Member(Record, frozen=True):
     def incarnation_id(self) -> str:
         """Cluster-wide unique token for the member's current daemon run, in the form `ID.INCARNATION`."""
         return f"{self.number}.{self.incarnation}"
-
-    @property
-    def supported_schema_version(self) -> int:
-        """Schema version that the member's running daemon supports.
-
-        Old daemons increment the incarnation without updating `level`, so a value from an earlier incarnation is
-        ignored.
-        """
-        return self.level if self.level_of == self.incarnation else 1
 
 
 class MemberSettings(Record, frozen=True):

@@ -374,16 +374,13 @@ class Networks(ResourceReconciler[Network]):
 
     async def _remote_leases(self, name: str, project: str) -> list[dict[str, str]]:
         path = with_project(f"/1.0/networks/{quote(name, safe='')}/leases", project)
-        view, remote = self._node.store.view(), dict[int, list[dict[str, str]]]()
+        remote = dict[int, list[dict[str, str]]]()
 
         async def query(member: int) -> None:
             try:
-                listed = (await self._node.peers.query(member, path)).metadata()
+                remote[member] = (await self._node.peers.query(member, path)).metadata()
             except NodeError as error:
                 logger.debug("no leases from a member", member=member, error=str(error))
-                return
-            location = {"location": name_of(view, member)}  # Older versions omit it, and also send static leases.
-            remote[member] = [lease | location for lease in listed if lease["type"] == "dynamic"]
 
         async with trio.open_nursery() as nursery:
             for member in self._node.members.reachable() - {self._node.member}:

@@ -235,10 +235,7 @@ class EventForwarder:
 
     async def _operations_of(self, number: int, query: str = "") -> list[dict[str, Any]]:
         response = await self._peers.query(number, f"/1.0/operations?recursion=1{query}")
-        listed = (operation for of_status in response.metadata().values() for operation in of_status)
-        return [
-            {"project": DEFAULT_PROJECT, "author": ""} | operation for operation in listed
-        ]  # Older members omit both.
+        return [operation for of_status in response.metadata().values() for operation in of_status]
 
 
 async def _keep_alive(socket: WebSocketConnection) -> None:

@@ -12,7 +12,7 @@ class Setting(Record, frozen=True):
 SETTINGS = Table("settings", Setting)
 CLUSTER = "cluster"
 CLUSTER_EXTRA = "cluster-extra"
-"""A second group of cluster-wide settings, in which schema version 4 stores `keys.EXTRA_KEYS`."""
+"""A second group of cluster-wide settings, which has `keys.EXTRA_KEYS`."""
 SECRET_GROUP = "secrets"
 """The group of generated secrets, which clients can neither read nor set."""
 

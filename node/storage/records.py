@@ -42,7 +42,7 @@ class Volume(Record, frozen=True):
         prefix: Prefix of the on-host name. Empty for a custom volume that was adopted under a name without one.
         project: Image volumes are shared by all projects, and recorded in the default one.
         reserved_by: The server key, such as `storage.images_volume`, that makes the daemon use the volume, or "".
-        created_at: Unix timestamp, or 0 if it is unknown. An older member may drop it, which does no harm.
+        created_at: Unix timestamp, or 0 if it is unknown.
     """
 
     name: str

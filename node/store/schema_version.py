@@ -32,7 +32,7 @@ def unreleased_peer_message(peer: str, remedy: str = UPGRADE_TOGETHER) -> str:
 
 def common_schema_version(view: View) -> int:
     """Return the highest schema version that all members support, including offline and joining members."""
-    return min(member.supported_schema_version for _id, member in view.all(MEMBERS) if member.phase != "removed")
+    return min(member.level for _id, member in view.all(MEMBERS) if member.phase != "removed")
 
 
 def raise_schema_version(tx: Tx) -> None:
@@ -46,11 +46,7 @@ def raise_schema_version(tx: Tx) -> None:
 def required_release(view: View, level: int) -> str:
     """Name a release that supports a schema version, based on what the members run, for use in error messages."""
     version = next(
-        (
-            member.version
-            for _id, member in view.all(MEMBERS)
-            if member.supported_schema_version >= level and member.version
-        ),
+        (member.version for _id, member in view.all(MEMBERS) if member.level >= level and member.version),
         "",
     )
     return f"lxd-node {version}" if version else "a newer lxd-node"

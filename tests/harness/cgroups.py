@@ -16,7 +16,7 @@ _FILES = {
     "cpuset": ("cpuset.cpus",),
     "memory": (
         *("memory.limit_in_bytes", "memory.soft_limit_in_bytes", "memory.memsw.limit_in_bytes", "memory.swappiness"),
-        *("memory.max", "memory.high", "memory.low", "memory.swap.max"),
+        *("memory.max", "memory.low", "memory.swap.max"),
     ),
     "blkio": ("blkio.weight",),
     "io": ("io.weight",),

@@ -130,8 +130,7 @@ def test_socket_passed_to_liblxc_does_not_block_stop(guest: Guest) -> None:
 def test_hostile_dnsmasq_pid_file_does_not_stall_daemon(guest: Guest, way: str) -> None:
     """The PID file belongs to the dnsmasq user (usually `nobody`), who can block opens with a lease.
 
-    The test opens the file on that user's behalf: the user can only reach the PID file of a dnsmasq that an earlier
-    version started.
+    The test opens the file on that user's behalf, because only root can enter its directory.
     """
     server = guest.server
     note = settled_dnsmasq(server)

@@ -262,10 +262,6 @@ class LeaseHolder:
     async def _start_fence(self) -> int:
         """Make sure that the fence runs, with the configured watchdog if possible. Return the watchdog's timeout."""
         wanted, running = self._node.settings.get(WATCHDOG_DEVICE), self.fence.running()
-        if running and self._wants_addresses and not self.fence.withdraws_addresses:
-            await self.fence.start("")
-            await trio.sleep(_RENEW_INTERVAL if running.path else 0)  # The old process must close the watchdog.
-            running = None
         if running is None or wanted not in (running.path, self._watchdog):
             self._watchdog, self._watchdog_error = wanted, ""
             try:

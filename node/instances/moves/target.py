@@ -60,7 +60,7 @@ class HandoverRequest(msgspec.Struct):
         ahead: This is a pre-copy pass. The container keeps running and more data follows.
         requestor: The client that asked for the move, for the lifecycle events.
         streams: The container may be stopped after two or more pre-copy passes, so the first may use send streams.
-        incremental: Fetch snapshots with rsync. Members of schema version 4 cannot send them that way.
+        incremental: Fetch snapshots with rsync. Otherwise each is sent in full with tar.
         volumes: The custom volumes that move along.
         is_replicated: Those volumes, including the root volume, whose pools can replicate are in the target's replica.
         replica_taken_at: That of the replica that belongs to this pass.

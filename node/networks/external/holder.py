@@ -245,7 +245,7 @@ class _Holder:
         if is_leased:
             self._wants_lease = True
             self._lease.want_for_addresses(True)
-            if not (self._lease.is_held and self._lease.fence.withdraws_addresses):
+            if not self._lease.is_held:
                 return False
             self.host.arm(address)  # It is already announced if failover has just been switched on.
         self._claimed.pop(address, None)

@@ -319,16 +319,6 @@ def test_refresh_rejects_invalid_idmap(pool: Pool) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("pool", ["dir"], indirect=True)
-def test_restore_of_missing_snapshot_fails_before_forwarding(pool: Pool) -> None:
-    """An older member would treat the request as an empty configuration and report success."""
-    pool.cluster[2].terminate()
-    status = pool.api.request("PUT", f"{pool.url}/v", {"restore": "none"})[0]
-    pool.cluster[2].start().wait_ready()
-    assert status == 404
-
-
-@pytest.mark.release
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
 def test_quota_applies_while_volume_is_received(pool: Pool) -> None:
     (pool.path() / "large").write_bytes(os.urandom(LARGE) * 8)

@@ -168,7 +168,7 @@ def test_quota_holds_through_copy_refresh_rebuild_and_upgrade(pool: Daemon, fing
     pool.post(f"{POOLS}/tank/volumes/custom", {"name": "data", "config": {"size": "8MiB"}})
     pool.terminate()
     datasets = ("containers/c1", "custom/default_data")
-    for dataset in datasets:  # As 124bb122 left them.
+    for dataset in datasets:  # As if their sizes had never been applied.
         run("zfs", "inherit", "lxd-node:quota", f"{NAME}/{dataset}")
         run("zfs", "set", "quota=80M", f"{NAME}/{dataset}")
     pool.start().wait_ready()

@@ -116,13 +116,11 @@ def test_memory_limits_with_cgroup_v1_and_v2() -> None:
     assert files(limits.memory(V1, None, False, "", "3", 60))["memory.swappiness"] == "53"
     assert files(limits.memory(V2, 1000, False, "false", "", 60)) == {
         "memory.low": "0",
-        "memory.high": "max",
         "memory.max": "1000",
         "memory.swap.max": "0",
     }
     assert files(limits.memory(V2, 1000, True, "", "", 60)) == {
         "memory.low": "1000",
-        "memory.high": "max",
         "memory.max": "max",
         "memory.swap.max": "max",
     }

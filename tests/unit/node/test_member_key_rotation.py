@@ -29,7 +29,7 @@ from lxdnode.raft.node import RaftNode
 async def _alone(tmp_path: Path, nursery: trio.Nursery) -> tuple[SimpleNamespace, Endpoints]:
     own = keypair.load_or_generate(tmp_path, "server")
     tx = Tx(State())
-    document = Member(number=1, voter=True, fingerprint=own.fingerprint, certificate=own.certificate, proves_of=0)
+    document = Member(number=1, voter=True, fingerprint=own.fingerprint, certificate=own.certificate)
     tx.put(MEMBERS, "1", document)
     log = RaftNode.create(tmp_path / "raft", cluster="c", initial=tx.transaction("test", "test", 1))
     await nursery.start(log.run)

@@ -16,7 +16,6 @@ from lxdnode.node.settings import db as setting_db
 from lxdnode.node.settings.keys import PASSWORD, hash_password, matches_password, render, with_port
 from lxdnode.node.settings.settings import effective, value_of
 from lxdnode.node.store import schema_version
-from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import generate
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from tests.harness.fakes.db import FakeDatabase
@@ -318,16 +317,9 @@ def test_common_schema_version_follows_latest_member_starts(clustered: FakeDatab
         )
         clustered.transact(lambda draft: member_db.record_start(draft, 2, OWN, "0.2.0"))
     assert schema_version.common_schema_version(clustered.view) == SCHEMA_VERSION + 1
-    clustered.transact(_start_of_a_program_that_reports_no_level)
-    assert schema_version.common_schema_version(clustered.view) == 1
+    clustered.transact(lambda draft: member_db.record_start(draft, 2, OWN, "0.1.0"))
     clustered.transact(schema_version.raise_schema_version)
-    assert clustered.state.level == 1
-
-
-def _start_of_a_program_that_reports_no_level(draft: Tx) -> None:
-    old = member_db.find_member(draft, 2)
-    assert old is not None
-    draft.put(MEMBERS, "2", msgspec.structs.replace(old, incarnation=old.incarnation + 1, version="0.1.0"))
+    assert clustered.state.level == SCHEMA_VERSION, "a downgraded member must be counted"
 
 
 def test_joiner_with_old_schema_version_is_rejected(clustered: FakeDatabase) -> None:
