@@ -90,5 +90,4 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         UsageRecorder(node, containers.runner).task,
         *parts.offsite.tasks(),
         containers.refreshes.cleanup,
-        storage.streams.move_cache.task,
     )

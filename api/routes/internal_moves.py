@@ -1,6 +1,5 @@
 """Internal endpoints that cluster members use to move containers and volumes. Only members may call them."""
 
-import re
 from contextlib import suppress
 
 import trio
@@ -10,7 +9,7 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, raw
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.node.errors import Forbidden, Invalid
+from lxdnode.node.errors import Forbidden
 from lxdnode.node.instances.moves import live_machine
 from lxdnode.node.instances.moves.target import HandoverRequest
 from lxdnode.node.store.lifecycle_events import attribute_to
@@ -82,20 +81,6 @@ async def connect_machine(request: ApiRequest) -> None:
         with suppress(trio.BrokenResourceError):  # The source has gone, and the move's recovery ends the machine.
             await request.socket.accept()
             await live_machine.relay(stream, request.socket)
-
-
-@blueprint.api_route("GET", "/internal/containers/<id>/volumes", permission=Permission.ADMIN)
-async def send_volumes(request: ApiRequest) -> Response:
-    """Stream the volumes of a moving container and its snapshots from a btrfs or ZFS pool.
-
-    `move` identifies this move, and `last` an earlier one whose data the caller has cached.
-    """
-    if request.caller.member is None:
-        raise Forbidden()
-    move, last = request.query.get("move", ""), request.query.get("last", "")
-    if not re.fullmatch("[0-9a-f]{0,64}", move + last):
-        raise Invalid('The move IDs in "move" and "last" must each have 32 hexadecimal digits')
-    return raw(request.services.containers.move_source.stream_optimized(request.arguments["id"], move, last))
 
 
 @blueprint.api_route("POST", "/internal/volumes/<id>/release", permission=Permission.ADMIN, long_running=True)

@@ -466,14 +466,6 @@ class Driver(ABC):
         """
 
 
-class StreamEndpoint(Protocol):
-    """Sends or receives volumes as native streams between members. See `StreamingDriver`."""
-
-    def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]: ...
-
-    async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None: ...
-
-
 class StreamingDriver(Driver):
     """A storage driver with native send streams, which transfer data shared between volumes only once."""
 

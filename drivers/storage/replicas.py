@@ -1,31 +1,15 @@
 """The interface to the read-only copies of volumes from which a container's standby replica is made.
 
 A copy has a random name, which it keeps on the receiving host. A copy that both hosts have is the parent of the next
-incremental stream. Moves keep such parents too.
+incremental stream. Moves between members are replications too.
 """
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Collection
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
 from pathlib import Path
 
-from lxdnode.drivers.storage.base import StreamEndpoint, Volume
-
-
-@dataclass(frozen=True)
-class MoveParent:
-    """The copies that both ends of a container's move have kept as parents for the next move.
-
-    Attributes:
-        container: ID of the container, without a dot.
-        move: Random ID of the move, without a dot.
-        created_at: Unix time of the move.
-    """
-
-    container: str
-    move: str
-    created_at: float = 0.0
+from lxdnode.drivers.storage.base import Volume
 
 
 class Replicas(ABC):
@@ -82,17 +66,3 @@ class Replicas(ABC):
     @abstractmethod
     async def prune(self, set_name: str, kept: Collection[str] = ()) -> None:
         """Delete all copies of a set, including incomplete ones, except those named in `kept`."""
-
-    @abstractmethod
-    def moving(self, new: MoveParent, last: str) -> AbstractAsyncContextManager[StreamEndpoint]:
-        """Yield one end of a container's move, whose streams are incremental to the move `last` if that was kept.
-
-        The driver may keep `new` if the block succeeds. The container's older parents are deleted either way.
-        """
-
-    def move_parents(self) -> list[MoveParent]:
-        """Return the parents that `moving` has kept."""
-        return []
-
-    async def delete_move_parent(self, parent: MoveParent) -> None:  # noqa: B027  # Not every driver keeps any.
-        """Delete a kept parent, unless a move has claimed it in the meantime."""

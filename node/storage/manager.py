@@ -1,6 +1,6 @@
 """The storage service of a member: its pools, the root volumes of its containers, and orphaned volumes."""
 
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 
@@ -30,7 +30,7 @@ from lxdnode.node.storage.daemon_storage import DaemonStorage
 from lxdnode.node.storage.image_volumes import ImageVolumes
 from lxdnode.node.storage.import_checks import CheckpointValidator
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes, container_volumes
-from lxdnode.node.storage.optimized_transfer import OptimizedTransfer, TransferSpec
+from lxdnode.node.storage.optimized_transfer import OptimizedTransfer
 from lxdnode.node.storage.pool_health import PoolHealth
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
 from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, to_driver_volume
@@ -87,12 +87,7 @@ class Storage(Pools):
 
     def reconcilers(self) -> list[Reconciler]:
         """Return the reconcilers for pools and volumes."""
-        of_volumes = (
-            self.volumes.reconciler(),
-            self._image_volumes.reconciler(),
-            *self.streams.move_cache.reconcilers(),
-        )
-        return [*super().reconcilers(), *of_volumes]
+        return [*super().reconcilers(), self.volumes.reconciler(), self._image_volumes.reconciler()]
 
     def custom_volumes(self, view: View, number: int) -> list[str]:
         """Return the sorted names of a member's custom volumes."""
@@ -309,11 +304,6 @@ class Storage(Pools):
         """Create the volumes of a container and its snapshots from the send streams in an optimized backup."""
         await self.streams.unpack(pool, name, tarball, backend, snapshots, inner, size)
         self.link_all(pool, name)
-
-    async def receive_from_member(self, spec: TransferSpec, chunks: AsyncIterator[bytes], size: str = "") -> None:
-        """Create the volumes of a container and its snapshots from the send streams of another cluster member."""
-        await self.streams.receive_from_member(spec, chunks, size)
-        self.link_all(spec.pool, spec.name)
 
     async def receive_from_server(
         self, pool: str, name: str, sink: Sink, checkpoint_validators: Mapping[str, CheckpointValidator], size: str = ""

@@ -1,11 +1,10 @@
-"""Optimized transfer of containers as storage driver send streams, for moves, migrations and backups.
+"""Optimized transfer of containers as storage driver send streams, for migrations and backups.
 
 Data that a container shares with its snapshots is sent only once. The formats belong to the drivers.
 """
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -13,7 +12,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import archive
-from lxdnode.drivers.storage.base import Freezer, Kind, StreamEndpoint, StreamingDriver
+from lxdnode.drivers.storage.base import Freezer, Kind
 from lxdnode.drivers.storage.block_volume_files import size_of
 from lxdnode.drivers.storage.registry import STREAM_FORMATS, needs_trust
 from lxdnode.drivers.storage.stream_format import Consumer, History, Stream, StreamFormat, Subvolume, member_name
@@ -24,29 +23,10 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import CheckpointValidator, validate_volume
 from lxdnode.node.storage.instance_snapshots import container_volumes
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.send_parent_cache import MoveCache
 from lxdnode.node.storage.transfer import copy
 
 _MAX_STREAMS, _MAX_NAME_BYTES = 2000, 255
 """Maximum number of streams in a backup, since tar gets all names at once, and maximum file name length in bytes."""
-
-
-@dataclass(frozen=True)
-class TransferSpec:
-    """Parameters of an optimized container transfer between members.
-
-    Attributes:
-        snapshots: Snapshot names, oldest first.
-        move: ID chosen by the receiver, under which both members cache the parent snapshot for the next move.
-        last: ID of the cached parent that the receiver already has.
-    """
-
-    id: str
-    pool: str
-    name: str
-    snapshots: Sequence[str]
-    move: str = ""
-    last: str = ""
 
 
 class OptimizedTransfer:
@@ -55,7 +35,6 @@ class OptimizedTransfer:
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
         self._pools = pools
-        self.move_cache = MoveCache(node, pools)
         self._scratch = node.directory / "streams"
 
     def format_of(self, pool: str, name: str = "") -> StreamFormat:
@@ -72,10 +51,6 @@ class OptimizedTransfer:
     def supports_backup(self, pool: str) -> bool:
         """Return whether a pool supports optimized backups."""
         return bool(self._pools.driver(pool).stream_format)
-
-    def supports_move(self, pool: str) -> bool:
-        """Return whether a pool supports optimized moves between members."""
-        return isinstance(self._pools.driver(pool), StreamingDriver)
 
     def migration_source(
         self, pool: str, name: str, snapshots: Sequence[str], freeze: Freezer | None
@@ -106,24 +81,6 @@ class OptimizedTransfer:
         """
         async with self.format_of(pool).sending(volumes, lambda _listed: False) as streams:
             return [member_name(volumes, subvolume) for subvolume in await _save(volumes, streams, stage)]
-
-    async def send(self, transfer: TransferSpec) -> AsyncGenerator[bytes, None]:
-        """Yield the send streams of a container and its snapshots, for another member."""
-        volumes = container_volumes(transfer.name, transfer.snapshots)
-        async with self._endpoint(transfer) as end, aclosing(end.send(volumes)) as blocks:
-            async for block in blocks:
-                yield block
-
-    async def receive_from_member(self, transfer: TransferSpec, chunks: AsyncIterator[bytes], size: str) -> None:
-        """Create a container's volumes from the send streams of another member, which is trusted.
-
-        After a failure, the caller must delete any volumes that were created.
-        """
-        async with self._endpoint(transfer) as end:
-            await end.receive(container_volumes(transfer.name, transfer.snapshots, size), chunks)
-
-    def _endpoint(self, transfer: TransferSpec) -> AbstractAsyncContextManager[StreamEndpoint]:
-        return self.move_cache.renewing(transfer.pool, transfer.id, transfer.move, transfer.last)
 
     async def unpack(
         self,

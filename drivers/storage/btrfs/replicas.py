@@ -17,11 +17,9 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.btrfs import nesting, staging, streams, subvolumes
 from lxdnode.drivers.storage.btrfs.nesting import NestedSubvolume
-from lxdnode.drivers.storage.replicas import MoveParent, Replicas
+from lxdnode.drivers.storage.replicas import Replicas
 
 _PREFIX = ".replica-"
-_MOVE_PREFIX = ".base."
-"""Marks the staging subvolume of a completed move. It is renamed before use, so it is either complete or absent."""
 _TOP = "0"
 """Name of the volume's own subvolume in a copy."""
 _LAYOUT = "nested.json"
@@ -109,34 +107,6 @@ class BtrfsReplicas(Replicas):
                 await fsutil.remove(Path(copy))
         if not kept and area.path.exists():
             await self._pool.delete_volume(area.volume())
-
-    def _move_path(self, parent: MoveParent) -> Path:
-        return staging.StagingArea(self._pool, f"{_MOVE_PREFIX}{parent.container}.{parent.move}").path
-
-    @asynccontextmanager
-    async def moving(self, new: MoveParent, last: str) -> AsyncIterator[staging.StagingArea]:
-        for other in self.move_parents():
-            if other.container == new.container and other.move != last:
-                await self.delete_move_parent(other)
-        old = self._move_path(MoveParent(new.container, last))
-        async with staging.staging_area(self._pool, existing=old if old.exists() else None) as area:
-            if (area.path / staging.NEW).exists():
-                subvolumes.rename(area.path / staging.NEW, area.path / staging.OLD)
-            yield area
-            await fsutil.remove(area.path / staging.OLD)
-            subvolumes.rename(area.path, self._move_path(new))
-
-    def move_parents(self) -> list[MoveParent]:
-        parents = []
-        for area in staging.with_prefix(self._pool, _MOVE_PREFIX):
-            container, move = area.name.split(".")[-2:]
-            parents.append(MoveParent(container, move, area.path.stat().st_mtime))
-        return parents
-
-    async def delete_move_parent(self, parent: MoveParent) -> None:
-        if (path := self._move_path(parent)).exists():
-            async with staging.staging_area(self._pool, existing=path):
-                pass
 
 
 async def _complete(copy: Path, nested: Sequence[NestedSubvolume]) -> None:

@@ -24,10 +24,10 @@ from lxdnode.drivers.storage.btrfs.nesting import Layout, NestedSubvolume
 _PREFIX = ".streams-"
 _OWN_PREFIX = f"{_PREFIX}{uuid.uuid4().hex}-"
 """Name prefixes of all staging subvolumes, and of those of this process."""
-NEW, OLD = "new", "old"
-"""Directories in a staging subvolume: the current transfer, and the cached parents that both ends have. Subvolumes in
-each are numbered from 0, and nested ones are named by `extracted_path`.
-"""
+_MOVE_CACHE_PREFIX = ".base."
+"""Name prefix of the subvolumes in which versions before 0.1.0 cached the parents of moves."""
+_COPIES = "new"
+"""Directory in a staging subvolume. Its subvolumes are numbered from 0, and nested ones named by `extracted_path`."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +51,7 @@ class StagingArea:
         Args:
             freezer: Freezes the running container while the last volume is copied.
         """
-        copies = [self.volume(f"{NEW}/{number}") for number in range(len(volumes))]
+        copies = [self.volume(f"{_COPIES}/{number}") for number in range(len(volumes))]
         await self.pool.copy_volumes(volumes, copies, freezer=freezer)
         return [self.pool.path(copy) for copy in copies]
 
@@ -82,38 +82,20 @@ class StagingArea:
         await trio.to_thread.run_sync(subvolumes.rename, flat, copy)  # A rename can block; see `Dir.rename_volume`.
 
     async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
-        """Yield the `btrfs send` streams of volumes, incremental to snapshots kept from the last move if any."""
+        """Yield the `btrfs send` streams of volumes, each incremental to the previous one if possible."""
         copies = await self.copy(volumes)
         layout = await self.split(copies, lambda _layout: True)
-        bases = await trio.to_thread.run_sync(self._send_parents, volumes, copies)
         if any(layout):
             yield streams.encode_layout(layout)
-        for path, base in await trio.to_thread.run_sync(prepare_for_send, copies, bases, layout):
+        for path, base in await trio.to_thread.run_sync(prepare_for_send, copies, (), layout):
             # A subvolume cannot be deleted while it is being sent.
             async with aclosing(streams.send(path, base)) as blocks:
                 async for block in blocks:
                     yield block
 
-    def _send_parents(self, volumes: Sequence[Volume], copies: Sequence[Path]) -> list[Path | None]:
-        """Choose the parent subvolume (`btrfs send -p`) for each staged volume copy, or None for a full stream.
-
-        A snapshot that arrived with the last move uses its cached original. Newer snapshots and the container form a
-        chain that starts at the cached container.
-        """
-        old = sorted((path for path in (self.path / OLD).glob("*") if not path.suffix), key=lambda path: int(path.name))
-        of_snapshots = {subvolumes.identify(path).uuid: path for path in old[:-1]}
-        bases, newest = list[Path | None](), old[-1] if old else None
-        for volume, copy in zip(volumes, copies, strict=True):
-            own = of_snapshots.get(subvolumes.identify(self.pool.path(volume)).parent)
-            bases.append(own or newest)
-            newest = newest if own else copy
-        return bases
-
     async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
         """Create volumes from send streams. On failure, none of them is left behind."""
-        for base in list((self.path / OLD).glob("*")):
-            await trio.to_thread.run_sync(subvolumes.mark_received, base)
-        received, layout = await streams.receive(chunks, self.path, NEW, len(volumes))
+        received, layout = await streams.receive(chunks, self.path, _COPIES, len(volumes))
         await self.pool.copy_volumes([self.volume(path) for path in received], volumes)
         async with Rollback() as undo:
             undo.add("remove what was received", self.pool.delete_volumes, volumes)
@@ -155,18 +137,11 @@ def _has_same_origin(base: Path, path: Path) -> bool:
 
 
 @asynccontextmanager
-async def staging_area(pool: Driver, existing: Path | None = None) -> AsyncIterator[StagingArea]:
-    """Yield a staging subvolume that is deleted after the `async with` block.
-
-    Args:
-        existing: Existing subvolume to use instead of an empty one. It is renamed before any other task can run.
-    """
+async def staging_area(pool: Driver) -> AsyncIterator[StagingArea]:
+    """Yield a staging subvolume that is deleted after the `async with` block."""
     area = StagingArea(pool, f"{_OWN_PREFIX}{uuid.uuid4().hex}")
     try:
-        if existing is None:
-            await pool.create_volume(area.volume())
-        else:
-            subvolumes.rename(existing, area.path)
+        await pool.create_volume(area.volume())
         yield area
     finally:
         with trio.CancelScope(shield=True):
@@ -180,6 +155,6 @@ def with_prefix(pool: Driver, prefix: str) -> list[StagingArea]:
 
 async def delete_stale(pool: Driver) -> None:
     """Delete the staging subvolumes that a previous daemon process left behind."""
-    for area in with_prefix(pool, _PREFIX):
+    for area in (*with_prefix(pool, _PREFIX), *with_prefix(pool, _MOVE_CACHE_PREFIX)):
         if not area.name.startswith(_OWN_PREFIX):
             await pool.delete_volume(area.volume())

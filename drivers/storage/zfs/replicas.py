@@ -9,7 +9,7 @@ import re
 import subprocess
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Collection
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -18,7 +18,7 @@ from lxdnode.drivers import command
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.base import Kind, Volume
-from lxdnode.drivers.storage.replicas import MoveParent, Replicas
+from lxdnode.drivers.storage.replicas import Replicas
 from lxdnode.drivers.storage.zfs import quotas, streams
 from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, get, zfs
 from lxdnode.drivers.storage.zfs.datasets import REPLICA_SNAPSHOT
@@ -139,9 +139,6 @@ class ZfsReplicas(Replicas):
         await self._datasets.release_snapshots(
             [snapshot for (own, name), snapshot in snapshots if own == set_name and name not in kept]
         )
-
-    def moving(self, new: MoveParent, last: str) -> AbstractAsyncContextManager[Zfs]:
-        return nullcontext(self._pool)
 
 
 def _holder(set_name: str, name: str) -> Volume:

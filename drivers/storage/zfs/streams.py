@@ -1,4 +1,4 @@
-"""Transfer volumes between members as `zfs send` streams.
+"""Transfer volumes between pools as `zfs send` streams.
 
 Snapshots are chosen so that data shared between volumes is sent once and stays shared. A leading JSON line lists each
 stream's dataset and its base stream. Both sides must trust each other.

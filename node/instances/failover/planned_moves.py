@@ -9,7 +9,7 @@ import structlog
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
-from lxdnode.node.errors import NodeError, error_message
+from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.history.queries import REPLICATION
 from lxdnode.node.instances.availability import policy
 from lxdnode.node.instances.availability.records import REPLICAS, Replica
@@ -19,10 +19,14 @@ from lxdnode.node.instances.failover.standby import RECEIVED
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.send_parent_cache import POLL_INTERVAL
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
+_HOUR = 3600.0
+_MAX_POOL_USAGE = 0.5
+"""Maximum fraction of a pool that may be in use while it keeps cached replicas."""
+_POLL_INTERVAL = 30.0
+"""Seconds between checks of a cached replica. There is no notification when a pool fills up."""
 
 
 class PlannedMoves:
@@ -39,11 +43,16 @@ class PlannedMoves:
         before = store.view().get(REPLICAS, str(target), id)
         try:
             return await send()
-        except NodeError:
+        except NodeError as error:
             await store.barrier()
-            if not (before and before.copies and store.view().get(REPLICAS, str(target), id) == Replica()):
+            if before and before.state == "cached" and not isinstance(error, Unavailable):
+                # The cached replica may be damaged, or may have filled the pool.
+                logger.warning("incremental transfer failed, sending everything", id=id, error=str(error))
+                put = partial(db.put_replica, id=id, owner=self._node.member, standby=target, move=operation)
+                await store.transact(partial(put, replica=Replica()), requestor=REPLICATION, request="reset a replica")
+            elif not (before and before.copies and store.view().get(REPLICAS, str(target), id) == Replica()):
                 raise
-        return await send()  # The target has found its replica missing, and starts from nothing.
+        return await send()  # The target's replica is unusable or missing, so it starts from nothing.
 
     async def promote(self, id: str, name: str, taken_at: float, *, snapshots: bool) -> None:
         async with self._node.locks.hold_named(RECEIVED + id, "move"):
@@ -107,16 +116,18 @@ class PlannedMoves:
         delay = None
         for member, replica in db.cached_replicas(view, id):
             if container and self._node.member in (member, container.member):
-                delay = POLL_INTERVAL
+                delay = _POLL_INTERVAL
                 is_used = _pools(replica) <= policy.pools_of(expand(view, id))
                 if not (is_used and await self._is_affordable(replica)):
                     await self._discard(id, member, replica)
         return delay
 
     async def _is_affordable(self, replica: Replica) -> bool:
-        cache = self._storage.streams.move_cache
-        age = time.time() - replica.taken_at
-        return all([await cache.may_keep(self._storage.driver(pool), age) for pool in _pools(replica)])
+        hours = abs(time.time() - replica.taken_at) / _HOUR
+        if hours >= self._node.settings.number("cluster.move_cache_expiry"):
+            return False
+        gauges = [gauge for pool in _pools(replica) for gauge in await self._storage.driver(pool).gauges()]
+        return all(gauge.fraction <= _MAX_POOL_USAGE for gauge in gauges)
 
     async def _discard(self, id: str, member: int, replica: Replica) -> None:
         def discard(tx: Tx) -> None:

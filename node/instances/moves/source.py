@@ -17,7 +17,6 @@ from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.instances.availability import policy
-from lxdnode.node.instances.availability.records import REPLICAS
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.interface import LiveMigrationDriver
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_no_pending_shift
@@ -33,7 +32,6 @@ from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.optimized_transfer import TransferSpec
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import run_until
@@ -75,8 +73,8 @@ class MoveSource:
         Args:
             live_migration: Move the processes of a running container with it.
             stop: Stops a running container after most of its data has been copied. With `live_migration`, it is called
-                only if the container cannot be checkpointed and its pool cannot replicate. The caller starts the
-                container again, also after a failure.
+                only if the container cannot be checkpointed. The caller starts the container again, also after a
+                failure.
         """
         await self._node.wait_until_ready()
         async with self._containers.exclusive(id, Action.MOVE), AsyncExitStack() as locks:
@@ -95,7 +93,7 @@ class MoveSource:
                 operation,
                 live=is_live,
                 requestor=lifecycle_events.requestor_of(requestor),
-                streams=live is not None and stop is not None,
+                restarts=live is not None and stop is not None,
                 volumes=await self._lock_volumes(id, target, locks, is_live=is_live and not migration),
             )
             self._node.store.dry_run(partial(_begin, id=id, handover=handover))
@@ -133,17 +131,10 @@ class MoveSource:
         return [group for group in carried() if group[-1].id in ids]  # The target rejects an incomplete list.
 
     def _uses_replica(self, id: str, handover: HandoverRequest) -> bool:
-        """Return whether the btrfs and ZFS volumes of a move are replicated.
-
-        A single pass over a root volume that has no replica is one stream instead, which older members understand too.
-        """
+        """Return whether a move has volumes on btrfs or ZFS, which are replicated."""
         view = self._node.store.view()
         pools = {get_instance(self._node, id).pool, *(group[-1].pool for group in handover.volumes)}
-        if handover.live:
-            return False
-        has_replica = any(replica.state != "discarded" for _member, replica in view.all(REPLICAS, id))
-        is_useful = handover.streams or bool(handover.volumes) or has_replica or policy.is_eligible(view, id)
-        return is_useful and any(policy.is_replicated(view, pool) for pool in pools)
+        return any(policy.is_replicated(view, pool) for pool in pools)
 
     async def _hand_over(self, id: str, target: int, handover: HandoverRequest, requestor: str) -> None:
         await self._begin(id, target, handover, requestor)
@@ -234,9 +225,7 @@ class MoveSource:
             while stop and (previous == math.inf or _SHORT_PASS < duration < _MIN_GAIN * previous):
                 previous = duration
                 duration = await self._precopy(id, target, handover)  # Catches up with the writes during the last.
-            # With a replica, a new move has a much shorter final pass than this one, which must continue with rsync.
-            may_fail = bool(stop) and not self._uses_replica(id, msgspec.structs.replace(handover, live=False))
-            has_left = handover.live and await self._send_processes(id, live, target, handover, may_fail=may_fail)
+            has_left = handover.live and await self._send_processes(id, live, target, handover, may_fail=bool(stop))
             if stop and not has_left:
                 point_of_no_return()
                 await stop(live)
@@ -265,6 +254,8 @@ class MoveSource:
                 await self._precopy(id, target, handover)
             point_of_no_return()
             async with live_cutover(self._containers, instance, live, predumps=predumps):
+                if handover.is_replicated:  # A ZFS snapshot lacks what was written through mmap and not yet flushed.
+                    await fsutil.sync(self._storage.container_path(instance.container.pool, instance.qualified_name))
                 await self._final_pass(id, target, handover)
         except (DriverError, NodeError) as error:
             if predumps:
@@ -292,7 +283,8 @@ class MoveSource:
             view = self._node.store.view()
             instance = expand(view, id)
             handover.mirrored = live_machine.mirrored_volumes(view, instance, handover.machine, handover.volumes)
-            handover.is_replicated = policy.is_eligible(view, id)  # So that it has a replica at all times.
+            # QEMU sends the disks itself, so a replication is only worthwhile to have a replica at all times.
+            handover.is_replicated = policy.is_eligible(view, id)
             try:
                 await self._begin(id, target, handover, requestor)
                 await self._node.watermark.advance()  # A daemon that did not know of the move would resume the guest.
@@ -341,7 +333,7 @@ class MoveSource:
         """Return whether rsync would spend more time on the holes of sparse files than it saves on snapshots."""
         container = get_instance(self._node, id)
         snapshots = self._root_volumes.snapshot_names(id)
-        if not snapshots or self.is_shared(id) or self._storage.streams.supports_move(container.pool):
+        if not snapshots or self.is_shared(id) or policy.is_replicated(self._node.store.view(), container.pool):
             return False
         for snapshot in snapshots if is_running else ["", *snapshots]:
             async with self._mounted(container, snapshot) as volume:
@@ -407,17 +399,6 @@ class MoveSource:
                 return self._storage.driver(part.pool).mounted(Volume(part.kind, part.name))
         raise move_db.MoveAborted(container.name)
 
-    def stream_optimized(self, id: str, move: str, last: str) -> AsyncIterator[bytes]:
-        """Return the btrfs or ZFS send streams of a moving container and its snapshots.
-
-        See `TransferSpec` for `move` and `last`.
-        """
-        container = self._get_outgoing(id)
-        spec = TransferSpec(
-            id, container.pool, container.qualified_name, self._root_volumes.snapshot_names(id), move, last
-        )
-        return self._report_failure(id, self._storage.streams.send(spec))
-
     async def _report_failure(self, id: str, source: AsyncGenerator[bytes, None]) -> AsyncIterator[bytes]:
         """Yield the blocks of a stream, and report its failure to the move that it belongs to."""
         with self._containers.transfers.sending(id):
@@ -471,7 +452,7 @@ class MoveSource:
 
 
 def _begin(tx: Tx, id: str, handover: HandoverRequest) -> None:
-    move_db.begin(tx, id, handover.name, handover.operation, live=handover.live, restarts=handover.streams)
+    move_db.begin(tx, id, handover.name, handover.operation, live=handover.live, restarts=handover.restarts)
 
 
 async def _stream(

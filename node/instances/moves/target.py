@@ -1,18 +1,15 @@
 """The target side of a container's move: fetch its data from the source member, and take it over."""
 
-import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Literal
 from urllib.parse import quote
 
 import msgspec
-import structlog
 import trio
 
-from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files, fsutil, tar_transfer
 from lxdnode.drivers.storage.base import Driver, Volume
@@ -39,14 +36,12 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volumes_db
 from lxdnode.node.storage.import_checks import validate_trusted
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.optimized_transfer import TransferSpec
 from lxdnode.node.storage.pools import apply_size
 from lxdnode.node.storage.records import to_driver_volume
 from lxdnode.node.storage.transfer import Receiver, has_fixed_sizes, updates_in_place
 from lxdnode.node.storage.volume_copies import driver_snapshots
 from lxdnode.node.store.tables import Tx
 
-logger = structlog.get_logger(__name__)
 _CLEANUP_TIMEOUT = 30.0
 """Seconds to wait for the cleanup of an earlier move whose volume has the same name."""
 
@@ -59,7 +54,7 @@ class HandoverRequest(msgspec.Struct):
         live: This is a live move, and the data includes a CRIU checkpoint unless there is a `machine`.
         ahead: This is a pre-copy pass. The container keeps running and more data follows.
         requestor: The client that asked for the move, for the lifecycle events.
-        streams: The container may be stopped after two or more pre-copy passes, so the first may use send streams.
+        restarts: The container is running, and may be stopped before the final pass.
         incremental: Fetch snapshots with rsync. Otherwise each is sent in full with tar.
         volumes: The custom volumes that move along.
         is_replicated: Those volumes, including the root volume, whose pools can replicate are in the target's replica.
@@ -74,7 +69,7 @@ class HandoverRequest(msgspec.Struct):
     live: bool = False
     ahead: bool = False
     requestor: dict[str, str] = {}
-    streams: bool = False
+    restarts: bool = False
     incremental: bool = False
     volumes: Carried = []
     is_replicated: bool = False
@@ -388,42 +383,9 @@ class MoveTarget:
         storage = self._storage
         name = self._new_volume_name(id, request)
         size = root_size(expand(self._node.store.view(), id))
-        has_streams = storage.streams.supports_move(pool) and not request.machine
-        if request.ahead:  # Streams keep the data that snapshots share, but rsync passes must be able to follow.
-            has_streams = request.streams and storage.driver(pool).capabilities.subvolumes
-        if not has_streams:
-            has_disk = layout_of(get_instance(self._node, id).type).has_disk
-            source = _MemberSource(self._node.peers, id, request, snapshots, storage.driver(pool), has_disk=has_disk)
-            await storage.receive_container(pool, name, snapshots, size, source, validate_trusted)
-            return
-        await self._fetch_streams(id, request, pool, snapshots, size)
-        if request.ahead:
-            async with storage.mounted(pool, name) as volume:
-                await fsutil.prepare_for_rsync(volume)
-
-    async def _fetch_streams(
-        self, id: str, request: HandoverRequest, pool: str, snapshots: list[str], size: str
-    ) -> None:
-        """Fetch a container as optimized send streams."""
-        spec = TransferSpec(id, pool, self._new_volume_name(id, request), snapshots)
-        if last := self._storage.streams.move_cache.last_move(pool, id):
-            try:
-                await self._fetch_since(last, request.member, spec, size)
-                return
-            # The failure discarded the cached parent, which may have filled the pool or been damaged.
-            except DriverError as error:
-                logger.warning(
-                    "incremental transfer failed, fetching the whole container",
-                    container=request.name,
-                    error=str(error),
-                )
-        await self._fetch_since("", request.member, spec, size)
-
-    async def _fetch_since(self, last: str, member: int, spec: TransferSpec, size: str) -> None:
-        spec = replace(spec, move=uuid.uuid4().hex, last=last)
-        url = f"/internal/containers/{spec.id}/volumes?move={spec.move}&last={last}&nested=1"
-        async with _download(self._node.peers, member, url) as chunks:
-            await self._storage.receive_from_member(spec, chunks, size)
+        has_disk = layout_of(get_instance(self._node, id).type).has_disk
+        source = _MemberSource(self._node.peers, id, request, snapshots, storage.driver(pool), has_disk=has_disk)
+        await storage.receive_container(pool, name, snapshots, size, source, validate_trusted)
 
 
 @dataclass(frozen=True)

@@ -31,7 +31,6 @@ FILES = (
     *COMMON,
     *(f"node/instances/{name}.py" for name in ("moves/live_sync", "inflight", "evacuation/steps")),
     *(f"node/instances/failover/{name}.py" for name in ("planned_moves", "replication", "standby")),
-    "node/storage/optimized_transfer.py",
     *(f"drivers/storage/btrfs/{name}.py" for name in ("replicas", "staging", "streams")),
     "drivers/storage/tar_transfer.py",
 )
@@ -177,9 +176,9 @@ class RunningMoveFixture(MoveFixture):
         return bool(self._guest.check())
 
     def _look(self, member: Daemon) -> StateSnapshot:
-        """Leave out the cached replica, which is optional, and what is written in the background."""
+        """Leave out what is written in the background."""
         lines = super()._look(member).elements()
-        ignored = ("/images/.replica-", "backup.yaml", "custom-metadata")
+        ignored = ("backup.yaml", "custom-metadata")
         return StateSnapshot(line for line in lines if not any(part in line for part in ignored))
 
 

@@ -58,10 +58,10 @@ def capture_state(server: Daemon, keeper: int, prefix: str) -> StateSnapshot:
 def capture_disk_state(server: Daemon, keeper: int) -> StateSnapshot:
     """Capture only a server's files, mounts, subvolumes and orphaned volumes.
 
-    Cached parent snapshots of moves are omitted because they are optional.
+    The cached replicas of moves are omitted because they are optional.
     """
     result = [*_files(server.mounted), *_mounts(server.directory, keeper, []), *_all_subvolumes(server)]
-    result = [line for line in result if "/images/.base." not in line]
+    result = [line for line in result if "/images/.replica-" not in line]
     return StateSnapshot(map(_normalize, [*result, f"unknown {server.get('/internal/cluster/status')['unknown']}"]))
 
 

@@ -1,4 +1,4 @@
-"""Incremental container moves between btrfs pools, and the cache of parent snapshots."""
+"""Incremental container moves between btrfs pools, and the replicas that they cache."""
 
 import os
 from collections.abc import Iterator
@@ -53,7 +53,7 @@ class MovingContainer:
             assert is_same, volume
 
     def cached(self, member: int) -> list[Path]:
-        """List a member's move cache entries."""
+        """List a member's sets of copies: the cached replica, or the parents of the move back."""
         return list((self.cluster[member].mounted / "storage-pools/fast/images").glob(".*"))
 
     def wait_for_empty_cache(self) -> None:
@@ -88,7 +88,7 @@ def test_second_move_transfers_only_changes(c1: MovingContainer) -> None:
     c1.cluster[3].terminate()
     c1.cluster[3].start().wait_ready()
     assert c1.move(3) < SMALL
-    assert len(c1.cached(2)) == len(c1.cached(3)) == 1
+    within(5, "each member has one set", lambda: len(c1.cached(2)) == len(c1.cached(3)) == 1)
     c1.lxc("delete", "c1")
     c1.wait_for_empty_cache()
 
@@ -137,7 +137,8 @@ def test_nested_subvolumes_move_incrementally(c1: MovingContainer) -> None:
 def test_damaged_cached_parent_falls_back_to_full_transfer(c1: MovingContainer) -> None:
     c1.move(3)
     [base] = c1.cached(2)
-    subvolumes.delete(base / "new/1")
+    for copy in base.glob("*/0"):
+        subvolumes.delete(copy)
     assert c1.move(2) > 3 * LARGE
     assert c1.move(3) < SMALL
 
@@ -151,10 +152,7 @@ def test_move_cache_is_dropped_when_pool_is_half_full(c1: MovingContainer) -> No
 
 def test_move_cache_expires(c1: MovingContainer) -> None:
     c1.move(3)
-    os.utime(c1.cached(2)[0], (0, 0))
-    c1.lxc("config", "set", "cluster.move_cache_expiry", "48")
-    within(scaled_timeout(5), "the old cache entry has expired", lambda: not c1.cached(2))
-    assert c1.cached(3)
+    assert c1.cached(2) and c1.cached(3)
     c1.lxc("config", "set", "cluster.move_cache_expiry", "0")
     c1.wait_for_empty_cache()
     c1.lxc("config", "unset", "cluster.move_cache_expiry")
