@@ -8,7 +8,7 @@ import math
 import time
 import uuid
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Set
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Set
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -76,6 +76,15 @@ def replicas_in(storage: Storage, pool: str) -> Replicas:
 def all_replicas(storage: Storage) -> list[Replicas]:
     """Return the replicas in each mounted pool that can have any."""
     return [replicas for driver in storage.mounted_drivers() if (replicas := registry.replicas_of(driver))]
+
+
+async def prune_all(storage: Storage, set_name: str, kept: Callable[[str], Collection[str]] = lambda pool: ()) -> None:
+    """Delete the copies of a set in all pools, except those that `kept` names for a pool."""
+    for driver in storage.mounted_drivers():
+        if replicas := registry.replicas_of(driver):
+            async with storage.mount_lock(driver.pool):  # The pool may be deleted right after its last container.
+                if driver.is_mounted:
+                    await replicas.prune(set_name, kept(driver.pool))
 
 
 class Replication:
@@ -181,9 +190,7 @@ class Replication:
         async with self._node.locks.hold_named(SENT + id, "replicate"):
             if intents.has_replicated_move(self._node.local_state, id):
                 return  # The end of the move calls for this again.
-            for driver in self._storage.mounted_drivers():
-                if replicas := registry.replicas_of(driver):
-                    await replicas.prune(SENT + id, self._cached_parents(id, driver.pool))
+            await prune_all(self._storage, SENT + id, partial(self._cached_parents, id))
 
     def _cached_parents(self, id: str, pool: str) -> set[str]:
         """Return the names of the copies in a pool from which a container's move back can start."""

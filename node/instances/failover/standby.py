@@ -12,7 +12,7 @@ from lxdnode.node.history.queries import REPLICATION
 from lxdnode.node.instances.availability import policy
 from lxdnode.node.instances.availability.records import FAILING_OVER, REPLICAS, Copy, Replica, VolumeRef
 from lxdnode.node.instances.failover import db
-from lxdnode.node.instances.failover.replication import ReplicaRequest, all_replicas, host_volume, replicas_in
+from lxdnode.node.instances.failover.replication import ReplicaRequest, host_volume, prune_all, replicas_in
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node
@@ -151,8 +151,7 @@ class Standby:
             if replica and replica.state in ("current", "superseded") and self._owner(id) is None:
                 await self._keep_as_orphans(id, replica)
             if await self._transact(discard):
-                for replicas in all_replicas(self._storage):
-                    await replicas.prune(RECEIVED + id)
+                await prune_all(self._storage, RECEIVED + id)
                 await self._transact(delete)
 
     async def _keep_as_orphans(self, id: str, replica: Replica) -> None:
