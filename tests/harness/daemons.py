@@ -286,9 +286,7 @@ class Daemon:
 
         Images are not replicated, which saves time and lets tests decide which members have an image.
         """
-        config = {"core.https_address": self.address, "core.trust_password": PASSWORD}
-        if "clustering_image_replication" in self.get("/1.0")["api_extensions"]:  # It may be an older release.
-            config[IMAGE_COPIES] = "1"
+        config = {"core.https_address": self.address, "core.trust_password": PASSWORD, IMAGE_COPIES: "1"}
         wanted = {
             "config": config,
             "cluster": {"enabled": True, "server_name": self.name},

@@ -1,4 +1,4 @@
-"""Source trees of the last release and of a simulated next release, for mixed-version tests.
+"""Source trees of the last development version and of a simulated next release, for upgrade tests.
 
 Nothing is installed: a daemon runs a tree through PYTHONPATH with the test environment's libraries. A release with
 other dependencies would need its own virtual environment.
@@ -13,21 +13,21 @@ from lxdnode.node.version import VERSION
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE = "124bb1220fdf12fe86a2ecdf08d3f381269ef62d"
-"""The commit ID of the oldest version from which we upgrade. Not every clone has the tags."""
+DEVELOPMENT_COMMIT = "b83f2a5d7e69bd0683286032ea6886e11603981c"
+"""The last commit before release 0.1.0 whose state we read. Its daemons are refused as peers."""
 NEXT_LEVEL, NEXT_VERSION = SCHEMA_VERSION + 1, "9.9.0"
 _PACKAGES = ("api", "drivers", "node", "raft", "src")
 
 
 class NotInThisClone(Exception):
-    """The clone's history does not include the release commit."""
+    """The clone's history does not include `DEVELOPMENT_COMMIT`."""
 
 
-def release(target: Path) -> Path:
-    """Extract and build the last release in `target`, which must not exist."""
-    packed = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, *_PACKAGES], capture_output=True)
+def development_version(target: Path) -> Path:
+    """Extract and build `DEVELOPMENT_COMMIT` in `target`, which must not exist."""
+    packed = subprocess.run(["git", "-C", ROOT, "archive", DEVELOPMENT_COMMIT, *_PACKAGES], capture_output=True)
     if packed.returncode:
-        raise NotInThisClone(f"{RELEASE[:7]} cannot be extracted: {packed.stderr.decode().strip()}")
+        raise NotInThisClone(f"{DEVELOPMENT_COMMIT[:8]} cannot be extracted: {packed.stderr.decode().strip()}")
     target.mkdir(parents=True)
     subprocess.run(["tar", "-x", "-C", target], input=packed.stdout, check=True)
     library = ("-shared", "-fPIC", "-Wl,-z,now")

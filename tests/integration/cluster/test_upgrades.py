@@ -18,20 +18,11 @@ from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from lxdnode.raft.transport import REDIAL
 from tests.harness import versions
 from tests.harness.crash.disk_faults import damage
-from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, scaled_timeout, short_name, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, short_name, within
 from tests.harness.servers import POOL
 from tests.harness.versions import NEXT_LEVEL, NEXT_VERSION, ROOT
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def released(directory: Path) -> Path:
-    """The source tree of the last release."""
-    try:
-        return versions.release(directory / "released")
-    except versions.NotInThisClone as error:
-        pytest.skip(f"this clone lacks the history: {error}")
 
 
 @pytest.fixture(scope="module")
@@ -40,25 +31,15 @@ def coming(directory: Path) -> Path:
     return versions.next_release(directory / "coming")
 
 
-def bootstrap_preseed(first: Daemon) -> bytes:
-    """Return a preseed, accepted by every version, that makes a server the first member of a cluster."""
-    wanted = {
-        "config": {"core.https_address": first.address, "core.trust_password": PASSWORD},
-        "cluster": {"enabled": True, "server_name": first.name},
-        "storage_pools": [POOL],
-    }
-    return json.dumps(wanted).encode()
-
-
-def founded(directory: Path, source: Path, members: int) -> Iterator[Cluster]:
-    """Yield servers of one version, the first three of which are the voters of a cluster."""
-    created = Cluster(directory, members, f"lxdv{os.getpid() % 1000}", "10.101.0")
+def founded(directory: Path, members: int, prefix: str = "lxdv", network: str = "10.101.0") -> Iterator[Cluster]:
+    """Yield servers of the current version, the first three of which are the voters of a cluster."""
+    created = Cluster(directory, members, f"{prefix}{os.getpid() % 1000}", network)
     for member in created.members:
-        use(member, source)
+        use(member, ROOT)
     first, *others = created.members[:3]
     try:
         created.start()
-        first.command("init", "--preseed", stdin=bootstrap_preseed(first))
+        first.bootstrap(storage_pools=[POOL])
         for member in others:
             created.join(member)
         within(15, "all members are voters", lambda: all(one["role"] != "spare" for one in shown(first).values()))
@@ -68,23 +49,15 @@ def founded(directory: Path, source: Path, members: int) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def old_three(directory: Path, released: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """Three members of the last release."""
-    yield from founded(directory / short_name(tmp_path), released, 3)
-
-
-@pytest.fixture
-def mixed(directory: Path, released: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """Three members, of which the first has been upgraded."""
-    for created in founded(directory / short_name(tmp_path), released, 3):
-        change_to(ROOT, created[1])
-        yield created
+def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
+    """Three members of the current version."""
+    yield from founded(directory / short_name(tmp_path), 3, "lxdx", "10.101.3")
 
 
 @pytest.fixture(scope="module")
 def four(directory: Path) -> Iterator[Cluster]:
     """Three members and a standalone server of the current version."""
-    yield from founded(directory / "n", ROOT, 4)
+    yield from founded(directory / "n", 4)
 
 
 def use(member: Daemon, source: Path) -> None:
@@ -164,9 +137,9 @@ class Writer(threading.Thread):
 
 
 @pytest.fixture
-def writers(old_three: Cluster) -> Iterator[dict[str, Writer]]:
+def writers(three: Cluster) -> Iterator[dict[str, Writer]]:
     """One writer per member, by member name."""
-    created = {member.name: Writer(member) for member in old_three.members}
+    created = {member.name: Writer(member) for member in three.members}
     for writer in created.values():
         writer.start()
     yield created
@@ -181,14 +154,11 @@ def finish(writers: dict[str, Writer]) -> None:
 
 
 @pytest.mark.release
-def test_rolling_upgrade_and_downgrade_under_load(
-    old_three: Cluster, writers: dict[str, Writer], released: Path
-) -> None:
+def test_rolling_upgrade_and_downgrade_under_load(three: Cluster, writers: dict[str, Writer], coming: Path) -> None:
     """A downgrade is possible until the last member is upgraded, which raises the schema version."""
-    for source, count in ((ROOT, 2), (released, 2), (ROOT, 3)):
-        for member in old_three.members[:count]:
-            # The other two keep the quorum only if they have dialled each other since their join or restart. The last
-            # release does not show that.
+    for source, count in ((coming, 2), (ROOT, 2), (coming, 3)):
+        for member in three.members[:count]:
+            # The other two keep the quorum only if they have dialled each other since their join or restart.
             time.sleep(REDIAL[1] + scaled_timeout(0.5))
             writer = writers[member.name]
             writer.restarting = True
@@ -196,41 +166,41 @@ def test_rolling_upgrade_and_downgrade_under_load(
             writer.restarting = False
             before = len(writer.made)
             within(10, f"{member.name} accepts writes again", lambda w=writer, n=before: len(w.made) > n + 5)
-    assert {one["version"] for one in shown(old_three[1]).values()} == {VERSION}
-    within(10, "the schema version is raised", lambda: level(old_three[1]) == SCHEMA_VERSION)
+    assert {one["version"] for one in shown(three[1]).values()} == {NEXT_VERSION}
+    within(10, "the schema version is raised", lambda: level(three[1]) == NEXT_LEVEL)
     finish(writers)
     assert [wrong for writer in writers.values() for wrong in writer.wrong] == []
     created = {name for writer in writers.values() for name in writer.made}
-    for member in old_three.members:
+    for member in three.members:
         assert created - profiles(member) == set(), "acknowledged writes were lost"
 
 
 @pytest.mark.release
-def test_upgraded_member_resyncs_from_older_members(old_three: Cluster) -> None:
+def test_upgraded_member_resyncs_from_older_members(three: Cluster, coming: Path) -> None:
     """The upgrade's restart reveals old corruption of the database."""
-    follower = next(one for one in old_three.members[1:] if one is not old_three.leader())
-    old_three[1].post("/1.0/profiles", {"name": "before"})
+    follower = next(one for one in three.members[1:] if one is not three.leader())
+    three[1].post("/1.0/profiles", {"name": "before"})
     end(follower)
     damage(follower, "journal")
-    use(follower, ROOT)
-    old_three[1].post("/1.0/profiles", {"name": "meanwhile"})
+    use(follower, coming)
+    three[1].post("/1.0/profiles", {"name": "meanwhile"})
     follower.start().wait_ready(30)
     assert {"before", "meanwhile"} <= profiles(follower)
     follower.post("/1.0/profiles", {"name": "later"})
-    within(10, "the follower is a voter again", lambda: shown(old_three[1])[follower.name]["role"] != "spare")
+    within(10, "the follower is a voter again", lambda: shown(three[1])[follower.name]["role"] != "spare")
 
 
 @pytest.mark.release
-def test_last_release_joins_through_upgraded_member(directory: Path, released: Path) -> None:
+def test_older_release_joins_through_upgraded_member(directory: Path, coming: Path) -> None:
     """The second member is not upgraded, which keeps the cluster at the schema version of that release."""
     created = Cluster(directory / "j", 3, f"lxdw{os.getpid() % 1000}", "10.101.1")
     for member in created.members:
-        use(member, released)
+        use(member, ROOT)
     try:
         first, second, third = created.start().members
-        first.command("init", "--preseed", stdin=bootstrap_preseed(first))
+        first.bootstrap(storage_pools=[POOL])
         created.join(second)
-        change_to(ROOT, first)
+        change_to(coming, first)
         created.join(third)
         assert {one["status"] for one in shown(created[1]).values()} == {"Online"}
         created[1].post("/1.0/storage-pools/default/volumes/custom?target=m3", {"name": "there"})

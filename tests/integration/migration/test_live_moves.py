@@ -97,6 +97,36 @@ def test_live_move_keeps_processes_and_stateful_snapshots(cluster: Cluster, coun
     within(10, "the container is reachable from m1 again", lambda: count_via(cluster[1]) > 0)
 
 
+@pytest.mark.parametrize("counter", [ON_BTRFS], ids=["btrfs"], indirect=True)
+def test_live_move_back_sends_only_changes(cluster: Cluster, counter: Counter) -> None:
+    large = os.urandom(40 << 20)
+    counter.api.call("POST", f"{counter.url}/files?path=/root/large", large)
+    transferred = []
+    for target in (2, 1):
+        reached = counter.count()
+        before = cluster.switch.bytes_transferred(target)
+        cluster[2].lxc("move", "c", "--target", f"m{target}", timeout=400)
+        transferred.append(cluster.switch.bytes_transferred(target) - before)
+        assert where(counter) == (f"m{target}", "Running")
+        counter.wait_until_past(reached)
+    assert has_missed_nothing(counter)
+    assert transferred[1] < transferred[0] - 0.9 * len(large)
+    assert counter.api.request("GET", f"{counter.url}/files?path=/root/large")[2] == large
+
+
+NO_CHECKPOINT = {"config": {"security.syscalls.intercept.mknod": "true", "boot.host_shutdown_timeout": "0"}}
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("counter", [ON_BTRFS | NO_CHECKPOINT], ids=["btrfs"], indirect=True)
+def test_replicated_move_continues_with_a_restart_if_criu_fails(cluster: Cluster, counter: Counter) -> None:
+    cluster[2].lxc("cluster", "evacuate", "m1", "--force", timeout=400)
+    assert where(counter) == ("m2", "Running")
+    assert "cannot be checkpointed, stopping it to move it" in cluster[1].output()
+    cluster[2].lxc("cluster", "restore", "m1", "--force", timeout=400)
+    assert where(counter) == ("m1", "Running")
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("counter", [{}, ON_BTRFS], ids=["files", "streams"], indirect=True)
 def test_copy_to_member_keeps_stateful_snapshots(cluster: Cluster, counter: Counter) -> None:
