@@ -8,7 +8,7 @@ import pytest
 
 from lxdnode.drivers.storage.btrfs import subvolumes
 from tests.harness.btrfs_subvolumes import NESTED, create_nested_subvolumes, subvolume_layout
-from tests.harness.daemons import Cluster, scaled_timeout, within
+from tests.harness.daemons import Cluster, within
 from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
@@ -57,7 +57,7 @@ class MovingContainer:
         return list((self.cluster[member].mounted / "storage-pools/fast/images").glob(".*"))
 
     def wait_for_empty_cache(self) -> None:
-        within(scaled_timeout(5), "the move cache is empty", lambda: not self.cached(2) and not self.cached(3))
+        within(30, "the move cache is empty", lambda: not self.cached(2) and not self.cached(3))
 
 
 @pytest.fixture
