@@ -1,5 +1,6 @@
 """HTTP connection handling: streaming, malformed input, disconnects, draining and concurrency limits."""
 
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -293,4 +294,4 @@ async def test_unix_socket_cannot_be_bound_twice(tmp_path: Path) -> None:
         with pytest.raises(NodeError, match="LXD is already running"):
             bind_unix(site.socket)
     # A stale socket file does not prevent binding.
-    bind_unix(site.socket, group=0).close()
+    bind_unix(site.socket, group=os.getegid()).close()

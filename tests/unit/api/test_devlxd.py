@@ -34,6 +34,8 @@ async def devlxd_connection(
     running: Any = SimpleNamespace(name="c", init=SimpleNamespace(pid=pid, check=lambda: None))
     with listen(directory) as listening:
         live = ContainerHandle(Mock(), running, expand(site.node.store.view(), "id"), Mock(), {})
+        if pid == os.getpid():  # The client must be the container's root, whoever runs the tests.
+            live.host_ids = Mock(return_value=(os.geteuid(), os.getegid()))  # type: ignore[method-assign]
         live.devlxd_events = listeners or DevlxdEvents()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(

@@ -1,5 +1,6 @@
 """Request forwarding between members: streaming, requestor identity and at-most-once delivery."""
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -109,7 +110,7 @@ ROUTES = routes_of(a=show_box, b=fill_box, c=change_box, d=drop_box, e=read_box,
 async def test_forwarded_request_keeps_requestor_and_query(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, _):
         response = await a.request("GET", "/box?x=1&y=%20")
-        assert response.metadata == [2, "unix:0", {"x": "1", "y": " "}, True]
+        assert response.metadata == [2, f"unix:{os.geteuid()}", {"x": "1", "y": " "}, True]
         assert (response.headers["etag"], response.headers["content-type"]) == ('"e"', "application/json")
         assert response.header_names.count("date") == 1
 
@@ -117,7 +118,7 @@ async def test_forwarded_request_keeps_requestor_and_query(tmp_path: Path) -> No
 async def test_requestor_header_is_trusted_only_from_members(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (_, b):
         forged = {"X-LXD-Node-Author": "unix:77"}
-        assert (await b.request("GET", "/box", headers=forged)).metadata[1] == "unix:0"
+        assert (await b.request("GET", "/box", headers=forged)).metadata[1] == f"unix:{os.geteuid()}"
         member = await b.connect_tls(b.node.client_keypair)
         assert (await member.request("GET", "/box", headers=forged)).metadata[1] == "unix:77"
         refused = await member.request("GET", "/box", headers={**forged, "X-LXD-Node-Guest": "1"})

@@ -1,5 +1,6 @@
 """The image template language: output identical to LXD 5.0.2, errors and resource limits."""
 
+import os
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -10,8 +11,11 @@ from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.templating.tags import render
 from lxdnode.drivers.images.templating.values import TemplateError
 from lxdnode.drivers.linux.files import Root
+from lxdnode.drivers.linux.idmap import Entry
 from tests.harness import templates
 
+OWN_IDS = (Entry(True, False, os.geteuid(), 0, 1), Entry(False, True, os.getegid(), 0, 1))
+"""Maps container root, who gets the rendered files, to the user who runs the tests."""
 VARIABLES = {
     "name": "c1",
     "map": {"a": "x", "copy": "of a dict", "zero": "0"},
@@ -19,6 +23,12 @@ VARIABLES = {
     "one": {"only": "it"},
     "twice": lambda text: text * 2,
 }
+
+
+def put_template(volume: Path, name: str, content: bytes) -> None:
+    """Like `metadata.write_template`, which needs root because it gives the file to root."""
+    (volume / "templates").mkdir(exist_ok=True)
+    (volume / "templates" / name).write_bytes(content)
 
 
 @pytest.mark.parametrize(
@@ -164,24 +174,24 @@ def test_time_limit_covers_work_outside_step_count(tmp_path: Path, monkeypatch: 
     """For example, stripping a megabyte of newlines from a config value could take minutes per template."""
     monkeypatch.setattr(metadata, "_RENDER_CPU_SECONDS", 0.1, raising=False)
     (tmp_path / "metadata.yaml").write_text("templates: {/made: {when: [start], template: evil}}")
-    metadata.write_template(tmp_path, "evil", b"{% for a in 'x'|ljust:500 %}{{ config_get('user.a') }}{% endfor %}")
+    put_template(tmp_path, "evil", b"{% for a in 'x'|ljust:500 %}{{ config_get('user.a') }}{% endfor %}")
     context = metadata.Context({}, {"user.a": "\n" * 1_000_000}, {})
-    with Root(tmp_path, ()) as root, pytest.raises(DriverError, match="exceeded the CPU time limit"):
+    with Root(tmp_path, OWN_IDS) as root, pytest.raises(DriverError, match="exceeded the CPU time limit"):
         metadata.render_templates(tmp_path, root, ["start"], context)
 
 
 def test_infinite_number_is_a_template_error(tmp_path: Path) -> None:
     (tmp_path / "metadata.yaml").write_text("templates: {/made: {when: [start], template: odd}}")
-    metadata.write_template(tmp_path, "odd", b"{% with self=1 %}{{ '1.0e999'|integer }}{% endwith %}")
-    with Root(tmp_path, ()) as root, pytest.raises(DriverError, match="infinity"):
+    put_template(tmp_path, "odd", b"{% with self=1 %}{{ '1.0e999'|integer }}{% endwith %}")
+    with Root(tmp_path, OWN_IDS) as root, pytest.raises(DriverError, match="infinity"):
         metadata.render_templates(tmp_path, root, ["start"], metadata.Context({}, {}, {}))
 
 
 @pytest.mark.parametrize(("text", "expected"), templates.CASES.items(), ids=range(len(templates.CASES)))
 def test_output_matches_recorded_lxd_output(tmp_path: Path, text: str, expected: str) -> None:
     (tmp_path / "metadata.yaml").write_bytes(templates.metadata(1))
-    metadata.write_template(tmp_path, "0.tpl", text.encode())
-    with Root(tmp_path, ()) as root:
+    put_template(tmp_path, "0.tpl", text.encode())
+    with Root(tmp_path, OWN_IDS) as root:
         metadata.render_templates(tmp_path, root, ["create"], templates.CONTEXT)
     assert (tmp_path / "out/0").read_bytes().decode() == expected
 
@@ -201,15 +211,15 @@ def test_output_matches_recorded_lxd_output(tmp_path: Path, text: str, expected:
 )
 def test_error_names_template_and_line(tmp_path: Path, text: str, line: int) -> None:
     (tmp_path / "metadata.yaml").write_bytes(templates.metadata(1))
-    metadata.write_template(tmp_path, "0.tpl", text.encode())
-    with Root(tmp_path, ()) as root, pytest.raises(DriverError, match=rf"template 0\.tpl .*: line {line}: "):
+    put_template(tmp_path, "0.tpl", text.encode())
+    with Root(tmp_path, OWN_IDS) as root, pytest.raises(DriverError, match=rf"template 0\.tpl .*: line {line}: "):
         metadata.render_templates(tmp_path, root, ["create"], templates.CONTEXT)
 
 
 def test_non_utf8_bytes_are_preserved(tmp_path: Path) -> None:
     (tmp_path / "metadata.yaml").write_bytes(templates.metadata(1))
-    metadata.write_template(tmp_path, "0.tpl", b"caf\xe9 {{ '\xe9'|urlencode }}")
-    with Root(tmp_path, ()) as root:
+    put_template(tmp_path, "0.tpl", b"caf\xe9 {{ '\xe9'|urlencode }}")
+    with Root(tmp_path, OWN_IDS) as root:
         metadata.render_templates(tmp_path, root, ["create"], templates.CONTEXT)
     assert (tmp_path / "out/0").read_bytes() == b"caf\xe9 %E9"
 
