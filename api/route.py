@@ -38,6 +38,7 @@ class Route:
         needs_slot: The request counts against the concurrency limit. Disable this only if the handler never waits, or
             if it makes subrequests.
         target: Supports `?target=MEMBER`.
+        query: The common query parameters that it supports beyond those that `api/openapi.py` can infer.
         needs_project: The project in `?project` must exist. Clients send it with every request.
         idempotent: Supports the X-LXD-Node-Transaction header, which makes retries idempotent.
         extension: The LXD API extension that introduced it.
@@ -55,6 +56,7 @@ class Route:
     long_running: bool = False
     needs_slot: bool = True
     target: bool = False
+    query: tuple[str, ...] = ()
     needs_project: bool = True
     idempotent: bool = False
     extension: str | None = None
@@ -72,6 +74,7 @@ class Options(TypedDict, total=False):
     long_running: bool
     needs_slot: bool
     target: bool
+    query: tuple[str, ...]
     needs_project: bool
     idempotent: bool
     extension: str

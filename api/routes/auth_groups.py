@@ -176,7 +176,13 @@ def _render_mapping(view: View, name: str) -> access.ProviderGroup:
     return access.ProviderGroup(groups.names_of(view, groups.get_mapping(view, name).groups), name)
 
 
-@_read("GET", "/1.0/auth/permissions", permission=Permission.VIEW_PERMISSIONS, response=list[access.PermissionInfo])
+@_read(
+    "GET",
+    "/1.0/auth/permissions",
+    permission=Permission.VIEW_PERMISSIONS,
+    response=list[access.PermissionInfo],
+    query=("project", "recursion"),
+)
 async def list_permissions(request: ApiRequest) -> Response:
     """List the permissions that can be granted, and with `recursion` the groups that have them.
 

@@ -52,7 +52,12 @@ DOWNLOADING = "Downloading image"
 
 
 @blueprint.api_route(
-    "GET", "/1.0/images", permission=Permission.LIST_IMAGES, allow_untrusted=True, response=list[Image]
+    "GET",
+    "/1.0/images",
+    permission=Permission.LIST_IMAGES,
+    allow_untrusted=True,
+    response=list[Image],
+    query=("filter",),
 )
 async def list_images(request: ApiRequest) -> Response:
     """List the images sorted by fingerprint, as URLs or, with `recursion`, as objects.

@@ -70,7 +70,9 @@ BACKUP = "application/octet-stream"
 _rendered = InstanceJsonCache()
 
 
-@blueprint.api_route("GET", "/1.0/instances", permission=Permission.PROJECT_LIST, response=list[Instance])
+@blueprint.api_route(
+    "GET", "/1.0/instances", permission=Permission.PROJECT_LIST, response=list[Instance], query=("filter",)
+)
 async def list_containers(request: ApiRequest) -> Response:
     """List the instances sorted by name, as URLs or, with `recursion`, as objects.
 
@@ -313,7 +315,9 @@ async def _import(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("GET", "/1.0/instances/<name>", permission=Permission.VIEW, response=Instance)
+@blueprint.api_route(
+    "GET", "/1.0/instances/<name>", permission=Permission.VIEW, response=Instance, query=("recursion",)
+)
 async def show_container(request: ApiRequest) -> Response:
     """Get an instance and its ETag. With `recursion`, it includes `state`, `snapshots` and `backups`.
 

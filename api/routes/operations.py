@@ -46,7 +46,7 @@ _ROLLBACK_WAIT = 10.0
 """Seconds that a cancellation request waits for the rollback, which then continues in the background."""
 
 
-@blueprint.api_route("GET", "/1.0/operations", permission=Permission.PROJECT_LIST)
+@blueprint.api_route("GET", "/1.0/operations", permission=Permission.PROJECT_LIST, query=("recursion",))
 async def list_operations(request: ApiRequest) -> Response:
     """List a project's operations on all reachable members, by status, as URLs or, with `recursion`, as objects.
 

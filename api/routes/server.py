@@ -35,7 +35,9 @@ async def list_versions(request: ApiRequest) -> Response:
     return sync(["/1.0"])
 
 
-@blueprint.api_route("GET", "/1.0", permission=Permission.CLIENT, allow_untrusted=True, needs_slot=False, target=True)
+@blueprint.api_route(
+    "GET", "/1.0", permission=Permission.CLIENT, allow_untrusted=True, needs_slot=False, target=True, query=("project",)
+)
 async def show_server(request: ApiRequest) -> Response:
     """Get the server's API information. Trusted clients also get its environment, administrators its configuration."""
     if not request.caller.trusted:

@@ -58,6 +58,7 @@ blueprint = ApiBlueprint("storage_volumes", __name__)
     permission=Permission.PROJECT_LIST,
     extension="storage",
     response=list[Volume],
+    query=("filter",),
 )
 async def list_volumes(request: ApiRequest) -> Response:
     """List a pool's volumes on all members, as URLs or, with `recursion`, as objects. `filter` restricts the list."""
@@ -71,6 +72,7 @@ async def list_volumes(request: ApiRequest) -> Response:
     permission=Permission.PROJECT_LIST,
     extension="storage",
     response=list[Volume],
+    query=("filter",),
 )
 async def list_volumes_of_type(request: ApiRequest) -> Response:
     """List a pool's volumes of one type on all members."""
@@ -87,6 +89,7 @@ async def list_volumes_of_type(request: ApiRequest) -> Response:
     permission=Permission.PROJECT_LIST,
     extension="storage_volumes_all",
     response=list[PoolVolume],
+    query=("filter",),
 )
 @blueprint.api_route(
     "GET",
@@ -94,6 +97,7 @@ async def list_volumes_of_type(request: ApiRequest) -> Response:
     permission=Permission.PROJECT_LIST,
     extension="storage_volumes_all",
     response=list[PoolVolume],
+    query=("recursion", "filter"),
 )
 async def list_volumes_of_all_pools(request: ApiRequest) -> Response:
     """List the volumes of all pools and members, optionally of one type, as URLs or, with `recursion`, as objects."""

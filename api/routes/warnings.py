@@ -26,7 +26,9 @@ class WarningPut(msgspec.Struct):
     status: str = ""
 
 
-@blueprint.api_route("GET", "/1.0/warnings", permission=Permission.VIEW_WARNINGS, extension="warnings")
+@blueprint.api_route(
+    "GET", "/1.0/warnings", permission=Permission.VIEW_WARNINGS, extension="warnings", query=("recursion", "filter")
+)
 async def list_warnings(request: ApiRequest) -> Response:
     """Run the health checks on all reachable members and list their warnings. Supports `recursion` and `filter`."""
     service = request.services.warnings

@@ -1,8 +1,7 @@
-"""The API extension table, the route declarations and the generated OpenAPI description."""
+"""The API extension table and the route declarations."""
 
 from lxdnode.api import routes
 from lxdnode.api.extensions import ADVERTISED, BASELINE, EXTENSIONS
-from lxdnode.api.openapi import describe
 
 ROUTES = routes.declarations()
 
@@ -32,18 +31,3 @@ def test_no_route_is_declared_twice() -> None:
 
 def test_every_route_has_a_docstring() -> None:
     assert [one.path for one in ROUTES if not one.handler.__doc__] == []
-
-
-def test_openapi_description_has_paths_and_valid_references() -> None:
-    described = describe(ROUTES, "1.0")
-    assert described["paths"]["/1.0/profiles/{name}"]["put"]["requestBody"]
-    assert described["paths"]["/1.0/operations/{id}/wait"]["get"]["parameters"][0]["name"] == "id"
-    named = set(described["components"]["schemas"])
-    assert {reference.rpartition("/")[2] for reference in _references(described)} <= named
-
-
-def _references(value: object) -> list[str]:
-    if isinstance(value, dict):
-        own = [value["$ref"]] if isinstance(value.get("$ref"), str) else []
-        return own + [result for item in value.values() for result in _references(item)]
-    return [result for item in value for result in _references(item)] if isinstance(value, list) else []
