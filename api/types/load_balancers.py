@@ -23,6 +23,7 @@ class NetworkLoadBalancersPost(NetworkLoadBalancerPut):
 class NetworkLoadBalancer(NetworkLoadBalancersPost):
     """A load balancer. `location` is the member that holds its address, or ""."""
 
+    description: str = ""
     location: str = ""
 
 

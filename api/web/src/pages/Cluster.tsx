@@ -135,7 +135,7 @@ function Usage({ state: { sysinfo, storage_pools } }: { state: MemberState }) {
       />
       <Meter label="Memory" {...share(sysinfo.total_ram - sysinfo.available_ram, sysinfo.total_ram)} />
       {Object.entries(storage_pools).map(([pool, { space }]) => (
-        <Meter key={pool} label={`Pool ${pool}`} {...share(space.used, space.total)} />
+        <Meter key={pool} label={`Pool ${pool}`} {...share(space.used ?? 0, space.total)} />
       ))}
     </>
   );

@@ -96,9 +96,10 @@ interface ListProps {
 }
 
 function describeTargets({ ports, config }: Listener): string {
-  const mapped = (ports ?? []).map(
-    (port) => `${port.protocol} ${port.listen_port} → ${port.target_backend?.join(", ") ?? port.target_address}`,
-  );
+  const mapped = (ports ?? []).map((port) => {
+    const target = "target_backend" in port ? port.target_backend.join(", ") : port.target_address;
+    return `${port.protocol} ${port.listen_port} → ${target}`;
+  });
   return [...mapped, ...(config.target_address ? [`default → ${config.target_address}`] : [])].join("; ");
 }
 
