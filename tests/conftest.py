@@ -17,6 +17,7 @@ from lxdnode.drivers.linux import cgroup
 from tests.harness import failure_causes
 from tests.harness.daemons import Daemon
 from tests.harness.fork_server import ForkServers
+from tests.harness.lab_cases import without_other_lab_cases
 from tests.harness.namespaces import run
 from tests.harness.results import ResultRecorder
 from tests.harness.skips import StrictSkips, is_expected, is_not_applicable
@@ -71,6 +72,13 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """
     if metafunc.definition.get_closest_marker("own_cluster"):
         metafunc.parametrize("directory", [metafunc.definition.name], indirect=True, ids=[pytest.HIDDEN_PARAM])
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    """Drop the `lab` cases of a parametrized test that its `lab_cases` does not name."""
+    collected = yield
+    return without_other_lab_cases(collected) if isinstance(collected, list) else collected
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -30,6 +30,10 @@ _SURE = ("--yes-i-really-really-mean-it",)
 _CEPH = ("ceph", "ceph in a pool")
 LAB = [pytest.param(name, marks=pytest.mark.lab) for name in (*_LVM, *_ZFS, *_CEPH)]
 
+# The lab's pools treat their volumes alike whatever their source, so only tests of the pool itself try every source.
+pytestmark = pytest.mark.lab_cases("lvm", "lvm plain", "zfs", "ceph")
+on_every_source = pytest.mark.lab_cases("*")
+
 
 @pytest.fixture(scope="module")
 def ceph_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ceph.Ceph]:
@@ -124,6 +128,7 @@ def assert_sample_tree(root: Path) -> None:
     assert (root / "rootfs/bin").stat().st_mtime == 1
 
 
+@on_every_source
 async def test_pool_is_created_and_deleted_without_leftovers(pool: Driver) -> None:
     assert pool.mount_point.is_dir()
     assert pool.mount_point.stat().st_mode & 0o777 == 0o700
@@ -132,6 +137,7 @@ async def test_pool_is_created_and_deleted_without_leftovers(pool: Driver) -> No
     await pool.delete()  # An interrupted reconciler repeats the deletion.
 
 
+@on_every_source
 async def test_create_and_mount_are_idempotent(pool: Driver) -> None:
     await pool.create()
     await pool.create_volume(CUSTOM)
@@ -283,6 +289,7 @@ async def test_volume_is_copied_across_pools(pool: Driver, tmp_path: Path) -> No
     await other.delete()
 
 
+@on_every_source
 async def test_pool_resources_are_reported(pool: Driver) -> None:
     await pool.create_volume(C1, image=ImageContent("f" * 64, create_sample_tree))
     resources = await pool.resources()
@@ -290,6 +297,7 @@ async def test_pool_resources_are_reported(pool: Driver) -> None:
     assert 0 <= resources.inodes_used <= resources.inodes_total
 
 
+@on_every_source
 async def test_loop_backed_pool_can_grow(pool: Driver, tmp_path: Path) -> None:
     if "size" not in pool.config:
         pytest.skip("not applicable: the pool is not loop-backed")

@@ -12,7 +12,7 @@ from tests.harness.registry import Registry
 pytestmark = pytest.mark.lab
 
 
-@pytest.mark.parametrize("driver", ["zfs", "lvm"])
+@pytest.mark.parametrize("driver", ["zfs"])  # Only there does a rollback delete newer snapshots.
 def test_user_writes_its_volume_through_a_rollback_and_an_update(
     server: Daemon, registry: Registry, driver: str
 ) -> None:

@@ -140,6 +140,8 @@ def test_image_is_unpacked_within_the_root_disk(limited: Daemon) -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize("size", ["8MiB", "16MiB"], ids=["far-too-small", "within-transfer-quota"])
+# Transfers of containers and volumes make the same calls to a driver. On LVM and ZFS, the test with a volume is enough.
+@pytest.mark.lab_cases("dir-within-transfer-quota")
 def test_larger_container_cannot_enter(limited: Daemon, tmp_path: Path, size: str) -> None:
     lxc(limited, "p", f"profile device set default root size={size}")
     create(limited, "p", "old")
@@ -162,6 +164,7 @@ def test_larger_container_cannot_enter(limited: Daemon, tmp_path: Path, size: st
 
 
 @pytest.mark.release
+@pytest.mark.lab_cases("dir")  # The round trips on LVM and ZFS also copy into volumes that have a size.
 def test_container_and_volume_that_fit_can_enter(limited: Daemon) -> None:
     lxc(limited, "p", "profile device set default root size=40MiB")
     for options in ("", "--refresh"):
@@ -191,6 +194,7 @@ def test_larger_volume_cannot_enter(limited: Daemon) -> None:
 
 
 @pytest.mark.release
+@pytest.mark.lab_cases()  # The limit applies before a driver is involved.
 def test_backup_is_not_decompressed_far_beyond_the_limit(limited: Daemon, tmp_path: Path) -> None:
     create(limited, "p", "c")
     lxc(limited, "p", f"export c {tmp_path}/plain --compression none")

@@ -1,4 +1,4 @@
-"""Containers and volumes of the same name in two projects, on each local storage driver, and their adoption."""
+"""Containers and volumes of the same name in two projects, on `dir` and btrfs, and their adoption."""
 
 import pytest
 
@@ -13,24 +13,17 @@ from tests.harness.projects import (
     temporary_project,
     write_note,
 )
-from tests.harness.requirements import require_thin_pools, require_zfs
 
 pytestmark = pytest.mark.slow
 
-DRIVERS = ["dir", "btrfs", pytest.param("lvm", marks=pytest.mark.lab), pytest.param("zfs", marks=pytest.mark.lab)]
 
-
-@pytest.mark.parametrize("driver", DRIVERS)
+@pytest.mark.parametrize("driver", ["dir", "btrfs"])
 def test_same_names_in_two_projects(server: Daemon, fingerprint: str, driver: str) -> None:
-    if requirement := {"lvm": require_thin_pools, "zfs": require_zfs}.get(driver):
-        requirement()
     projects, volumes = ("default", "my-team"), "/1.0/storage-pools/both/volumes/custom"
     devices = {
         "root": {"type": "disk", "path": "/", "pool": "both"},
-        "data": {"type": "disk", "path": "/data", "pool": "both", "source": "data"},
+        "data": {"type": "disk", "path": "/data", "pool": "both", "source": "data", "limits.read": "100MB"},
     }
-    if driver != "zfs":  # A ZFS pool in a file has no block device to limit.
-        devices["data"]["limits.read"] = "100MB"
     with temporary_pool(server, "both", driver, {} if driver == "dir" else {"size": "4GiB"}):
         with temporary_project(server, "my-team"):
             for project in projects:

@@ -20,6 +20,25 @@ from tests.harness.metrics import scrape
 
 pytestmark = pytest.mark.slow
 
+DRIVER_PATHS = (
+    "instance-copy",  # Clones of a volume and its snapshots. Each way then restores a snapshot.
+    "instance-copy-to-pool",  # Native streams between two pools of a host.
+    "instance-copy-to-member",  # Native streams between members, or a clone in a shared pool.
+    "instance-move-from-driver",  # Files that are copied out of the driver's volumes, and into them.
+    "instance-move-to-project",  # A rename of a volume with its snapshots, to a name with a project's prefix.
+    "instance-move-and-return",  # A replica and its reversal, or the release and activation of a shared volume.
+    "instance-pull",  # LXD's migration protocol, in the driver's stream format if it has one.
+    "instance-export-optimized",  # The driver's backup format, if it has one.
+    "instance-offsite",  # A temporary snapshot of a volume that is in use.
+    "instance-publish",  # An image volume, and a container that is created from it.
+    "volume-copy",  # Clones of a custom volume, whose snapshots have other names and mount points.
+    "volume-export",  # A tarball of mounted snapshots, and their creation one by one from it.
+)
+"""The ways that run on the lab's pools: one for each path through a driver. The others differ only above it.
+
+A refresh replaces the contents of an existing volume. LVM, ZFS and Ceph have `test_copy_is_refreshed` for that.
+"""
+
 
 def alternating(kind: str, ways: Iterable[str]) -> Iterator[str]:
     """Yield the ID of one case for each basic way, on `dir` and btrfs in turn. Only btrfs has optimized exports."""
@@ -94,6 +113,7 @@ def check_volume(site: Site, way: Way, age: str, size_mib: int) -> None:
     ],
 )
 @pytest.mark.ci_cases(*alternating("instance", INSTANCE_WAYS), *alternating("volume", VOLUME_WAYS))
+@pytest.mark.lab_cases(*(f"*-{name}" for name in DRIVER_PATHS), "prjquota-instance-refresh")
 def test_copy_and_its_restored_snapshot_match_the_original(site: Site, kind: str, way: Way, tmp_path: Path) -> None:
     site.follow(way, kind, tmp_path / "export")
     check = check_volume if kind == "volume" else check_instance
@@ -108,6 +128,7 @@ def test_copy_and_its_restored_snapshot_match_the_original(site: Site, kind: str
         check(site, way, "old", size_mib)
 
 
+@pytest.mark.lab_cases("ceph")  # Only a shared pool is not deleted together with its volumes.
 def test_trash_is_emptied_and_goes_with_its_pool(site: Site) -> None:
     site.delete_all(keep=("original", "reader"))
     near = site.near

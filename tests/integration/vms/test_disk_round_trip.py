@@ -44,6 +44,14 @@ WAYS["instance-snapshot-running"] = Way(
     holds="current",
 )
 IN_CI = ("instance-move-to-member", "instance-refresh-member", "instance-export", "instance-publish")
+DRIVER_PATHS = (
+    "instance-copy",  # Clones of a disk and its snapshot, which is then restored.
+    "instance-move-to-member",  # Native streams between members, or the handover of a shared volume.
+    "instance-refresh-member",  # Writes into an existing disk.
+    "instance-export",  # Reading the disks of snapshots, and writing a new disk from an archive.
+    "volume-copy-to-pool",  # A block volume, which has its own size, between two pools of a host.
+)
+"""The ways that run on the lab's pools: one for each path that a disk takes through a driver."""
 
 
 def disk_of(site: Site, kind: str, way: Way, name: str) -> Path:
@@ -81,6 +89,7 @@ def site(request: pytest.FixtureRequest, directory: Path, image: bytes) -> Itera
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in IN_CI else pytest.mark.release) for name in WAYS]
 )
+@pytest.mark.lab_cases(*(f"*-{name}" for name in DRIVER_PATHS))
 def test_disk_and_its_restored_snapshot_match_the_original(
     site: Site, name: str, directory: Path, tmp_path: Path
 ) -> None:
@@ -103,6 +112,7 @@ def test_disk_and_its_restored_snapshot_match_the_original(
 
 @pytest.mark.release
 @pytest.mark.parametrize("kind", ["instance", "volume"])
+@pytest.mark.lab_cases("*-instance")  # A driver grows both kinds of disk in the same way.
 def test_grown_disk_can_be_filled(site: Site, kind: str, tmp_path: Path) -> None:
     way = WAYS[f"{kind}-copy"]
     site.follow(way, kind, tmp_path)
