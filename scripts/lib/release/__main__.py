@@ -6,16 +6,14 @@ import re
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
 from functools import cache
-
-import msgspec
 
 from scripts.lib.release.parts import PARTS, Part, part_of
 from scripts.lib.release.records import DIRECTORY, Record
-from tests.harness.results import STDOUT_PREFIX, Result, current_commit
+from scripts.lib.release.runner import STAGES, Runner
+from tests.harness.results import ROOT, Result, current_commit
 
 
 @cache
@@ -28,90 +26,63 @@ def _collect(marker: str) -> list[str]:
     return [line for line in done.stdout.splitlines() if "::" in line]
 
 
-class Runner:
-    """Runs tests and commands on one commit, and records each result at once."""
-
-    def __init__(self, commit: str) -> None:
-        self._commit = commit
-        self._process: subprocess.Popen[str] | None = None
-        self.interrupted = False
-
-    def interrupt(self, *_: object) -> None:
-        """Start nothing more, and make the running command clean up and exit."""
-        self.interrupted = True
-        if self._process:
-            with suppress(ProcessLookupError):
-                os.killpg(self._process.pid, signal.SIGINT)
-
-    def run(self, part: Part, record: Record, pending: Sequence[str]) -> bool:
-        """Run some of a part's tests and commands. Return whether all ran and succeeded."""
-        statuses = []
-        tests = [test for test in pending if test not in part.commands]
-        if tests and not self.interrupted:
-            statuses.append(self._run_tests(part, record, tests))
-        for command in pending:
-            if command in part.commands and not self.interrupted:
-                statuses.append(self._run_command(record, command))
-        return not self.interrupted and not any(statuses)
-
-    def _run_tests(self, part: Part, record: Record, tests: Sequence[str]) -> int:
-        command = [*part.runner, "--quiet", "--tb=short", "--no-skips", "--results=-", *tests]
-        started = time.monotonic()
-        with self._start(command, subprocess.PIPE) as process:
-            for line in process.stdout or ():
-                if line.startswith(STDOUT_PREFIX):
-                    result = msgspec.json.decode(line.removeprefix(STDOUT_PREFIX), type=Result)
-                    result.seconds = time.monotonic() - started  # The lab's own clock is slower.
-                    started += result.seconds
-                    self._record(record, result)
-                elif line.strip(".sFE\n"):  # Pytest's progress.
-                    print(line, end="", flush=True)
-        return process.returncode
-
-    def _run_command(self, record: Record, command: str) -> int:
-        started = time.monotonic()
-        with self._start(["bash", "-c", command], None) as process:
-            status = process.wait()
-        self._record(record, Result(command, "failed" if status else "passed", seconds=time.monotonic() - started))
-        return status
-
-    @contextmanager
-    def _start(self, command: Sequence[str], stdout: int | None) -> Iterator[subprocess.Popen[str]]:
-        with subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=stdout, text=True, errors="replace", start_new_session=True
-        ) as self._process:
-            yield self._process
-        self._process = None
-
-    def _record(self, record: Record, result: Result) -> None:
-        if not self.interrupted:  # The signal may have caused the outcome.
-            record.add(msgspec.structs.replace(result, commit=self._commit, seconds=round(result.seconds)))
-            print(f"{result.outcome} in {result.seconds:.0f} s: {result.test}", flush=True)
-
-
-def _check(name: str, runner: Runner, options: argparse.Namespace) -> bool:
-    """Run the pending tests of a part. Return whether the selected tests have now all succeeded."""
-    part = PARTS[name]
-    record = Record(name, part.covers)
+def _tests_of(part: Part) -> list[str]:
     tests = [test for test in _collect(part.marker) if part_of(part.marker, test) is part] if part.marker else []
-    record.set_tests([*tests, *part.commands])
-    selected = [result for result in record.results.values() if re.search(options.only, result.test)]
-    if options.missing:
-        selected = [result for result in selected if result.outcome in ("failed", "not run")]
-    pending = [result.test for result in selected if options.again or not record.is_current(result)]
-    print(f"== {name}: running {len(pending)} of {len(record.results)}", flush=True)
-    try:
-        succeeded = runner.run(part, record, pending)
-    finally:
-        if pending and part.runner[0] == "scripts/lab":  # An interrupted test would continue in the guest.
-            subprocess.run(["scripts/lab", "vm", "down"], check=True)
-    return succeeded and all(record.results[result.test].outcome in ("passed", "skipped") for result in selected)
+    return [*tests, *part.commands]
+
+
+def sync(records: Collection[Record], tests_of: Callable[[Part], list[str]] = _tests_of) -> None:
+    """Make the records list exactly the tests that exist. A test that has changed its part keeps its result."""
+    known = {test: result for record in records for test, result in record.results.items()}
+    wanted = {record: tests_of(record.part) for record in records}  # A failure here must leave all records alone.
+    for record, tests in wanted.items():
+        record.set_tests(tests, known)
+
+
+def report(records: Collection[Record]) -> Iterator[str]:
+    """Yield a line for each part, and the time that the parts take by their recorded durations."""
+    total, outdated, unknown = Counter[str](), Counter[str](), Counter[str]()
+    for record in records:
+        lane = record.part.lane
+        results = record.results.values()
+        seconds = round(sum(result.seconds for result in results))
+        total[lane] += seconds
+        outdated[lane] += round(sum(result.seconds for result in results if not record.is_current(result)))
+        unknown[lane] += sum(result.outcome == "not run" for result in results)
+        yield f"{record.name:13}{lane:6}{seconds / 60:4.0f} min  {record.part.summary}: {record.describe()}"
+    for name, seconds in total.items():
+        yield f"Lane {name}: {seconds / 60:.0f} min, and {unknown[name]} tests without a recorded duration"
+    yield f"Expected wall time: {_hours(total):.1f} hours in all, {_hours(outdated):.1f} for what is out of date"
+
+
+def _hours(seconds_by_lane: Counter[str]) -> float:
+    return sum(max(seconds_by_lane[lane] for lane in lanes) for lanes in STAGES) / 3600
+
+
+def _selected(record: Record, options: argparse.Namespace) -> list[Result]:
+    results = [result for result in record.results.values() if re.search(options.only, result.test)]
+    return [result for result in results if not options.missing or result.outcome in ("failed", "not run")]
+
+
+def _check(records: Collection[Record], options: argparse.Namespace) -> bool:
+    """Run the pending tests of some parts. Return whether the selected tests have now all succeeded."""
+    runner = Runner(current_commit(), ROOT / ".test-results/release")
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM):
+        signal.signal(number, runner.interrupt)
+    signal.alarm(options.minutes * 60)
+    pending = {
+        record: [result.test for result in _selected(record, options) if options.again or not record.is_current(result)]
+        for record in records
+    }
+    succeeded = runner.run(pending)
+    outcomes = {result.outcome for record in records for result in _selected(record, options)}
+    return succeeded and outcomes <= {"passed", "skipped"}
 
 
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/release-check", description=__doc__)
     parser.add_argument("parts", nargs="*", default=list(PARTS), metavar="PART", help=", ".join(PARTS))
-    for flag in ("--list", "--missing", "--again"):
+    for flag in ("--list", "--sync", "--missing", "--again"):
         parser.add_argument(flag, action="store_true")
     parser.add_argument("--only", default="", metavar="REGEX")
     parser.add_argument("--minutes", type=int, default=0)
@@ -123,18 +94,16 @@ def _parse_arguments() -> argparse.Namespace:
 
 def main() -> int:
     options = _parse_arguments()
-    outcomes = []
-    if not options.list:
-        if subprocess.check_output(["git", "status", "--porcelain", "--", f":!{DIRECTORY}"]):
-            sys.exit("Cannot record results for a commit: the working tree has changes. Commit them first")
-        runner = Runner(current_commit())
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM):
-            signal.signal(number, runner.interrupt)
-        signal.alarm(options.minutes * 60)
-        outcomes = [not runner.interrupted and _check(name, runner, options) for name in options.parts]
-    for name in options.parts:
-        print(f"{name} ({PARTS[name].summary}): {Record(name, PARTS[name].covers).describe()}")
-    return 0 if all(outcomes) else 1
+    runs = not options.list and not options.sync
+    if runs and subprocess.check_output(["git", "status", "--porcelain", "--", f":!{DIRECTORY}"]):
+        sys.exit("Cannot record results for a commit: the working tree has changes. Commit them first")
+    records = {name: Record(name, part) for name, part in PARTS.items()}
+    if runs or options.sync:
+        sync(records.values())
+    chosen = [records[name] for name in options.parts]
+    succeeded = _check(chosen, options) if runs else True
+    print(*report(chosen), sep="\n")
+    return 0 if succeeded else 1
 
 
 if __name__ == "__main__":

@@ -2,30 +2,42 @@
 
 import subprocess
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import cache
 from pathlib import Path
 
 import msgspec
 
+from scripts.lib.release.parts import PRODUCT, Part
 from tests.harness.results import ROOT, Result, load
 
 DIRECTORY = "tests/records"
 
 
-class Record:
-    """The latest result of each test of a part. `covers` has the Git pathspecs of the code that the part tests."""
+@cache
+def _changes(root: Path, commit: str, *pathspecs: str) -> list[str] | None:
+    """List the files that differ between a commit and the working tree. Return None for an unknown commit."""
+    command = ["git", "diff", "--name-only", "--no-renames", commit, "--", *pathspecs, ":!*DESIGN.md"]
+    try:
+        done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=True)
+    except (OSError, subprocess.CalledProcessError):
+        return None
+    return done.stdout.splitlines()
 
-    def __init__(self, name: str, covers: tuple[str, ...], root: Path = ROOT) -> None:
+
+class Record:
+    """The latest result of each test of a part."""
+
+    def __init__(self, name: str, part: Part, root: Path = ROOT) -> None:
+        self.name = name
+        self.part = part
         self._root = root
         self._path = root / DIRECTORY / f"{name}.jsonl"
-        self._covers = covers
-        self._changes = cache(self._read_changes)
         self.results = {result.test: result for result in load(self._path)}
 
-    def set_tests(self, tests: Iterable[str]) -> None:
-        """Add the new tests as not run, so that a partial record looks partial, and drop those that are gone."""
-        self.results = {test: self.results.get(test, Result(test, "not run")) for test in tests}
+    def set_tests(self, tests: Iterable[str], known: Mapping[str, Result]) -> None:
+        """Replace the list of tests. One without a `known` result has not run, so a partial record looks partial."""
+        self.results = {test: known.get(test, Result(test, "not run")) for test in tests}
         self._save()
 
     def add(self, result: Result) -> None:
@@ -38,9 +50,11 @@ class Record:
 
         A commit that this clone lacks, for example after a rebase, counts as different code.
         """
-        if not result.commit or self._changes(result.commit, *self._covers) != []:
+        if not result.commit or _changes(self._root, result.commit, *self.part.covers) != []:
             return False
-        return result.test.partition("::")[0] not in (self._changes(result.commit, "tests") or [])
+        if self.part.is_in_short_set(result.test) and _changes(self._root, result.commit, *PRODUCT):
+            return False
+        return result.test.partition("::")[0] not in (_changes(self._root, result.commit, "tests") or [])
 
     def describe(self) -> str:
         """Count the outcomes, and the results that are out of date."""
@@ -49,20 +63,11 @@ class Record:
         old = [result.commit for result in self.results.values() if result.commit and not self.is_current(result)]
         if old:
             commits = (
-                commit[:8] + (" (unknown commit)" if self._changes(commit, *self._covers) is None else "")
+                commit[:8] + (" (unknown commit)" if _changes(self._root, commit, *self.part.covers) is None else "")
                 for commit in sorted(set(old))
             )
             text += f"; {len(old)} older than the code, from {', '.join(commits)}"
         return text
-
-    def _read_changes(self, commit: str, *pathspecs: str) -> list[str] | None:
-        """List the files that differ between a commit and the working tree. Return None for an unknown commit."""
-        command = ["git", "diff", "--name-only", commit, "--", *pathspecs]
-        try:
-            done = subprocess.run(command, cwd=self._root, capture_output=True, text=True, check=True)
-        except (OSError, subprocess.CalledProcessError):
-            return None
-        return done.stdout.splitlines()
 
     def _save(self) -> None:
         self._path.parent.mkdir(parents=True, exist_ok=True)
