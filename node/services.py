@@ -13,7 +13,7 @@ from lxdnode.node.images.auto_update import ImageUpdater
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.replication import ImageReplicator
-from lxdnode.node.instances.manager import InstanceManager
+from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.networks.external.holder import ExternalAddresses
 from lxdnode.node.networks.manager import Networks

@@ -9,11 +9,11 @@ from lxdnode.api.responses import empty, operation, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.cluster import MemberStatePost
 from lxdnode.node.errors import Forbidden, Invalid
-from lxdnode.node.instances.evacuation import db as evacuation_db
-from lxdnode.node.instances.evacuation import plan
-from lxdnode.node.instances.evacuation.manager import Job
-from lxdnode.node.instances.evacuation.policy import MODES, SKIP
-from lxdnode.node.instances.evacuation.steps import Relocation, Resumption
+from lxdnode.node.evacuation import db as evacuation_db
+from lxdnode.node.evacuation import plan
+from lxdnode.node.evacuation.manager import Job
+from lxdnode.node.evacuation.policy import MODES, SKIP
+from lxdnode.node.evacuation.steps import Relocation, Resumption
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks.external import moves as address_moves

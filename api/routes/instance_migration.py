@@ -17,12 +17,12 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import operation as answer
 from lxdnode.api.types.instances import Source, Target
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
+from lxdnode.node.copies import remote as migration_manager
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.client import pin
 from lxdnode.node.http.operation_websockets import OperationWebsockets
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.creation import new_id
-from lxdnode.node.instances.migrations import manager as migration_manager
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.db import find_member, is_clustered
 from lxdnode.node.migration.dial import connect_member_operation, connect_operation

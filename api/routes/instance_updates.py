@@ -9,8 +9,8 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_container, start_operation
 from lxdnode.api.types.instances import UpdatePost
+from lxdnode.node.application_updates.updater import UpdateRequest
 from lxdnode.node.auth.grants import Entitlement
-from lxdnode.node.instances.updates.updater import UpdateRequest
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE
 

@@ -34,6 +34,9 @@ from lxdnode.drivers.images.architectures import canonical, number
 from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
+from lxdnode.node.evacuation.manager import Job
+from lxdnode.node.evacuation.policy import LIVE_MIGRATE, live_obstacle, moves_saved_state, needs_restart
+from lxdnode.node.exports import importer
 from lxdnode.node.images.records import is_remote
 from lxdnode.node.instances import (
     creation,
@@ -46,15 +49,12 @@ from lxdnode.node.instances import (
     volatile,
 )
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.backups import importer
-from lxdnode.node.instances.evacuation.manager import Job
-from lxdnode.node.instances.evacuation.policy import LIVE_MIGRATE, live_obstacle, moves_saved_state, needs_restart
-from lxdnode.node.instances.moves import db as move_db
-from lxdnode.node.instances.moves import volumes as move_volumes
-from lxdnode.node.instances.moves.combined import CombinedMove
 from lxdnode.node.instances.overrides import MoveOverrides
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.members.db import name_of
+from lxdnode.node.moves import db as move_db
+from lxdnode.node.moves import volumes as move_volumes
+from lxdnode.node.moves.combined import CombinedMove
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import restrictions

@@ -10,8 +10,8 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, raw
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.errors import Forbidden
-from lxdnode.node.instances.moves import live_machine
-from lxdnode.node.instances.moves.target import HandoverRequest
+from lxdnode.node.moves import live_machine
+from lxdnode.node.moves.target import HandoverRequest
 from lxdnode.node.store.lifecycle_events import attribute_to
 
 blueprint = ApiBlueprint("internal_moves", __name__)

@@ -18,8 +18,8 @@ from lxdnode.api.routes.storage_volumes import locate, url
 from lxdnode.api.types.backups import BackupPost
 from lxdnode.api.types.storage import VolumeBackup, VolumeBackupsPost
 from lxdnode.node.errors import Invalid
+from lxdnode.node.exports import signing
 from lxdnode.node.images.db import check_compressor
-from lxdnode.node.instances.backups import signing
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import VOLUMES_FEATURE, with_project
 from lxdnode.node.storage import backup_db

@@ -31,9 +31,9 @@ from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, NotImplementedHere, not_found
+from lxdnode.node.exports import importer
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import placement, vm_disks
-from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.instances.volume_layout import root_size
 from lxdnode.node.members.db import name_of

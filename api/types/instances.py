@@ -6,8 +6,8 @@ from typing import Annotated, Any
 import msgspec
 
 from lxdnode.api.types.bounds import Name, ProfileNames
+from lxdnode.node.failover.status import FailoverStatus
 from lxdnode.node.instances.driver.handle import HealthState
-from lxdnode.node.instances.failover.status import FailoverStatus
 
 Devices = dict[str, dict[str, str]]
 

@@ -24,10 +24,10 @@ from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.drivers.storage.vm_volumes import is_vm_volume
 from lxdnode.node.cluster.raft_supervisor import STALE_MARKER, kept_databases
 from lxdnode.node.errors import Invalid, NotFound
+from lxdnode.node.exports import format as backup_format
+from lxdnode.node.exports.format import BackupConfig, BackupInstance, BackupVolume
+from lxdnode.node.exports.import_policy import privileged_settings, privileged_settings_of_container
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.backups import format as backup_format
-from lxdnode.node.instances.backups.format import BackupConfig, BackupInstance, BackupVolume
-from lxdnode.node.instances.backups.import_policy import privileged_settings, privileged_settings_of_container
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.storage import recovery_files, volume_backup_format, volumes_db

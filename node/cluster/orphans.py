@@ -23,12 +23,12 @@ from lxdnode.node.cluster import orphan_metadata
 from lxdnode.node.cluster.orphan_metadata import OrphanMetadata
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import NodeError
+from lxdnode.node.exports import importer
+from lxdnode.node.exports.format import BackupInstance
+from lxdnode.node.failover.db import DIVERGED
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import name_reservations as container_name_reservations
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.backups import importer
-from lxdnode.node.instances.backups.format import BackupInstance
-from lxdnode.node.instances.failover.db import DIVERGED
 from lxdnode.node.instances.intents import is_receiving
 from lxdnode.node.instances.records import CONTAINERS, KIND, Devices, apply_profiles, find_qualified
 from lxdnode.node.instances.validation import find_profiles_for_create, profile_ids

@@ -7,13 +7,13 @@ from typing import Protocol
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid
 from lxdnode.node.images.images import Images
+from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.instances import db as container_db
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.manager import InstanceManager
-from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.moves import db as move_db
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.projects import trash
 from lxdnode.node.projects.records import project_names

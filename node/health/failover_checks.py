@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
+from lxdnode.node.failover import status
+from lxdnode.node.failover.manager import Failover
 from lxdnode.node.health.findings import Context, Finding
 from lxdnode.node.instances.availability.records import LEASES
-from lxdnode.node.instances.failover import status
-from lxdnode.node.instances.failover.manager import Failover
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.store.lifecycle_events import url
 

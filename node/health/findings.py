@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 
 from lxdnode.drivers.linux.idmap import Range
-from lxdnode.node.instances.failover.manager import Failover
+from lxdnode.node.failover.manager import Failover
 from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.notifications.notifier import Notifier
 from lxdnode.node.notifications.records import Severity

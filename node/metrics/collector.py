@@ -15,8 +15,8 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.cluster.health import unready_reason
 from lxdnode.node.errors import NodeError
+from lxdnode.node.failover import status as failover_status
 from lxdnode.node.instances.availability.records import LEASES
-from lxdnode.node.instances.failover import status as failover_status
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STOPPED, expand, local_containers
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.members import db as member_db

@@ -22,8 +22,8 @@ from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.drivers.storage.snapshot_keys import is_never
 from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.exports.format import to_backup_instance
 from lxdnode.node.instances import intents, volatile
-from lxdnode.node.instances.backups.format import to_backup_instance
 from lxdnode.node.instances.records import Expanded, check_created, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner

@@ -13,7 +13,7 @@ import trio
 from lxdnode.node.cluster.recovery import Recovery
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES
-from lxdnode.node.instances.manager import InstanceManager
+from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.instances.records import CONTAINERS, expanded_value
 from lxdnode.node.offsite import targets
 from lxdnode.node.offsite.backups import Backups

@@ -17,8 +17,8 @@ import msgspec
 from lxdnode.drivers.restic import sparse_files
 from lxdnode.drivers.restic.repository import Repository, Snapshot
 from lxdnode.node.errors import NodeError
+from lxdnode.node.exports.format import BackupInstance
 from lxdnode.node.images.records import Image
-from lxdnode.node.instances.backups.format import BackupInstance
 from lxdnode.node.instances.records import Config, Devices
 from lxdnode.node.offsite.records import Backup, Kind, Series
 from lxdnode.node.profiles.records import Profile

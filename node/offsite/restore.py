@@ -27,13 +27,13 @@ from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
+from lxdnode.node.exports import importer
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images, UploadOptions
+from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.instances import applicability, volatile
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.db import InstanceSpec
-from lxdnode.node.instances.manager import InstanceManager
 from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, apply_profiles, expand
 from lxdnode.node.instances.source import FilesSource
 from lxdnode.node.instances.validation import find_profiles_for_create

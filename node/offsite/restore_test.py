@@ -11,9 +11,9 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.instances import applicability
 from lxdnode.node.instances.db import InstanceSpec
-from lxdnode.node.instances.manager import InstanceManager
 from lxdnode.node.instances.records import CONTAINERS, apply_profiles, expand
 from lxdnode.node.instances.sessions.execution import CommandRequest, ExecSession
 from lxdnode.node.instances.validation import find_profiles_for_create

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from lxdnode.drivers.storage import fsutil
-from lxdnode.node.instances.moves import live_sync
+from lxdnode.node.moves import live_sync
 from tests.harness.fakes.websocket_pair import websocket_pair
 
 

@@ -42,8 +42,8 @@ _APPLICATIONS = (
     "node/images/oci.py",
     "node/images/registries.py",
     "node/instances/lxc/application.py",
-    "node/instances/healthchecks",
-    "node/instances/updates",
+    "node/healthchecks",
+    "node/application_updates",
 )
 _NETWORKS = (
     "drivers/network",
@@ -52,21 +52,21 @@ _NETWORKS = (
     "node/networks",
     "node/instances/maas",
 )
-_MOVES = ("node/instances/moves", "node/instances/evacuation", "node/instances/failover", "node/instances/availability")
-_MIGRATION = ("node/migration", "node/instances/migrations", "node/instances/migration_sink.py")
+_MOVES = ("node/moves", "node/evacuation", "node/failover", "node/instances/availability")
+_MIGRATION = ("node/migration", "node/copies", "node/instances/migration_sink.py")
 _STORAGE = (
     ":(glob)drivers/storage/*.py",
     "node/storage",
     "node/instances/root_volume.py",
     "node/instances/vm_disks.py",
-    "node/instances/refresh.py",
+    "node/copies/refresh.py",
     "node/instances/quota_repair.py",
 )
 """The code between the features and any storage driver."""
 _REPLICATION = (
-    "node/instances/moves/replicator.py",
-    "node/instances/failover/replication.py",
-    "node/instances/failover/takeover.py",
+    "node/moves/replicator.py",
+    "node/failover/replication.py",
+    "node/failover/takeover.py",
 )
 """The code that uses the replicas of ZFS or the shared volumes of Ceph."""
 _PROJECT_QUOTAS = ("drivers/storage/dir", "drivers/linux/project_quota.py")
@@ -179,7 +179,7 @@ PARTS = {
     # Pre-copy needs a kernel that tracks dirty pages, so it is left to the lab.
     "criu": Part(
         "checkpoints and live migration",
-        (*_CONTAINERS, *_MIGRATION, "node/instances/moves", "node/instances/checkpoint_store.py"),
+        (*_CONTAINERS, *_MIGRATION, "node/moves", "node/instances/checkpoint_store.py"),
         "lab",
         r"(checkpoint|test_live_)\w*\.py::(?!test_pre_copy)",
     ),
@@ -214,7 +214,7 @@ PARTS = {
     ),
     "vms": Part(
         "virtual machines, under emulation where KVM does not work",
-        (*_VMS, *_STORAGE, "node/instances/driver", "node/instances/moves", "node/instances/running"),
+        (*_VMS, *_STORAGE, "node/instances/driver", "node/moves", "node/instances/running"),
         _LONG,
         "integration/vms/",
     ),
@@ -226,8 +226,8 @@ PARTS = {
             *_MIGRATION,
             "drivers/storage/btrfs",
             "drivers/storage/dir",
-            "node/instances/backups",
-            "node/instances/snapshots",
+            "node/exports",
+            "node/snapshots",
         ),
         _LONG,
         "integration/(storage|migration)/|drivers/test_storage",
@@ -304,7 +304,7 @@ PARTS = {
             *_MIGRATION,
             "drivers/images",
             "node/images",
-            "node/instances/backups",
+            "node/exports",
             "node/profiles",
             "node/projects",
             "node/server",

@@ -30,7 +30,7 @@ C1 = "/1.0/containers/c1"
 FILES = (
     *COMMON,
     *(f"node/instances/{name}.py" for name in ("moves/live_sync", "inflight", "evacuation/steps")),
-    *(f"node/instances/failover/{name}.py" for name in ("planned_moves", "replication", "standby")),
+    *(f"node/failover/{name}.py" for name in ("planned_moves", "replication", "standby")),
     *(f"drivers/storage/btrfs/{name}.py" for name in ("replicas", "staging", "streams")),
     "drivers/storage/tar_transfer.py",
 )

@@ -22,21 +22,21 @@ from lxdnode.drivers.storage.btrfs import streams
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.node import garbage_collector
 from lxdnode.node.errors import Unavailable
+from lxdnode.node.exports.manager import Backups
+from lxdnode.node.failover.planned_moves import PlannedMoves
 from lxdnode.node.images import auto_update
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import idmap_shift, snapshot_db
-from lxdnode.node.instances.backups.manager import Backups
-from lxdnode.node.instances.failover.planned_moves import PlannedMoves
 from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.moves.combined import CombinedMove
-from lxdnode.node.instances.moves.target import MoveTarget
 from lxdnode.node.instances.records import STOPPED, expand
 from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight, status_writer
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
-from lxdnode.node.instances.snapshots import scheduler
+from lxdnode.node.moves.combined import CombinedMove
+from lxdnode.node.moves.target import MoveTarget
 from lxdnode.node.projects import trash
 from lxdnode.node.reconcile import schedules
+from lxdnode.node.snapshots import scheduler
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes
 from lxdnode.node.storage.manager import Storage

@@ -1,8 +1,8 @@
 """A patch that holds the steps of an application's update."""
 
-from lxdnode.node.instances.refresh import Refreshes
-from lxdnode.node.instances.snapshots.manager import Snapshots
-from lxdnode.node.instances.updates.updater import Updater
+from lxdnode.node.application_updates.updater import Updater
+from lxdnode.node.copies.refresh import Refreshes
+from lxdnode.node.snapshots.manager import Snapshots
 from tests.harness.programs.steps import held_once
 
 STEPS = {

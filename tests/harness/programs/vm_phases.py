@@ -10,11 +10,11 @@ from unittest.mock import patch
 from lxdnode.drivers.qemu import migration
 from lxdnode.drivers.qemu.machine import Machine
 from lxdnode.drivers.qemu.qmp import Monitor
-from lxdnode.node.instances.moves.source import MoveSource
-from lxdnode.node.instances.moves.target import MoveTarget
 from lxdnode.node.instances.qemu.checkpoints import Checkpoints
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.moves.source import MoveSource
+from lxdnode.node.moves.target import MoveTarget
 from tests.harness.daemons import Daemon, within
 from tests.harness.programs.steps import before, flag, held_once
 
@@ -44,7 +44,7 @@ def hold_phases() -> None:
         setattr(owner, name, held_once(getattr(owner, name), phase))
     execute = before(Monitor.execute, lambda _monitor, command, *_arguments: held_once(nothing, command)())
     Monitor.execute = execute
-    for module in ("lxdnode.node.instances.evacuation.policy", "lxdnode.api.routes.instances"):
+    for module in ("lxdnode.node.evacuation.policy", "lxdnode.api.routes.instances"):
         patch(f"{module}.moves_saved_state", lambda *_arguments: flag("shared").exists()).start()
 
 

@@ -162,7 +162,7 @@ def test_leaving_member_keeps_orphaned_volumes(three: Cluster) -> None:
 @pytest.mark.release
 def test_leaving_member_keeps_unfinished_move_from_lost_member(three: Cluster) -> None:
     """Its copy is the only one."""
-    source = "node/instances/moves/target.py"
+    source = "node/moves/target.py"
     lines = (SOURCES / source).read_text().splitlines()
     last = max(number for number, line in enumerate(lines, 1) if "await self._commit_move(id, request)" in line)
     three[1].post("/1.0/containers?target=m2", {"name": "precious", "source": {"type": "none"}})

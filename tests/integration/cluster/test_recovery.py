@@ -112,7 +112,7 @@ def test_former_sole_voter_rejects_writes_after_recovery(directory: Path, tmp_pa
 def test_data_of_unfinished_move_from_lost_member_is_kept(directory: Path, tmp_path: Path) -> None:
     """A failing server dies while it is being evacuated, so the received copy is the only one."""
     created = Cluster(directory / short_name(tmp_path), 2, f"lxdm{os.getpid() % 1000}", "10.96.1")
-    source = "node/instances/moves/target.py"
+    source = "node/moves/target.py"
     lines = (SOURCES / source).read_text().splitlines()
     last = max(number for number, line in enumerate(lines, 1) if "await self._commit_move(id, request)" in line)
     try:

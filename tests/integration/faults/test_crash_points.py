@@ -39,7 +39,7 @@ def test_volume_change_is_consistent_after_crash() -> None:
 @pytest.mark.timeout(900)
 def test_running_container_and_its_volume_survive_a_crash_in_a_move() -> None:
     fixture = partial(moves.open_fixture, "btrfs", moves.RunningMoveFixture)
-    files = ["node/instances/moves", "node/instances/failover"]
+    files = ["node/moves", "node/failover"]
     report = sweep_crash_points(fixture, first=30, step=97, tries=1, folders=files)
     assert list(report.failed.values()) == []
     assert len(report.reached) >= 5, f"crash points not reached: {report.missed}"

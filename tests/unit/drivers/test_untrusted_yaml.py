@@ -8,7 +8,7 @@ import yaml
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import metadata
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.backups import format as backup_format
+from lxdnode.node.exports import format as backup_format
 
 
 def bomb(first: str) -> bytes:

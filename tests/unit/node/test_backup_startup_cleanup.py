@@ -4,7 +4,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
-from lxdnode.node.instances.backups.manager import Backups
+from lxdnode.node.exports.manager import Backups
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.store.tables import View
 from lxdnode.raft.fsm.state import State

@@ -15,16 +15,16 @@ from lxdnode.drivers.fence.control import Watchdog
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.failover import db, status
+from lxdnode.node.failover.monitor import ColdStart
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.availability import lease as lease_module
 from lxdnode.node.instances.availability import lease_db
 from lxdnode.node.instances.availability.lease import LeaseHolder
 from lxdnode.node.instances.availability.records import HANDOVERS, LEASES, Handover, Lease
-from lxdnode.node.instances.failover import db, status
-from lxdnode.node.instances.failover.monitor import ColdStart
-from lxdnode.node.instances.moves import db as move_db
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.records import CLUSTERS, Cluster
+from lxdnode.node.moves import db as move_db
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER, FAILOVER_INTERVAL
 from lxdnode.node.profiles.records import Profile

@@ -10,10 +10,10 @@ from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.linux.files import Attributes, Root
 from lxdnode.drivers.oci import process, runtime_files
 from lxdnode.drivers.oci.reference import Reference
+from lxdnode.node.application_updates import unsaved_data
+from lxdnode.node.exports.import_policy import privileged_settings
 from lxdnode.node.images.records import Registry, Remote
 from lxdnode.node.images.registries import login_for
-from lxdnode.node.instances.backups.import_policy import privileged_settings
-from lxdnode.node.instances.updates import unsaved_data
 from tests.harness.certificates import authority
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from lxdnode.drivers.config import InvalidKey
 from lxdnode.drivers.linux.files import Root
-from lxdnode.node.instances.updates.unsaved_data import first_unsaved
+from lxdnode.node.application_updates.unsaved_data import first_unsaved
 from lxdnode.node.profiles.healthcheck_keys import Check, check_of
 from lxdnode.node.profiles.instance_keys import validate_config
 

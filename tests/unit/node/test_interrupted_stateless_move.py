@@ -9,10 +9,10 @@ import trio
 import trio.testing
 
 from lxdnode.drivers.linux.idmap import Range
+from lxdnode.node.evacuation.db import set_stopped_for
+from lxdnode.node.evacuation.manager import Evacuations
+from lxdnode.node.evacuation.steps import EvacuationSteps
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.evacuation.db import set_stopped_for
-from lxdnode.node.instances.evacuation.manager import Evacuations
-from lxdnode.node.instances.evacuation.steps import EvacuationSteps
 from lxdnode.node.instances.records import STOPPED
 from lxdnode.node.instances.running.status_writer import StatusReport
 from lxdnode.node.locks import Locks

@@ -18,8 +18,8 @@ from lxdnode.api.responses import sync_list
 from lxdnode.node import trio_util
 from lxdnode.node.auth.grants import ADMIN
 from lxdnode.node.cluster_resources.records import MemberState
+from lxdnode.node.exports.recovery_writer import RecoveryWriter
 from lxdnode.node.instances import cloud_init, placement
-from lxdnode.node.instances.backups.recovery_writer import RecoveryWriter
 from lxdnode.node.instances.records import (
     CONTAINERS,
     KIND,
@@ -32,12 +32,12 @@ from lxdnode.node.instances.records import (
     expand,
     local_containers,
 )
-from lxdnode.node.instances.snapshots.scheduler import Scheduler
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.networks.used_by import StaticLeases
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects import limits
+from lxdnode.node.snapshots.scheduler import Scheduler
 from lxdnode.node.storage.records import POOLS, Pool
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import R, Table, Tx

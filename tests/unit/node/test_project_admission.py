@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.storage import archive
 from lxdnode.node.errors import Forbidden, Invalid, TooLarge
+from lxdnode.node.exports import importer
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.backups import importer
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.networks.records import FORWARDS, NETWORKS, Forward, Network
 from lxdnode.node.profiles import db as profile_db

@@ -13,10 +13,10 @@ import pytest
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import metadata
 from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.exports import importer
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.images.remotes import simplestreams
-from lxdnode.node.instances.backups import importer
 from lxdnode.node.migration.messages import MAX_MESSAGE_SIZE, Header, Snapshot, encode_header
 from lxdnode.node.migration.session import Sink
 from scripts.lib.busybox import Entry, archive

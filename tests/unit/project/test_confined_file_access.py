@@ -137,7 +137,7 @@ ALLOWED_CALLS = {
     "(files('lxdnode.node.instances') / 'instance-types.yaml').read_text": "our own package",
     "node/instances/lxc/config.py: file.write_text": _OWN,
     "node/instances/driver/handle.py: shutil.rmtree": _OWN,
-    "node/instances/backups/importer.py: trio.open_file": _TARBALL,
+    "node/exports/importer.py: trio.open_file": _TARBALL,
     "drivers/storage/stream_format.py: (path / BACKUP_YAML).write_bytes": "a new file, where nobody else writes",
     "node/storage/recovery_files.py: open": "a new file, where nobody else writes",
     "node/storage/recovery_files.py: os.open": "the same",

@@ -1,0 +1,367 @@
+"""Replace the image of an application container, and return to the old one unless the new one proves healthy.
+
+An update holds the container's lock from its stop to the verdict. After a crash, the next daemon process continues
+from the phase in the intent record. Rejected: always rolling back then. The new version may have been serving for as
+long as the daemon was down, and may have converted its data.
+"""
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.linux.blocking_io import run_blocking
+from lxdnode.drivers.oci.config import application_of, is_application
+from lxdnode.drivers.oci.reference import REFERENCE_KEY
+from lxdnode.node.application_updates.unsaved_data import first_unsaved
+from lxdnode.node.copies.refresh import Refreshes
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_message, first_exception
+from lxdnode.node.healthchecks.monitor import HealthMonitor
+from lxdnode.node.images.downloads import Downloads
+from lxdnode.node.instances import creation, intents
+from lxdnode.node.instances.autostart import shutdown_timeout
+from lxdnode.node.instances.availability.policy import attached_volume, volume_disks, volume_users
+from lxdnode.node.instances.intents import IMAGE_UPDATES, UpdateIntent
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.records import CONTAINERS, STOPPED, UNHEALTHY, UPDATES, Expanded, UpdateState, expand
+from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.instances.source import ImageSource
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.locks import Action
+from lxdnode.node.operations import cancellation
+from lxdnode.node.projects import restrictions
+from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, effective_project, get_project
+from lxdnode.node.snapshots.manager import Snapshots
+from lxdnode.node.state import Node
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.store.lifecycle_events import url
+from lxdnode.node.store.tables import Tx, View
+
+DIGEST = "image.oci.digest"
+_SURVIVAL_TIME = 10.0
+"""Seconds for which a new version without a health check must keep running."""
+_SNAPSHOT_LIFETIME = 7 * 86400
+_MAX_ERROR_LENGTH = 1000
+_INTERRUPTED = "The daemon stopped during the update"
+
+
+class UpdateFailed(NodeError):
+    """An update has failed after the container was stopped for it. The failure is recorded."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class UpdateRequest:
+    """The options of one update.
+
+    Attributes:
+        reference: The image to change to, or "" for the container's own tag.
+        rollback_volumes: Like the key `updates.rollback_volumes`, which also applies. Likewise `discard_data`.
+        restricted: A restricted client has asked, so the registry may not be at an internal address.
+        is_scheduled: Skip an image that has already failed.
+        report: Receives a description of each step.
+    """
+
+    requestor: str
+    reference: str = ""
+    rollback_volumes: bool = False
+    discard_data: bool = False
+    restricted: bool = False
+    is_scheduled: bool = False
+    report: Callable[[str], None] = lambda _text: None
+
+
+@dataclass(frozen=True)
+class Updater:
+    """Updates this member's application containers. Methods take container IDs."""
+
+    node: Node
+    storage: Storage
+    downloads: Downloads
+    lifecycle: Lifecycle
+    reports: StatusWriter
+    snapshots: Snapshots
+    refreshes: Refreshes
+    health: HealthMonitor
+
+    def check(self, id: str, request: UpdateRequest) -> None:
+        """Raise Invalid or Forbidden if a container cannot be updated, whatever the registry has."""
+        instance = self._get(id)
+        live = self.lifecycle.runner.live(id)
+        has_reference = request.reference or instance.config.get(REFERENCE_KEY)
+        is_protected = is_true(instance.config.get("security.protection.delete"))
+        for applies, reason in (
+            (not is_application(instance.config), "it is not an application container"),
+            (not has_reference, "its image is not from a registry. Name the new image"),
+            (instance.container.ephemeral, "it is ephemeral. Launch a new one instead"),
+            (is_protected, "it is protected by security.protection.delete"),
+            (live is not None and live.is_frozen, 'it is frozen. Resume it with "lxc start" first'),
+        ):
+            if applies:
+                raise Invalid(f'Cannot update "{instance.name}": {reason}')
+        restrictions.check_action(self.node.store.view(), instance.project, restrictions.SNAPSHOTS)
+        _volumes_to_save(self.node.store.view(), instance, request)
+
+    async def update(self, id: str, request: UpdateRequest) -> str:
+        """Fetch a container's tag, and change to its image if that is another.
+
+        Returns:
+            The name of the snapshot that has the old version, or "" if there was nothing to do.
+
+        Raises:
+            UpdateFailed: The update was begun. The message says whether the old version is back.
+            NodeError: Nothing was changed.
+        """
+        await self.node.wait_until_ready()
+        self.check(id, request)
+        before = self._get(id)
+        origin = await self._pull(before, request)
+        state = self.node.store.view().get(UPDATES, id) or UpdateState()
+        if request.is_scheduled and state.rejected == origin.config.get(DIGEST):
+            return ""
+        if _version(before.config) == _version(origin.config):
+            if state.error:
+                await self.record(id, request.requestor)
+            return ""
+        await self.storage.image_content(origin.fingerprint)  # Fetch it from another member before the downtime.
+        async with self.lifecycle.exclusive(id, Action.UPDATE_IMAGE):
+            intents.readable(self.node, id)
+            self.check(id, request)
+            if _version(self._get(id).config) != _version(before.config):
+                raise NodeError(f'Cannot update "{before.name}": its image has changed meanwhile. Try again')
+            await self._check_data(id, origin, request)
+            self.node.store.check_quorum()
+            intent = UpdateIntent(
+                phase="old",
+                snapshot=f"update-{datetime.now(UTC):%Y%m%d-%H%M%S-%f}"[:-3],
+                fingerprint=origin.fingerprint,
+                digest=origin.config.get(DIGEST, ""),
+                runs=self.lifecycle.runner.live(id) is not None,
+                volumes=_volumes_to_save(self.node.store.view(), self._get(id), request),
+            )
+            await self._conclude(id, await self._install(id, intent, origin, request), request)
+        return intent.snapshot
+
+    async def _pull(self, instance: Expanded, request: UpdateRequest) -> ImageSource:
+        reference = request.reference or instance.config[REFERENCE_KEY]
+        with cancellation.step(), cancellation.interruptible():
+            fingerprint = await self.downloads.pull(
+                instance.project, reference, request.requestor, request.report, restricted=request.restricted
+            )
+        view = self.node.store.view()
+        owner = effective_project(view, instance.project, IMAGES_FEATURE)
+        return creation.local_image_source(view, instance.project, owner, fingerprint)
+
+    async def _check_data(self, id: str, origin: ImageSource, request: UpdateRequest) -> None:
+        instance = self._get(id)
+        images = filter(None, map(application_of, (instance.config, origin.config)))
+        volumes = {path for image in images for path in image.volumes or ()}
+        if not volumes or request.discard_data or is_true(instance.config.get("updates.discard_data")):
+            return
+
+        def search() -> str:
+            with self.lifecycle.runner.driver(instance.type).open_files(instance, None) as root:
+                return first_unsaved(root, volumes, instance.devices)
+
+        await self.storage.make_ready(instance.container.pool, instance.qualified_name)
+        try:
+            path = await run_blocking(id, search)
+        except OSError as error:
+            raise NodeError(f'Cannot update "{instance.name}": failed to read its VOLUME paths: {error}') from None
+        if path:
+            raise Invalid(
+                f'Cannot update "{instance.name}": that would discard the files in {path}, a VOLUME of its image. '
+                "Copy them to a custom volume and attach it at that path. If they are not needed, use --discard-data "
+                "or set updates.discard_data=true"
+            )
+
+    async def _install(
+        self, id: str, intent: UpdateIntent, origin: ImageSource, request: UpdateRequest
+    ) -> UpdateIntent:
+        """Stop the container, take the snapshots and replace its files. The result has any error."""
+        await self._save(id, intent)
+        expiry = time.time() + _SNAPSHOT_LIFETIME
+        try:
+            with cancellation.shielded():
+                request.report("Taking a snapshot")
+                await self._stop(id)
+                await self._check_data(id, origin, request)  # Some applications save their data when they stop.
+                await self.snapshots.create_locked(id, intent.snapshot, False, request.requestor, expiry)
+                for volume in intent.volumes:
+                    await self.storage.volumes.snapshots.create(volume, intent.snapshot, expiry, request.requestor)
+                request.report("Replacing the root file system")
+                intent = await self._save(id, replace(intent, phase="new"))
+                await self.refreshes.rebuild_locked(id, origin, request.requestor)
+        except Exception as error:
+            return replace(intent, error=_describe(error))
+        return intent
+
+    async def _conclude(self, id: str, intent: UpdateIntent, request: UpdateRequest) -> None:
+        """Keep the new version if it is installed and works. Otherwise return to the old one and raise UpdateFailed."""
+        if not intent.error:
+            intent = replace(intent, error=await self._try_new_version(id, intent, request))
+        failure = ""
+        if intent.error:
+            request.report("Returning to the old image")
+            with cancellation.shielded():
+                outcome = await self._roll_back(id, intent, request.requestor)
+            failure = f'The update of "{self._get(id).name}" has failed: {intent.error}. {outcome}'
+        await self.record(id, request.requestor, failure, intent)
+        await self.node.local_state.delete(IMAGE_UPDATES, id, durably=True)
+        if failure:
+            raise UpdateFailed(failure)
+
+    async def _try_new_version(self, id: str, intent: UpdateIntent, request: UpdateRequest) -> str:
+        """Start the new version if the old one was running, and return why it does not work, or ""."""
+        if intent.phase != "new" or self._get(id).config.get("volatile.base_image") != intent.fingerprint:
+            return _INTERRUPTED
+        try:
+            if intent.runs:
+                request.report("Waiting for the health check")
+                await self._start(id)
+                with cancellation.interruptible():
+                    await self._wait_until_healthy(id)
+            cancellation.point_of_no_return()
+        except Exception as error:
+            await self._hold_during_shutdown()
+            return _describe(error)
+        return ""
+
+    async def _wait_until_healthy(self, id: str) -> None:
+        if live := self.lifecycle.runner.live(id):
+            health = await self.health.verdict(live)
+            if health is None:
+                with trio.move_on_after(_SURVIVAL_TIME):
+                    await live.ended.wait()
+            elif health.status == UNHEALTHY:
+                raise NodeError(f"The new version is unhealthy: {health.message}")
+            if live.running.alive:
+                return
+            live.is_stop_requested = True  # `boot.autorestart` must not act after a failed rollback.
+        raise NodeError('The new version has exited. "lxd-node logs" shows its output')
+
+    async def _roll_back(self, id: str, intent: UpdateIntent, requestor: str) -> str:
+        """Restore the snapshots if the files may have changed, start the old version, and describe the outcome."""
+        runner = self.lifecycle.runner
+        try:
+            await self._save(id, intent)
+            await self._stop(id)  # Also the old version, which an earlier daemon process may have told to stop.
+            if intent.phase == "new":
+                await self._confirm_owner(id, intent, requestor)
+                await self.snapshots.restore_stopped(id, intent.snapshot, requestor)
+                for volume in intent.volumes:
+                    await self.storage.volumes.snapshots.restore(
+                        volume, intent.snapshot, runner.check_volume_not_in_use, requestor
+                    )
+                await self._save(id, replace(intent, phase="old"))
+        except Exception as error:
+            await self.reports.report(id, runner.state(id))  # Do not autostart what may be partly restored.
+            return f'The rollback has failed too: {_describe(error)}. Restore the snapshot "{intent.snapshot}"'
+        try:
+            if intent.runs:
+                await self._start(id)
+        except Exception as error:
+            return f"It has its old image, but did not start: {_describe(error)}"
+        return "It has its old image" + (" and the old data in its volumes" if intent.volumes else "")
+
+    async def _confirm_owner(self, id: str, intent: UpdateIntent, requestor: str) -> None:
+        """Wait for quorum, and raise NodeError if the container was fenced and has failed over meanwhile."""
+
+        def reject(tx: Tx) -> None:
+            if expand(tx, id).container.member != self.node.member:
+                raise NodeError("another member has taken the container over")
+            tx.put(UPDATES, id, replace(tx.get(UPDATES, id) or UpdateState(), rejected=intent.digest))
+
+        request = f"roll back the image of {self.reports.name(id)}"
+        await self.node.store.transact_until_committed(reject, requestor=requestor, request=request)
+
+    async def _stop(self, id: str) -> None:
+        if live := self.lifecycle.runner.live(id):
+            await self.lifecycle.stop_temporarily(id, live, shutdown_timeout(self._get(id)))
+        elif self._get(id).status.state != STOPPED:  # The handler of its exit is waiting for the lock.
+            await self.reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
+
+    async def _start(self, id: str) -> None:
+        await self._hold_during_shutdown()
+        if self.lifecycle.runner.live(id) is None:
+            # No `@startup` snapshot: ZFS restores only the latest one.
+            await self.lifecycle.runner.start(id, is_reboot=True)
+
+    async def _hold_during_shutdown(self) -> None:
+        """Leave the rest to the next daemon process if this one is ending, and may be stopping all instances."""
+        if self.node.shutdown.is_set():
+            await trio.sleep_forever()
+
+    async def record(self, id: str, requestor: str, error: str = "", intent: UpdateIntent | None = None) -> None:
+        """Record the result of an update. Without `intent`, the container was left alone."""
+        write = partial(_record, id=id, error=error[:_MAX_ERROR_LENGTH], intent=intent)
+        request = f"update the image of {self.reports.name(id)}"
+        await self.node.store.transact_until_committed(write, requestor=requestor, request=request)
+
+    async def recover(self, nursery: trio.Nursery) -> None:
+        """Lock the containers whose update a crash has interrupted, and conclude those updates in the background."""
+        for id, intent in list(self.node.local_state.all(IMAGE_UPDATES)):
+            if self.node.store.view().get(CONTAINERS, id):
+                await nursery.start(self._resume, id, intent)
+            else:
+                await self.node.local_state.delete(IMAGE_UPDATES, id)
+
+    async def _resume(self, id: str, intent: UpdateIntent, task_status: trio.TaskStatus[None]) -> None:
+        async with self.node.locks.hold(id, Action.UPDATE_IMAGE):
+            task_status.started()
+            await self.node.ready.wait()
+            with log_recovery_errors(container=self.reports.name(id)), suppress(UpdateFailed):
+                await self._conclude(id, intent, UpdateRequest(requestor=f"member:{self.node.member}"))
+
+    async def _save(self, id: str, intent: UpdateIntent) -> UpdateIntent:
+        await self.node.local_state.put(IMAGE_UPDATES, id, intent)
+        return intent
+
+    def _get(self, id: str) -> Expanded:
+        return expand(self.node.store.view(), id)
+
+
+def _version(config: dict[str, str]) -> tuple[str | None, str | None]:
+    return config.get(REFERENCE_KEY), config.get(DIGEST)
+
+
+def _describe(error: Exception) -> str:
+    return error_message(first_exception(error))
+
+
+def _volumes_to_save(view: View, instance: Expanded, request: UpdateRequest) -> list[str]:
+    """Return the IDs of the volumes that a rollback is to restore, or raise NodeError if one is shared."""
+    if not request.rollback_volumes and not is_true(instance.config.get("updates.rollback_volumes")):
+        return []
+    project = get_project(view, instance.project)
+    if restrictions.is_restricted(project) and effective_project(view, project.name, VOLUMES_FEATURE) != project.name:
+        raise Forbidden(f'Cannot roll back volumes in the restricted project "{project.name}": it has none of its own')
+    volumes = set()
+    for name, disk in volume_disks(instance):
+        if not is_true(disk.get("readonly")) and (id := attached_volume(view, instance, disk)):
+            if any(user.id != instance.id for user in volume_users(view, id)):
+                raise Invalid(
+                    f'Cannot update "{instance.name}" with a rollback of its volumes: that of disk "{name}" is '
+                    "also attached to another instance. Detach it there, or update without that option"
+                )
+            volumes.add(id)
+    return sorted(volumes)
+
+
+def _record(tx: Tx, id: str, error: str, intent: UpdateIntent | None) -> None:
+    instance = expand(tx, id)
+    state = tx.get(UPDATES, id) or UpdateState()
+    rejected = state.rejected
+    if intent:
+        rejected = "" if intent.error in ("", _INTERRUPTED) else intent.digest
+    tx.put(UPDATES, id, replace(state, error=error, kept=instance.config.get(DIGEST, ""), rejected=rejected))
+    source = url("instances", instance.name, project=instance.project)
+    if error:
+        tx.event("instance-image-update-failed", source, reason=error)
+    elif intent:
+        tx.event("instance-image-updated", source, digest=intent.digest, snapshot=intent.snapshot)

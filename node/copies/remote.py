@@ -1,0 +1,340 @@
+"""Send containers to other servers and receive them, using LXD's migration protocol.
+
+This module converts between containers and migration messages. The wire protocol is implemented in `node.migration`.
+"""
+
+import uuid
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Literal
+
+from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.images.architectures import number
+from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
+from lxdnode.drivers.linux import idmap
+from lxdnode.drivers.storage import block_volume_files
+from lxdnode.drivers.storage.base import Freezer
+from lxdnode.node.copies.refresh import Refreshes
+from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances.intents import check_no_pending_shift
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.migration_sink import FINAL, InstanceSink
+from lxdnode.node.instances.records import STOPPED, Snapshot, expand
+from lxdnode.node.instances.running.freeze import freezer_for
+from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.instances.source import MigrationSource
+from lxdnode.node.instances.validation import find_profiles_for_create
+from lxdnode.node.instances.volume_layout import layout_of, root_volume
+from lxdnode.node.locks import Action
+from lxdnode.node.migration import messages
+from lxdnode.node.migration.messages import LIVE, STATELESS, Header
+from lxdnode.node.migration.session import (
+    LIVE_SOCKET_NAMES,
+    SOCKET_NAMES,
+    MigrationSockets,
+    ProgressCallback,
+    StreamSource,
+    VolumeToSend,
+    abort,
+    freeze_timeout,
+    offered_compression,
+    send,
+    wait_connected,
+)
+from lxdnode.node.moves.live_cutover import live_cutover
+from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.state import Node
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.storage.transfer import temporary_clone
+from lxdnode.node.store.tables import View
+
+_POWER = "volatile.last_state.power"
+_STOPPED = "The container was force-stopped while its files were being transferred"
+_NO_POOLS = "This LXD instance does not have any storage pools configured."
+_NO_POOL = "Can't find a storage pool for the container to use"
+NO_LIVE_VM = "A virtual machine moves live only within its cluster. Use --stateless, or stop it first"
+_NO_CRIU = (
+    "Unable to perform container live migration. CRIU isn't installed on the {} server. "
+    "Install the package criu, copy the container with --stateless, or stop it first"
+)
+
+
+class Migrations:
+    """Migrates containers between this member and other servers. Methods raise NodeError with LXD's messages."""
+
+    def __init__(
+        self, node: Node, storage: Storage, containers: Lifecycle, refreshes: Refreshes, reports: StatusWriter
+    ) -> None:
+        self._node = node
+        self._reports = reports
+        self._storage = storage
+        self._containers = containers
+        self._refreshes = refreshes
+
+    def require_criu(self, side: Literal["source", "destination"]) -> None:
+        """Raise NodeError if CRIU, which live migration requires, is not installed on this server.
+
+        Args:
+            side: This server's role in the migration, for the error message.
+        """
+        if not self._containers.runner.can_checkpoint(CONTAINER):
+            raise NodeError(_NO_CRIU.format(side))
+
+    def is_live(self, id: str, wanted: bool) -> bool:
+        """Return whether a migration will be live, which requires `wanted` and a running container.
+
+        Raises:
+            NodeError: The migration would be live, but CRIU is not installed.
+        """
+        if not wanted or self._containers.runner.live(id) is None:
+            return False
+        if expand(self._node.store.view(), id).type == VIRTUAL_MACHINE:
+            raise Invalid(NO_LIVE_VM)
+        self.require_criu("source")
+        return True
+
+    async def receive(
+        self,
+        wanted: instance_db.InstanceSpec,
+        sockets: MigrationSockets,
+        operation: str,
+        requestor: str,
+        report: ProgressCallback,
+        on_reserved: Callable[[], None],
+        live_migration: bool,
+        with_checkpoints: bool,
+        is_admin: bool = False,
+    ) -> None:
+        """Create a container from an incoming migration, and start it if it was moved while running.
+
+        Args:
+            on_reserved: Called once the container's name is reserved.
+            live_migration: Accept a live migration if the source container is running.
+            with_checkpoints: Accept the checkpoints of stateful snapshots.
+        """
+        id = str(uuid.uuid4())
+        sink = InstanceSink(
+            self._node,
+            self._storage,
+            self._containers.runner.checkpoints(wanted.type),
+            id,
+            wanted.type,
+            sockets,
+            report,
+            on_reserved,
+            live_migration,
+            with_checkpoints,
+            is_admin,
+        )
+        with self._containers.transfers.incoming(id):
+            await self._containers.create(id, wanted, MigrationSource(sink=sink), operation, requestor)
+        if sink.is_live:
+            await self._resume(id, sink, requestor)
+            return
+        await sink.accept()
+        if wanted.config.get(_POWER) == "RUNNING":
+            await self._containers.start(id)
+
+    async def refresh(
+        self,
+        id: str,
+        sockets: MigrationSockets,
+        requestor: str,
+        report: ProgressCallback,
+        *,
+        with_snapshots: bool,
+        with_checkpoints: bool,
+        exclude_older: bool = False,
+    ) -> None:
+        """Refresh an existing container from an incoming migration.
+
+        Args:
+            with_snapshots: Also add and delete snapshots to match the source.
+            with_checkpoints: Accept the checkpoints of stateful snapshots.
+        """
+        await self._node.wait_until_ready()
+        kind = expand(self._node.store.view(), id).type
+        checkpoints = self._containers.runner.checkpoints(kind)
+        sink = InstanceSink(
+            self._node, self._storage, checkpoints, id, kind, sockets, report, lambda: None, False, with_checkpoints
+        )
+        try:
+            # The source locks its container first, so two opposite refreshes fail instead of waiting for each other.
+            with interruptible():
+                snapshots = await sink.receive_header()
+            await self._refreshes.refresh(
+                id, sink, snapshots if with_snapshots else None, requestor, exclude_older=exclude_older
+            )
+        except (DriverError, NodeError) as error:
+            await abort(sockets, str(error))
+            raise
+        await sink.accept()
+
+    async def _resume(self, id: str, sink: InstanceSink, requestor: str) -> None:
+        """Restore and resume a live-migrated container, after which the source stops its copy.
+
+        On failure, the local container is deleted and the source keeps running.
+        """
+        try:
+            async with self._containers.exclusive(id, Action.START):
+                await self._containers.runner.start(id, stateful=True, held=True)
+                await sink.accept()
+                await self._containers.runner.resume_after_move(id)
+        except (DriverError, NodeError):
+            await self._containers.runner.kill_by_name(expand(self._node.store.view(), id).qualified_name)
+            await self._containers.delete(id, requestor)
+            raise
+
+    async def send(
+        self,
+        id: str,
+        snapshot: str,
+        container_only: bool,
+        sockets: MigrationSockets,
+        report: ProgressCallback,
+        live_migration: bool = False,
+        allow_inconsistent: bool = False,
+    ) -> None:
+        """Send a container or one of its snapshots to the migration sink connected to `sockets`.
+
+        A running container is frozen for the final pass, unless `allow_inconsistent` is set. It then resumes on the
+        target if `live_migration` is set, and here otherwise.
+        """
+        await self._node.wait_until_ready()
+        await wait_connected(sockets, LIVE_SOCKET_NAMES if live_migration else SOCKET_NAMES)
+        async with self._node.locks.hold(id, Action.MIGRATE):
+            if not snapshot:
+                check_no_pending_shift(self._node.local_state, id)
+            view = self._node.store.view()
+            departure, header = None, self._header(view, id, snapshot, container_only)
+            if live_migration and header.criu is not None:  # It may have stopped in the meantime.
+                departure, header = partial(self._live_cutover, view, id), replace(header, criu=LIVE)
+            freeze = None if allow_inconsistent else freezer_for(self._containers.runner.live(id))
+            layout = layout_of(expand(view, id).type)
+            with self._containers.transfers.outgoing(id) as scope:
+                async with self._items(view, id, snapshot, container_only, freeze) as items:
+                    native = None
+                    if layout.has_streams and not snapshot and not departure:
+                        native = self._optimized_transfer(view, id, container_only, freeze)
+                    if layout.has_disk:
+                        size = await block_volume_files.current_size(items[-1].path)
+                        header = replace(header, fs=messages.BLOCK, criu=None, disk_size=size, sparse=True)
+                    await send(sockets, header, items, report, departure, native)
+                    self._containers.transfers.delivered.add(id)
+            if scope.cancelled_caught:
+                await abort(sockets, _STOPPED)
+                raise NodeError(_STOPPED)
+
+    @asynccontextmanager
+    async def _live_cutover(self, view: View, id: str) -> AsyncIterator[Path]:
+        """Checkpoint a running container for a live migration, and yield the directory that holds the checkpoint."""
+        instance, live = expand(view, id), self._containers.runner.live(id)
+        if live is None:
+            raise NodeError("The container stopped during the migration")
+        directory = self._containers.runner.paths(instance.qualified_name).devices / "leaving"
+        async with live_cutover(self._containers, instance, live, directory / FINAL):
+            yield directory
+        await self._reports.report(id, STOPPED, "instance-stopped")
+
+    def _header(self, view: View, id: str, snapshot: str, container_only: bool) -> Header:
+        instance = expand(view, id)
+        if snapshot:
+            instance = snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1])
+        runs = not snapshot and self._containers.runner.live(id) is not None
+        return Header(
+            criu=STATELESS if runs else None,
+            volume=instance.container.volume,
+            features=offered_compression(self._storage.driver(instance.container.pool).config),
+            idmap=idmap.decode(instance.status.volatile.get("volatile.last_state.idmap", "")),
+            snapshots=tuple(
+                _snapshot_message(view, id, snapshot) for snapshot in _snapshots(view, id, snapshot, container_only)
+            ),
+        )
+
+    def _optimized_transfer(
+        self, view: View, id: str, container_only: bool, freeze: Freezer | None
+    ) -> StreamSource | None:
+        container = expand(view, id).container
+        names = [snapshot.name for snapshot in _snapshots(view, id, "", container_only)]
+        return self._storage.streams.migration_source(container.pool, container.qualified_name, names, freeze)
+
+    @asynccontextmanager
+    async def _items(
+        self, view: View, id: str, snapshot: str, container_only: bool, freeze: Freezer | None
+    ) -> AsyncIterator[list[VolumeToSend]]:
+        storage, container = self._storage, expand(view, id).container
+        pool, name = container.pool, container.qualified_name
+        layout = layout_of(container.type)
+        names = [snapshot] if snapshot else [snapshot.name for snapshot in _snapshots(view, id, "", container_only)]
+        async with storage.snapshots.mounted(pool, name, names) as paths:
+            sent = [VolumeToSend(f"{name}/{item}", path, has_disk=layout.has_disk) for item, path in paths.items()]
+            if freeze and not snapshot and not layout.has_final_pass:  # The guest cannot wait for the whole transfer.
+                async with temporary_clone(storage.driver(pool), root_volume(container), freeze) as clone:
+                    yield [*sent, VolumeToSend(name, clone, has_disk=layout.has_disk)]
+                return
+            if not snapshot:
+                paused = partial(_freeze_with_timeout, freeze) if freeze else nullcontext
+                sent.append(VolumeToSend(name, storage.container_path(pool, name), paused, has_disk=layout.has_disk))
+            yield sent
+
+
+@asynccontextmanager
+async def _freeze_with_timeout(freeze: Freezer) -> AsyncIterator[None]:
+    async with freeze():
+        with freeze_timeout():
+            yield
+
+
+def with_local_pool(view: View, wanted: instance_db.InstanceSpec) -> instance_db.InstanceSpec:
+    """Return an incoming container's specification with its root disk on a pool that exists here.
+
+    Raises:
+        Invalid: No suitable storage pool was found.
+    """
+    profiles = [
+        profile
+        for _, profile in find_profiles_for_create(
+            view, wanted.project, wanted.profiles or list(instance_db.DEFAULT_PROFILES)
+        )
+    ]
+    own = next((name for name, device in wanted.devices.items() if is_root(device)), "")
+    pools = sorted(pool.name for _, pool in view.all(POOLS))
+    pool = wanted.devices[own].get("pool", "") if own else ""
+    if pool in pools:
+        return wanted
+    inherited = [device["pool"] for profile in profiles for device in profile.devices.values() if is_root(device)]
+    if inherited and not own:
+        return wanted
+    if not inherited and len(pools) != 1:
+        raise Invalid(_NO_POOLS if not pools else _NO_POOL)
+    pool = inherited[-1] if inherited else pools[0]
+    disk = {**wanted.devices.get(own, {"type": "disk", "path": "/"}), "pool": pool}
+    return replace(wanted, devices={**wanted.devices, own or "root": disk})
+
+
+def _snapshots(view: View, id: str, snapshot: str, container_only: bool) -> list[Snapshot]:
+    return [] if snapshot or container_only else [snapshot for _, snapshot in snapshot_db.list_snapshots(view, id)]
+
+
+def _snapshot_message(view: View, id: str, snapshot: Snapshot) -> messages.Snapshot:
+    instance = snapshot_db.as_container(view, id, snapshot)
+    return messages.Snapshot(
+        name=snapshot.name,
+        config=instance.local,
+        devices=instance.container.devices,
+        profiles=instance.profiles,
+        ephemeral=snapshot.ephemeral,
+        architecture=number(snapshot.architecture),
+        created_at=int(snapshot.created_at),
+        stateful=snapshot.stateful,
+        last_used_at=int(snapshot.last_used_at),
+        expires_at=int(snapshot.expires_at),
+        volume=instance.container.volume,
+    )

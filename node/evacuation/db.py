@@ -1,0 +1,69 @@
+"""Transaction functions for evacuations."""
+
+from msgspec.structs import replace
+
+from lxdnode.drivers.storage import registry
+from lxdnode.node.errors import Invalid
+from lxdnode.node.instances.availability.policy import pool_driver
+from lxdnode.node.instances.availability.records import FAILING_OVER
+from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, expand
+from lxdnode.node.members import db as member_db
+from lxdnode.node.moves import db as move_db
+from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store.tables import Tx, View
+
+ORIGIN_KEY = "volatile.evacuate.origin"
+
+
+def set_evacuated(tx: Tx, member: int, evacuated: bool) -> None:
+    """Mark a member as evacuated, or as in service.
+
+    Raises:
+        Invalid: The server is not clustered.
+    """
+    if not member_db.is_clustered(tx):
+        raise Invalid("This server is not clustered")
+    member_db.set_evacuated(tx, member, evacuated)
+
+
+def announce_completion(tx: Tx, member: int, event: str) -> None:
+    """Emit the lifecycle event for a completed evacuation or restore."""
+    tx.event(event, lifecycle_events.url("cluster", "members", member_db.name_of(tx, member)))
+
+
+def origin_of(instance: Expanded) -> int:
+    """Return the ID of the member to which a restore returns a container, or 0 if there is none.
+
+    Removing `volatile.evacuate.origin` keeps the container where it is. Its value is not used: clients can set it,
+    and the member may have been renamed.
+    """
+    return instance.status.evacuated_from if ORIGIN_KEY in instance.status.volatile else 0
+
+
+def set_origin(tx: Tx, id: str, member: int) -> None:
+    """Record the member to which a restore returns a container. 0 removes the record."""
+    status = expand(tx, id).status
+    volatile = {key: value for key, value in status.volatile.items() if key != ORIGIN_KEY}
+    if member:
+        volatile[ORIGIN_KEY] = member_db.name_of(tx, member)
+    if (changed := replace(status, evacuated_from=member, volatile=volatile)) != status:
+        tx.put(STATUS, id, changed)
+
+
+def set_stopped_for(tx: Tx, id: str, member: int) -> None:
+    """Record that a container must be started again after a member's evacuation or restore. 0 removes the record."""
+    if (status := expand(tx, id).status).stopped_for != member:
+        tx.put(STATUS, id, replace(status, stopped_for=member))
+
+
+def is_copying(view: View, id: str) -> bool:
+    """Return whether a container is being moved, and has not been asked to shut down for that."""
+    container = view.get(CONTAINERS, id)
+    is_moving = container is not None and container.phase == "moving" and container.operation != FAILING_OVER
+    return is_moving and not expand(view, id).status.stopped_for
+
+
+def abort_copy(tx: Tx, id: str, source: int) -> None:
+    """Roll back a container's move from the member `source`, if `is_copying` and its pool is not shared."""
+    if is_copying(tx, id) and not registry.find(pool_driver(tx, expand(tx, id).container.pool)).is_shared:
+        move_db.roll_back(tx, id, source)

@@ -1,0 +1,392 @@
+"""Evacuate this member, and restore it (doc/maintenance.md).
+
+An evacuation stores no plan. What remains to be done follows from the records of the containers: where they
+are, where they came from, and whether they are waiting to be started. Running it again therefore finishes it.
+"""
+
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass
+from functools import partial
+
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
+from lxdnode.node.errors import NodeError, NotFound, Unavailable
+from lxdnode.node.evacuation import db, plan, policy
+from lxdnode.node.evacuation.steps import EvacuationSteps, Relocation, Resumption
+from lxdnode.node.http.connection import ConnectionBroken
+from lxdnode.node.instances import placement
+from lxdnode.node.instances.availability.policy import is_protected
+from lxdnode.node.instances.records import CONTAINERS, STATUS, STOPPED, Expanded, expand
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.members.db import members, name_of
+from lxdnode.node.members.members import REACHABLE_WITHIN
+from lxdnode.node.members.records import settings_of
+from lxdnode.node.moves import volumes
+from lxdnode.node.networks.external import moves as address_moves
+from lxdnode.node.operations import cancellation
+from lxdnode.node.state import Node
+from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store.tables import Tx
+from lxdnode.node.trio_util import run_until
+
+logger = structlog.get_logger(__name__)
+_LOCK = "evacuation"
+_RETRY_INTERVAL = 2.0
+"""Seconds between attempts to start a container whose member is unreachable."""
+_STALL = 8.0
+"""Seconds for which a member may be silent before a step that needs it fails."""
+_RECHECK_INTERVAL = 0.1
+"""Heartbeats cause no event."""
+_SETTLE_TIMEOUT = 60.0
+"""Seconds to wait for the creation, deletion or move of a container that is in progress."""
+
+
+@dataclass(frozen=True)
+class Job:
+    """One run of an evacuation or restore.
+
+    Attributes:
+        report: Receives progress messages.
+        mode: Overrides `cluster.evacuate` unless it is "".
+        on_stopped: Receives each container that an evacuation leaves stopped, and the reason.
+    """
+
+    requestor: str
+    report: Callable[[str], None]
+    mode: str = ""
+    on_stopped: Callable[[Expanded, str], None] = lambda _instance, _reason: None
+
+
+class Evacuations:
+    """Evacuates and restores this member."""
+
+    def __init__(self, node: Node, steps: EvacuationSteps) -> None:
+        self._node = node
+        self.steps = steps
+        self._unstarted: set[str] = set()
+        """The containers that `finish_move` has yet to start."""
+
+    async def evacuate(self, job: Job) -> None:
+        """Mark this member as evacuated, and move or stop its containers in `boot.stop.priority` order.
+
+        Raises:
+            NodeError: Some containers failed, or were stopped although their mode did not ask for that. The others
+                have been handled, and the member stays evacuated, as it does after a cancellation.
+        """
+        member = self._node.member
+
+        def is_due(instance: Expanded) -> bool:
+            return member in (instance.container.member, instance.status.stopped_for)
+
+        await self._run(job, "evacuate", is_due, plan.STOP_PRIORITY, self._evacuate_container)
+
+    async def restore(self, job: Job) -> None:
+        """Put this member back into service, and bring back its containers in `boot.autostart.priority` order.
+
+        Raises:
+            NodeError: Some containers failed. The others have been handled, and the member is in service.
+        """
+        member = self._node.member
+
+        def is_due(instance: Expanded) -> bool:
+            related = (instance.container.member, instance.status.stopped_for, db.origin_of(instance))
+            return job.mode != policy.SKIP and member in related
+
+        await self._run(job, "restore", is_due, "boot.autostart.priority", self._restore_container)
+
+    async def move_with_restart(self, job: Job, id: str, target: int, name: str, *, stateful: bool = False) -> None:
+        """Stop a container of this member, move it to the member `target`, and start it there under `name`.
+
+        Args:
+            stateful: Keep the running state of a virtual machine for which `policy.moves_saved_state` holds.
+
+        Raises:
+            NodeError: The move or the start failed. The container runs here again, unless the message says otherwise.
+        """
+        former = self._get(id).name
+        await self._relocate(job, id, target, policy.LIVE_MIGRATE if stateful else policy.MIGRATE, name)
+        await self._start_or_return(job, id, self._node.member, former)
+
+    def interrupted_moves(self, leaving: Collection[str]) -> list[str]:
+        """Return the IDs of the containers that were stopped for a move which the previous daemon process left undone.
+
+        Args:
+            leaving: IDs of the containers that it was sending.
+        """
+        stopped = (self._get(id) for id, status in self._node.store.view().all(STATUS) if status.stopped_for)
+        self._unstarted = {one.id for one in stopped if self._awaits_restart(one, was_leaving=one.id in leaving)}
+        return sorted(self._unstarted)
+
+    def _awaits_restart(self, instance: Expanded, *, was_leaving: bool) -> bool:
+        view = self._node.store.view()
+        member = self._node.member
+        is_local = instance.container.member == member
+        is_own = instance.status.stopped_for == member
+        if settings_of(view, member).evacuated:  # Its other containers are stopped on purpose.
+            return was_leaving or (is_own and not is_local and bool(db.origin_of(instance)))
+        is_left_to_failover = is_local and is_protected(view, instance.id)
+        return (was_leaving or is_own) and not is_left_to_failover
+
+    async def finish_move(self, id: str) -> None:
+        """Start a container of `interrupted_moves` on whichever member has it now. Failures are logged."""
+        job = Job(f"member:{self._node.member}", lambda _text: None)
+        with log_recovery_errors(container=id), suppress(NotFound):
+            while True:
+                with suppress(Unavailable):
+                    async with self._turn(id):
+                        if id in self._unstarted and self._get(id).status.stopped_for:
+                            await self._restart(job, id)
+                    break
+                await trio.sleep(_RETRY_INTERVAL)
+        self._unstarted.discard(id)
+
+    async def _restart(self, job: Job, id: str) -> None:
+        await self._wait_until_settled(id)
+        if self._get(id).container.member == self._node.member:
+            await self.steps.finish_stop(id, job.requestor)
+        if not self._node.shutdown.is_set():  # Otherwise the next daemon process starts it.
+            await self._start(job, id)
+
+    def _turn(self, id: str) -> AbstractAsyncContextManager[None]:
+        """Keep `finish_move` and an evacuation or restore from working on one container at the same time."""
+        return self._node.locks.hold_briefly(f"{_LOCK}:{id}")
+
+    async def _run(
+        self,
+        job: Job,
+        action: str,
+        is_due: Callable[[Expanded], bool],
+        priority: str,
+        handle: Callable[[Job, Expanded], Awaitable[None]],
+    ) -> None:
+        await self._node.wait_until_ready()
+        member, name = self._node.member, self._name(self._node.member)
+        if holder := self._node.locks.held.get(_LOCK):
+            raise NodeError(f'Cannot {action} member {name}: its "{holder}" operation is still running')
+        async with self._node.locks.hold_named(_LOCK, action):
+            request = f"{action} member {name}"
+            await self._transact(job, request, lambda tx: db.set_evacuated(tx, member, action == "evacuate"))
+            seen, failures = set[str](), []
+            # A container that was already on its way to this member shows up in a later round.
+            while due := [instance for instance in self._containers(seen) if is_due(instance)]:
+                seen.update(instance.id for instance in due)
+                for instance in plan.in_order(due, priority):
+                    if failure := await self._attempt(job, instance, is_due, handle):
+                        failures.append(f"\n - {_label(instance)}: {failure}")
+            subject = "containers" if failures else "addresses"
+            if action == "evacuate" and (failure := await self._wait_for_addresses()):
+                failures.append(f"\n - {failure}")
+            if failures:
+                raise NodeError(
+                    f'Failed to {action} some {subject} of member {name}. Fix the causes, and run "lxc cluster '
+                    f'{action} {name}" again:{"".join(failures)}'
+                )
+            await self._transact(
+                job, request, lambda tx: db.announce_completion(tx, member, f"cluster-member-{action}d")
+            )
+
+    async def _wait_for_addresses(self) -> str:
+        """Wait until this member's external addresses have left, and return why some have not, or ""."""
+        try:
+            await address_moves.wait_until_left(self._node, self._node.member)
+        except NodeError as error:
+            return str(error)
+        return ""
+
+    def _containers(self, excluded: set[str]) -> list[Expanded]:
+        view = self._node.store.view()
+        return [expand(view, id) for id in view.raw_records(CONTAINERS.name, "") if id not in excluded]
+
+    async def _attempt(
+        self,
+        job: Job,
+        instance: Expanded,
+        is_due: Callable[[Expanded], bool],
+        handle: Callable[[Job, Expanded], Awaitable[None]],
+    ) -> str:
+        """Handle one container once it is idle, and return why that failed, or "" if it succeeded."""
+        id = instance.id
+        try:
+            with cancellation.step():
+                with cancellation.interruptible():
+                    await self._wait_until_settled(id)
+                async with self._turn(id):
+                    if is_due(instance := self._get(id)):
+                        await handle(job, instance)
+        except cancellation.OperationCancelled:
+            raise
+        except (NodeError, DriverError, OSError) as error:
+            if self._node.store.view().get(CONTAINERS, id) is not None:  # Otherwise a client has deleted it.
+                logger.warning("failed to evacuate or restore", container=instance.qualified_name, error=str(error))
+                return str(error)
+        return ""
+
+    async def _wait_until_settled(self, id: str) -> None:
+        with trio.move_on_after(_SETTLE_TIMEOUT):
+            async with self._node.log.watch(CONTAINERS.name) as changes:
+                while (container := self._get(id).container).phase != "created":
+                    await self._check_reachable(container.member)
+                    await anext(changes)
+            return
+        raise NodeError("It is still being created, moved or deleted")
+
+    async def _evacuate_container(self, job: Job, instance: Expanded) -> None:
+        id = instance.id
+        member = self._node.member
+        view = self._node.store.view()
+        if instance.container.member != member:
+            await self._start_or_return(job, id, member)
+            return
+        decision = plan.decide(view, self._node, instance, job.mode)
+        if decision.mode == plan.FAIL:
+            if instance.status.stopped_for:
+                await self.steps.start(id, job.requestor)
+            raise NodeError(decision.reason)
+        if not decision.target:
+            await self._stop(job, instance, decision)
+            return
+        job.report(f'Migrating {_label(instance)} to "{self._name(decision.target)}"')
+        # A container that is here because another member was evacuated still returns to that member.
+        if db.origin_of(instance) not in (other.number for other in members(view)):
+            await self._set_origin(job, instance, member)
+        try:
+            await self._relocate(job, id, decision.target, decision.mode)
+        except cancellation.OperationCancelled:
+            raise
+        except NodeError:
+            if not settings_of(self._node.store.view(), decision.target).evacuated:
+                raise
+            await self._evacuate_container(job, self._get(id))  # The target's own evacuation has begun meanwhile.
+        else:
+            await self._start_or_return(job, id, member)
+
+    async def _stop(self, job: Job, instance: Expanded, decision: plan.Decision) -> None:
+        """Stop a container. Raise NodeError unless that is what was asked for, because `lxc` shows only errors."""
+        job.report(f"Stopping {_label(instance)}")
+        self._unstarted.discard(instance.id)
+        await self.steps.stop(instance.id, job.requestor, decision.mode)
+        status = self._get(instance.id).status
+        if not status.stopped_for:
+            return
+        job.on_stopped(instance, decision.reason)
+        if policy.requested_mode(instance, job.mode) == policy.AUTO:
+            raise NodeError(
+                f"It is stopped until the member is restored. {decision.reason}. To accept the stop, set "
+                "cluster.evacuate=stop"
+            )
+        if decision.mode == policy.STATEFUL_STOP and instance.status.state != STOPPED and not status.stateful:
+            if instance.type == VIRTUAL_MACHINE:
+                raise NodeError("It was shut down, because its state could not be saved. See the daemon's log")
+            raise NodeError("It was shut down, because CRIU is missing or cannot checkpoint it. See the daemon's log")
+
+    async def _restore_container(self, job: Job, instance: Expanded) -> None:
+        id, member, source = instance.id, self._node.member, instance.container.member
+        is_returning = db.origin_of(instance) == member
+        if source != member and is_returning:
+            job.report(f'Migrating {_label(instance)} from "{self._name(source)}"')
+            view = self._node.store.view()
+            placement.resolve_target(view, self._node, volumes.workload(view, instance), self._name(member))
+            volumes.carried(view, instance, member, needs_all=policy.requested_mode(instance, job.mode) == policy.AUTO)
+            relocate = partial(self._relocate, job, id, member, policy.move_mode(view, instance, job.mode))
+            try:
+                await run_until(relocate, partial(self._abort_if_cancelled, job, id, source))
+            except Unavailable:
+                if self._get(id).container.member != member:  # Otherwise only the source's response is lost.
+                    raise
+            await self._start_or_return(job, id, source)
+        else:
+            await self._start(job, id)
+        if is_returning:
+            await self._set_origin(job, instance, 0)
+
+    async def _abort_if_cancelled(self, job: Job, id: str, source: int) -> None:
+        """Once a client cancels, roll back a move that the member `source` carries out. This never returns."""
+        with suppress(cancellation.OperationCancelled), cancellation.interruptible():
+            await trio.sleep_forever()
+        with suppress(NodeError):  # The move then runs to its end.
+            await self._node.log.wait_until(lambda: db.is_copying(self._node.store.view(), id))
+            await self._transact(job, "cancel the move of a container", lambda tx: db.abort_copy(tx, id, source))
+        await trio.sleep_forever()
+
+    async def _start_or_return(self, job: Job, id: str, source: int, former_name: str = "") -> None:
+        """Start a container that has been moved. If it cannot start there, move it back to `source` and start it."""
+        target = self._get(id).container.member
+        try:
+            await self._start(job, id)
+        except Unavailable as error:
+            self._unstarted.add(id)
+            self.steps.in_background(self.finish_move, id)
+            raise Unavailable(f"{error}. The container has moved, and starts when its member is back") from None
+        except (NodeError, DriverError) as error:
+            failure = f"It does not start on {self._name(target)}: {error}"
+            try:
+                with cancellation.shielded():
+                    await self._relocate(job, id, source, policy.MIGRATE, former_name)
+                await self._start(job, id)
+            except (NodeError, DriverError) as second:
+                raise NodeError(f"{failure}. Returning it to {self._name(source)} failed too: {second}") from None
+            raise NodeError(f"{failure}. It is running on {self._name(source)} again") from None
+
+    async def _relocate(self, job: Job, id: str, target: int, mode: str, name: str = "") -> None:
+        await self._check_reachable(target)
+        new_name = "" if name == self._get(id).name else name
+        request = Relocation(self._node.member, target, mode, lifecycle_events.requestor_of(job.requestor), new_name)
+        await self._on_owner(id, "relocate", request, partial(self.steps.relocate, id, request, job.requestor))
+
+    async def _start(self, job: Job, id: str) -> None:
+        instance = self._get(id)
+        if instance.status.stopped_for or (instance.status.state == STOPPED and policy.should_run(instance)):
+            job.report(f"Starting {_label(instance)}")
+            request = Resumption(lifecycle_events.requestor_of(job.requestor))
+            await self._on_owner(id, "resume", request, partial(self.steps.start, id, job.requestor))
+
+    async def _on_owner(self, id: str, step: str, body: object, local: Callable[[], Awaitable[None]]) -> None:
+        """Run a step on the member that has a container: call `local`, or send `body` to that member.
+
+        Raises:
+            Unavailable: That member is or goes offline.
+        """
+        owner, peers = self._get(id).container.member, self._node.peers
+        if owner == self._node.member:
+            await local()
+            return
+        await self._check_reachable(owner)
+        request = partial(peers.request, owner, "POST", f"/internal/containers/{id}/{step}", body)
+        try:
+            response = await run_until(request, partial(peers.wait_offline, owner))
+        except ConnectionBroken:
+            response = None
+        except NodeError as error:
+            raise Unavailable(f"Lost contact with member {self._name(owner)}: {error}") from None
+        if response is None:
+            raise Unavailable(f"Lost contact with member {self._name(owner)}")
+        await self._node.store.catch_up()
+        response.metadata()
+
+    async def _check_reachable(self, member: int) -> None:
+        """Raise Unavailable if a member is silent for longer than a stall, such as the writes of a move can cause."""
+        while member != self._node.member and member not in self._node.members.reachable():
+            if not REACHABLE_WITHIN <= self._node.log.liveness().get(member, _STALL) < _STALL:
+                raise Unavailable(f"Member {self._name(member)} is unreachable")
+            await trio.sleep(_RECHECK_INTERVAL)
+
+    async def _set_origin(self, job: Job, instance: Expanded, member: int) -> None:
+        request = f"{'evacuate' if member else 'restore'} container {instance.qualified_name}"
+        await self._transact(job, request, lambda tx: db.set_origin(tx, instance.id, member))
+
+    async def _transact(self, job: Job, request: str, func: Callable[[Tx], None]) -> None:
+        await self._node.store.transact(func, requestor=job.requestor, request=request)
+
+    def _get(self, id: str) -> Expanded:
+        return expand(self._node.store.view(), id)
+
+    def _name(self, member: int) -> str:
+        return name_of(self._node.store.view(), member)
+
+
+def _label(instance: Expanded) -> str:
+    return f'"{instance.name}" in project "{instance.project}"'

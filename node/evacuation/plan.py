@@ -1,0 +1,130 @@
+"""Decide what an evacuation does with each instance. Its preview and the evacuation itself use the same function."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+import msgspec
+
+from lxdnode.drivers.instance_type import CONTAINER
+from lxdnode.node.evacuation import policy
+from lxdnode.node.instances import placement
+from lxdnode.node.instances.autostart import int_config
+from lxdnode.node.instances.availability.records import REPLICAS
+from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.members.db import name_of
+from lxdnode.node.moves import volumes
+from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.store.tables import View
+from lxdnode.node.trio_util import Sliced
+
+FAIL = "fail"
+STOP_PRIORITY = "boot.stop.priority"
+
+
+@dataclass(frozen=True)
+class Decision:
+    """What an evacuation does with an instance.
+
+    Attributes:
+        mode: One of `policy.MODES`, or `FAIL` if the instance should move but cannot.
+        target: ID of the member that it moves to, or 0.
+        reason: Why it does not move, or why a virtual machine does not move live.
+    """
+
+    mode: str
+    target: int = 0
+    reason: str = ""
+
+
+class PlannedInstance(msgspec.Struct):
+    """An instance in the preview of an evacuation.
+
+    Attributes:
+        action: `migrate`, `live-migrate`, `stop`, `stateful-stop` or `force-stop`. `none` is for a stopped instance
+            that stays, and `fail` for one that should move but cannot.
+        target: The member that it moves to, or "".
+        volumes: The custom volumes that move with it, as POOL/NAME.
+        reason: Why it does not move, or why a virtual machine does not move live, or "".
+    """
+
+    name: str
+    project: str
+    status: str
+    action: str
+    target: str
+    volumes: list[str]
+    reason: str
+
+
+def in_order(instances: Iterable[Expanded], priority: str) -> list[Expanded]:
+    """Sort instances by the configuration key `priority`, highest first."""
+    return sorted(instances, key=lambda one: (-int_config(one, priority), one.qualified_name))
+
+
+def decide(
+    view: View, node: Node, instance: Expanded, override: str, planned: Iterable[tuple[int, placement.Workload]] = ()
+) -> Decision:
+    """Decide what the evacuation of its member does with an instance.
+
+    Args:
+        override: The mode of the request, or "".
+        planned: Moves that are decided but not done, as for `placement.choose_member`.
+    """
+    requested = policy.requested_mode(instance, override)
+    if requested in policy.STOP_MODES:
+        return Decision(requested, reason=f"{'The mode' if override else 'cluster.evacuate'} is {requested}")
+    if requested == policy.AUTO and (reason := policy.host_dependency(view, instance)):
+        return Decision(policy.STOP, reason=reason)
+    obstacles = volumes.obstacles(view, instance, needs_all=requested == policy.AUTO)
+    try:
+        target = placement.choose_member(
+            view,
+            node,
+            volumes.workload(view, instance),
+            exclude={instance.container.member, *obstacles},
+            planned=planned,
+            preferred={int(member) for member, one in view.all(REPLICAS, instance.id) if one.state != "discarded"},
+            needs_memory=instance.status.state != STOPPED or policy.should_run(instance),
+        )
+    except placement.NoMemberFits as error:
+        reasons = list(dict.fromkeys(obstacles.values()))
+        if error.reasons or not reasons:
+            reasons.append(str(error))
+        elif requested == policy.AUTO:
+            return Decision(policy.STOP, reason=". ".join(reasons))
+        return Decision(FAIL, reason=". ".join([*reasons, "To stop the container instead, set cluster.evacuate=stop"]))
+    is_live = requested == policy.LIVE_MIGRATE and instance.status.state != STOPPED
+    live_obstacle = "" if instance.status.state == STOPPED else policy.live_obstacle(instance)
+    if is_live and live_obstacle:
+        return Decision(FAIL, reason=f"{live_obstacle}. To restart it instead, set cluster.evacuate=migrate")
+    if is_live and instance.type == CONTAINER and volumes.carried(view, instance, target):
+        return Decision(FAIL, reason=volumes.LIVE_ERROR)
+    if reason := policy.backup_obstacle(view, instance.id):
+        return Decision(FAIL, reason=reason)
+    return Decision(
+        policy.move_mode(view, instance, override), target, live_obstacle if requested == policy.AUTO else ""
+    )
+
+
+async def preview(view: View, node: Node, member: int, override: str) -> list[PlannedInstance]:
+    """Return what the evacuation of a member would do with its instances now, in order."""
+    own = [expand(view, id) async for id, record in Sliced(view.all(CONTAINERS)) if record.member == member]
+    planned = list[tuple[int, placement.Workload]]()
+    rows = []
+    async for instance in Sliced(in_order(own, STOP_PRIORITY)):
+        decision = decide(view, node, instance, override, planned)
+        state = instance.status.state
+        row = PlannedInstance(instance.name, instance.project, state, decision.mode, "", [], decision.reason)
+        if decision.target:
+            planned.append((decision.target, placement.Workload.of(instance)))
+            groups = volumes.carried(view, instance, decision.target)
+            located = (volumes_db.locate(view, group[-1].id) for group in groups)
+            row.volumes = sorted(f"{pool}/{volume.name}" for pool, volume in located)
+            row.target = name_of(view, decision.target)
+            if decision.mode == policy.AUTO or state == STOPPED:  # Only the attempt shows whether CRIU works.
+                row.action = policy.MIGRATE
+        elif decision.mode != FAIL and state == STOPPED:
+            row.action = "none"
+        rows.append(row)
+    return rows

@@ -1,0 +1,191 @@
+"""The steps of an evacuation or restore that run on the member that has the container: stop, move and start."""
+
+import uuid
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+import structlog
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.evacuation import db, policy
+from lxdnode.node.instances import intents
+from lxdnode.node.instances.autostart import shutdown_timeout
+from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.records import Expanded, expand
+from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.locks import Action
+from lxdnode.node.moves.db import MoveAborted
+from lxdnode.node.moves.source import MoveSource
+from lxdnode.node.operations.cancellation import OperationCancelled
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx
+
+logger = structlog.get_logger(__name__)
+
+
+class Relocation(msgspec.Struct):
+    """Request to move a container for an evacuation, a restore or a stateless move.
+
+    Attributes:
+        member: ID of the member that is being evacuated or restored, or that a stateless move leaves.
+        target: ID of the member to move the container to.
+        mode: `auto`, `migrate` or `live-migrate`.
+        requestor: The client that asked for the evacuation or restore, for the lifecycle events.
+        name: The container's name after the move, or "" to keep it.
+    """
+
+    member: int
+    target: int
+    mode: str
+    requestor: dict[str, str] = {}
+    name: str = ""
+
+
+class Resumption(msgspec.Struct):
+    """Request to start a container after an evacuation or restore has moved it. See `Relocation` for `requestor`."""
+
+    requestor: dict[str, str] = {}
+
+
+class EvacuationSteps:
+    """Stops, moves and starts this member's containers. Each step waits for other work on its container.
+
+    Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
+    """
+
+    def __init__(self, node: Node, containers: Lifecycle, moves: MoveSource, reports: StatusWriter) -> None:
+        self._node = node
+        self._reports = reports
+        self._containers = containers
+        self._runner = containers.runner
+        self._moves = moves
+        self.in_background = containers.runner.start_task
+
+    async def stop(self, id: str, requestor: str, mode: str) -> None:
+        """Stop a container until this member is restored. `mode` is one of `policy.STOP_MODES`."""
+        async with self._node.locks.hold(id, Action.STOP):
+            intents.current(self._node, id)
+            if live := self._runner.live(id):
+                await self._stop(id, self._node.member, requestor, live, mode)
+
+    async def finish_stop(self, id: str, requestor: str) -> None:
+        """Complete a shutdown that the previous daemon process began, unless the container has been started since.
+
+        Raises:
+            Unavailable: The database does not show the container's last start or stop yet.
+        """
+        async with self._node.locks.hold(id, Action.STOP):
+            if self._reports.pending_report(id):
+                raise Unavailable("an earlier start or stop of the container has not been recorded in the database yet")
+            if (live := self._runner.live(id)) and (member := self._get(id).status.stopped_for):
+                await self._stop(id, member, requestor, live)
+
+    async def _stop(self, id: str, member: int, requestor: str, live: InstanceHandle, mode: str = policy.STOP) -> None:
+        """Stop a locked container, after recording that it must run again."""
+        is_stopping = bool(self._get(id).status.stopped_for)  # An interrupted attempt may have begun the shutdown.
+        if live.running.alive:
+            await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=member))
+        if live.running.alive:
+            if not (mode == policy.STATEFUL_STOP and await self._try_stateful_stop(id, live)):
+                timeout = 0 if mode == policy.FORCE_STOP else shutdown_timeout(self._get(id))
+                await self._containers.stop_temporarily(id, live, timeout)
+        elif is_stopping:
+            await live.ended.wait()
+        else:
+            raise NodeError("The container has just stopped or rebooted by itself")
+
+    async def _try_stateful_stop(self, id: str, live: InstanceHandle) -> bool:
+        try:
+            self._runner.require_checkpoints(live.type, "Unable to checkpoint the container.")
+            await self._containers.stop_stateful(id, live, power="RUNNING")
+        except (NodeError, DriverError) as error:
+            logger.warning("stateful stop failed, shutting down", container=self._reports.name(id), error=str(error))
+            return False
+        return True
+
+    async def relocate(self, id: str, request: Relocation, requestor: str) -> None:
+        """Move a container. Unless the move is live, it arrives stopped. After a failure it runs here as before."""
+        await self._node.wait_until_ready()
+        try:
+            await self._relocate(id, request, requestor)
+        except (NodeError, DriverError, OSError) as error:
+            instance = self._get(id)
+            if instance.container.member == self._node.member and instance.status.stopped_for:
+                try:
+                    await self.start(id, requestor)
+                except (NodeError, DriverError) as second:
+                    raise NodeError(f"{error}. It could not be started again either: {second}") from None
+            raise
+
+    async def _relocate(self, id: str, request: Relocation, requestor: str) -> None:
+        stop = partial(self._stop, id, request.member, requestor)
+        async with self._node.locks.hold(id, Action.MOVE):
+            intents.current(self._node, id)
+            if reason := policy.backup_obstacle(self._node.store.view(), id):
+                raise NodeError(reason)
+            live, instance = self._runner.live(id), self._get(id)
+            if live is None and policy.should_run(instance):
+                await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=request.member))
+            elif live and (instance.status.stopped_for or self._needs_early_stop(id, request)):
+                await stop(live)
+            elif live and request.mode == policy.LIVE_MIGRATE:
+                await self._prepare_live_move(instance, live, request, requestor)
+        send = partial(self._moves.send, id, request.target, request.name or instance.name, requestor=requestor)
+        if request.mode == policy.LIVE_MIGRATE:
+            if self._runner.live(id):
+                self._runner.require_checkpoints(instance.type, "Unable to perform container live migration.")
+            await send(operation=str(uuid.uuid4()), live_migration=True)
+            return
+        if request.mode == policy.AUTO and (live := self._runner.live(id)) and self._may_checkpoint(live):
+            try:
+                await send(operation=str(uuid.uuid4()), live_migration=True, stop=stop)
+                return
+            except (OperationCancelled, MoveAborted):
+                raise
+            except (NodeError, DriverError) as error:
+                # The target may lack CRIU or have another ID map, or the restore may have failed there.
+                if self._runner.live(id) is None or request.target not in self._node.members.reachable():
+                    raise
+                logger.info("live move failed, restarting instead", container=instance.qualified_name, error=str(error))
+        await send(operation=str(uuid.uuid4()), stop=stop)
+
+    async def _prepare_live_move(
+        self, instance: Expanded, live: InstanceHandle, request: Relocation, requestor: str
+    ) -> None:
+        """Check that a virtual machine can move live. On a shared pool, stop it with its state saved."""
+        id = instance.id
+        if reason := policy.live_obstacle(instance):
+            raise NodeError(reason)
+        if policy.moves_saved_state(self._node.store.view(), instance):
+            await self._containers.stop_stateful(id, live, power="RUNNING")
+            # Only now, because the next daemon process would shut down a guest that still runs.
+            await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=request.member))
+
+    def _needs_early_stop(self, id: str, request: Relocation) -> bool:
+        """Return whether nothing can be copied while a container runs: it is on a shared pool."""
+        return request.mode != policy.LIVE_MIGRATE and self._moves.is_shared(id)
+
+    def _may_checkpoint(self, live: InstanceHandle) -> bool:
+        return self._runner.can_checkpoint(live.type) and not live.is_frozen
+
+    async def start(self, id: str, requestor: str) -> None:
+        """Start a container if it was running before the evacuation or restore."""
+        await self._node.wait_until_ready()
+        async with self._node.locks.hold(id, Action.START):
+            container = intents.current(self._node, id)
+            if self._runner.live(id) is not None:
+                await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=0))
+            elif policy.should_run(self._get(id)):
+                if container.phase != "created":
+                    raise NodeError("The outcome of its move is not known yet")
+                await self._runner.start(id, stateful=self._get(id).status.stateful)
+
+    async def _transact(self, id: str, requestor: str, func: Callable[[Tx], None]) -> None:
+        request = f"evacuate container {self._reports.name(id)}"
+        await self._node.store.transact(func, requestor=requestor, request=request)
+
+    def _get(self, id: str) -> Expanded:
+        return expand(self._node.store.view(), id)

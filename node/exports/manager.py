@@ -1,0 +1,254 @@
+"""Create, rename and delete backups of this member's containers (API extension `container_backup`).
+
+Backup files are stored in `backups/` on this member only. They are named by record ID, so a rename does not touch them.
+Leftovers from a daemon crash are cleaned up at startup. The snapshot scheduler deletes expired backups.
+"""
+
+import uuid
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux import large_files
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import archive, fsutil
+from lxdnode.drivers.storage.archive import Target
+from lxdnode.drivers.storage.base import Freezer
+from lxdnode.node.errors import NodeError, instance_busy
+from lxdnode.node.exports import format as backup_format
+from lxdnode.node.exports import signing
+from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances.backup_paths import backup_path
+from lxdnode.node.instances.intents import readable
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Backup, Expanded, Snapshot, expand
+from lxdnode.node.instances.running.freeze import freezer_for
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.volume_layout import layout_of, root_volume
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.locks import Action
+from lxdnode.node.members.db import name_of
+from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.state import Node
+from lxdnode.node.storage import backup_db
+from lxdnode.node.storage.direct_backup import check_streamable
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.storage.transfer import temporary_clone
+from lxdnode.node.store.tables import Tx, View
+
+_STAGING_PREFIX = ".stage-"
+
+
+class Backups:
+    """Manager for the container backups on this member.
+
+    Methods take container and backup IDs. They raise NodeError with LXD's messages, or DriverError if a host operation
+    fails.
+    """
+
+    def __init__(self, node: Node, storage: Storage, runner: Runner) -> None:
+        self._node = node
+        self._storage = storage
+        self._runner = runner
+        self._leftover_files = list(self.directory.glob(".*"))
+        """Temporary files left by a previous daemon process. Listed now because new uploads can arrive before cleanup.
+        """
+
+    @property
+    def directory(self) -> Path:
+        """Directory that holds the backup files."""
+        return self._node.directory / "backups"
+
+    def path(self, id: str) -> Path:
+        """Return the path of a backup's tarball."""
+        return backup_path(self._node.directory, id)
+
+    async def create(self, container: str, backup: Backup, requestor: str, compressor: str = "") -> None:
+        """Create a backup of a container.
+
+        A running container is first copied, frozen for the last part of the copy, and keeps running while the copy is
+        packed. A stopped container cannot be started during the backup.
+
+        Args:
+            compressor: Compression algorithm. Defaults to the server's `backups.compression_algorithm`.
+        """
+        compressor = self._compressor(container, compressor)
+        await self._node.wait_until_ready()
+        self.directory.mkdir(mode=0o700, exist_ok=True)
+        id = str(uuid.uuid4())
+        stage = self.directory / f"{_STAGING_PREFIX}{id}"
+        await self._transact(requestor, "create", lambda tx: backup_db.instances.reserve(tx, container, id, backup))
+        async with AsyncExitStack() as stack, Rollback() as undo:
+            # A running container is unlocked while tar packs. A snapshot deleted then would be exported empty.
+            stack.enter_context(self._node.locks.pin(container, Action.BACKUP))
+            undo.add("delete the backup record", self._delete_record, container, id)
+            undo.add("remove the backup file", large_files.unlink, self.path(id))
+            undo.add("remove the staging copy", fsutil.remove, stage)
+            await self._write(container, backup, self.path(id), stage, compressor)
+            await fsutil.remove(stage)
+            point_of_no_return()
+            await self._transact(requestor, "create", lambda tx: _mark_created(tx, container, id), undo)
+
+    async def stream(self, container: str, backup: Backup, compressor: str, pipe: int) -> None:
+        """Like `create`, but write the tarball to a pipe, and record nothing."""
+        compressor = self._compressor(container, compressor)
+        check_streamable(compressor)
+        await self._node.wait_until_ready()
+        backup_db.instances.check_allowed(self._node.store.view(), container)
+        # A client that reads slowly could otherwise keep any number of staging copies.
+        if self._node.locks.pinned_by(container) is Action.BACKUP:
+            raise instance_busy(str(Action.BACKUP))
+        self.directory.mkdir(mode=0o700, exist_ok=True)
+        stage = self.directory / f"{_STAGING_PREFIX}{uuid.uuid4()}"
+        with self._node.locks.pin(container, Action.BACKUP):
+            async with Rollback() as undo:
+                undo.add("remove the staging copy", fsutil.remove, stage)
+                await self._write(container, backup, pipe, stage, compressor)
+                await fsutil.remove(stage)
+                point_of_no_return()
+                _check_not_deleted(self._node.store.view(), container)
+
+    def _compressor(self, container: str, requested: str) -> str:
+        project = expand(self._node.store.view(), container).project
+        return requested or self._node.settings.in_project(project, "backups.compression_algorithm")
+
+    async def _write(self, container: str, backup: Backup, target: Target, stage: Path, compressor: str) -> None:
+        pack = self._pack_optimized if self._is_optimized(container, backup) else self._pack_files
+        with interruptible():
+            await pack(container, target, stage, backup.container_only, compressor)
+
+    def _is_optimized(self, container: str, backup: Backup) -> bool:
+        """Return whether to create an optimized backup. As in LXD, pools without support get a plain backup.
+
+        So do virtual machines, for which LXD's streams describe another layout of volumes.
+        """
+        record = expand(self._node.store.view(), container).container
+        has_streams = layout_of(record.type).has_streams and self._storage.streams.supports_backup(record.pool)
+        return backup.optimized_storage and has_streams
+
+    async def _pack_files(
+        self, container: str, target: Target, stage: Path, container_only: bool, compressor: str
+    ) -> None:
+        async with AsyncExitStack() as stack:
+            async with self._node.locks.hold(container, Action.BACKUP):
+                readable(self._node, container)
+                instance = expand(self._node.store.view(), container)
+                volume = self._storage.container_path(instance.container.pool, instance.qualified_name)
+                if (live := self._runner.live(container)) is None:
+                    await self._pack(target, instance, volume, container_only, compressor)
+                    return
+                copy = await self._capture(stack, instance, stage, freezer_for(live))
+            await self._pack(target, instance, copy, container_only, compressor)
+
+    async def _capture(self, stack: AsyncExitStack, instance: Expanded, stage: Path, freezer: Freezer | None) -> Path:
+        """Return a consistent copy of a running container: a clone that lasts as long as `stack`, or `stage`."""
+        driver = self._storage.driver(instance.container.pool)
+        volume = root_volume(instance.container)
+        if driver.capabilities.subvolumes:
+            with suppress(DriverError):  # A full pool must not prevent a backup.
+                return await stack.enter_async_context(temporary_clone(driver, volume, freezer))
+        await trio.Path(stage).mkdir(mode=0o700)
+        await fsutil.copy_into_empty(driver.path(volume), stage, freezer=freezer)
+        return stage
+
+    async def _pack(
+        self, target: Target, instance: Expanded, volume: Path, container_only: bool, compressor: str
+    ) -> None:
+        snapshots = self._snapshots(instance, container_only)
+        index, description = await self._render_metadata(instance, snapshots)
+        layout = layout_of(instance.type)
+        texts = {archive.INDEX: index, layout.backup_yaml: description}
+        names = [snapshot.name for snapshot in snapshots]
+        async with self._storage.snapshots.mounted(instance.container.pool, instance.qualified_name, names) as paths:
+            key = await signing.ensure_key(self._node.store)
+            await layout.pack(target, volume, paths, texts, compressor, key)
+
+    async def _pack_optimized(
+        self, container: str, target: Target, stage: Path, container_only: bool, compressor: str
+    ) -> None:
+        async with AsyncExitStack() as stack:
+            async with self._node.locks.hold(container, Action.BACKUP):
+                readable(self._node, container)
+                instance, live = expand(self._node.store.view(), container), self._runner.live(container)
+                snapshots = self._snapshots(instance, container_only)
+                index, description = await self._render_metadata(instance, snapshots, optimized=True)
+                pool, names = instance.container.pool, [snapshot.name for snapshot in snapshots]
+                saving = self._storage.streams.saving(
+                    pool, instance.qualified_name, names, freezer_for(live), description
+                )
+                save = await stack.enter_async_context(saving)
+            await trio.Path(stage / archive.SNAPSHOTS).mkdir(mode=0o700, parents=True)
+            saved = await save(stage)
+        texts = {archive.INDEX: index}
+        if self._storage.driver(pool).capabilities.subvolumes:
+            texts[archive.HEADER] = backup_format.write_header(saved)
+        streams = [archive.stream_path(snapshot.snapshot, snapshot.path) for snapshot in saved]
+        key = await signing.ensure_key(self._node.store)
+        await archive.pack_streams(target, stage, streams, texts, compressor, key)
+
+    def _snapshots(self, instance: Expanded, container_only: bool) -> list[Snapshot]:
+        view = self._node.store.view()
+        return [] if container_only else [snapshot for _, snapshot in snapshot_db.list_snapshots(view, instance.id)]
+
+    async def _render_metadata(
+        self, instance: Expanded, snapshots: list[Snapshot], *, optimized: bool = False
+    ) -> tuple[bytes, bytes]:
+        view = self._node.store.view()
+        pool, location = view.get_by_name(POOLS, instance.container.pool)[1], name_of(view, self._node.member)
+        return await backup_format.write(view, instance, snapshots, pool, location, optimized=optimized)
+
+    async def rename(self, container: str, id: str, new: str, requestor: str) -> None:
+        """Rename a backup."""
+        await self._transact(requestor, "rename", lambda tx: backup_db.instances.update(tx, container, id, name=new))
+
+    async def delete(self, container: str, id: str, requestor: str) -> None:
+        """Delete a backup's file and database record."""
+        await self._transact(
+            requestor, "delete", lambda tx: backup_db.instances.update(tx, container, id, phase="deleting")
+        )
+        large_files.unlink(self.path(id))
+        await self._delete_record(container, id)
+
+    async def recover(self) -> None:
+        """Clean up backups whose creation or deletion was interrupted by a daemon crash."""
+        for path in self._leftover_files:
+            with log_recovery_errors(path=str(path)):
+                await fsutil.remove(path)
+        for container, id in _unfinished(self._node.store.view(), self._node.member):
+            with log_recovery_errors(backup=id):
+                large_files.unlink(self.path(id))
+                await self._delete_record(container, id)
+
+    async def _delete_record(self, container: str, id: str) -> None:
+        await self._node.delete_records(
+            lambda tx: backup_db.instances.delete_record(tx, container, id), "delete record of backup"
+        )
+
+    async def _transact(
+        self, requestor: str, action: str, rule: Callable[[Tx], None], undo: Rollback | None = None
+    ) -> None:
+        await self._node.store.transact(rule, requestor=requestor, request=f"{action} backup", undo=undo, waits=True)
+
+
+def _check_not_deleted(view: View, container: str) -> None:
+    if view.get(CONTAINERS, container) is None:  # An ephemeral container has stopped.
+        raise NodeError("Cannot finish the backup: the container was deleted during the backup")
+
+
+def _mark_created(tx: Tx, container: str, id: str) -> None:
+    _check_not_deleted(tx, container)
+    backup_db.instances.update(tx, container, id, phase="created")
+
+
+def _unfinished(view: View, member: int) -> list[tuple[str, str]]:
+    """Return (container ID, backup ID) for each backup on a member that is being created or deleted."""
+    return [
+        (owner, id)
+        for owner in sorted(view.state.groups(BACKUPS.name))
+        if (container := view.get(CONTAINERS, owner)) and container.member == member
+        for id, backup in view.all(BACKUPS, owner)
+        if backup.phase != "created"
+    ]

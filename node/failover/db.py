@@ -1,0 +1,480 @@
+"""Queries and transaction functions for replicas and for the failover of a container."""
+
+import time
+import uuid
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from lxdnode.drivers.oci.config import is_application
+from lxdnode.drivers.storage import registry
+from lxdnode.drivers.storage.base import Kind
+from lxdnode.drivers.storage.keys import IDMAP_KEYS
+from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import placement, snapshot_db
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import (
+    DIVERGENCES,
+    FAILING_OVER,
+    FAILOVERS,
+    HANDOVERS,
+    LEASES,
+    REPLICAS,
+    Copy,
+    Divergence,
+    Handover,
+    PastFailover,
+    Replica,
+    VolumeRef,
+    pending_handover,
+    replicas_of,
+)
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
+from lxdnode.node.instances.volatile import split
+from lxdnode.node.members.db import members, name_of
+from lxdnode.node.members.members import Members
+from lxdnode.node.members.records import Member
+from lxdnode.node.moves import db as move_db
+from lxdnode.node.projects.records import split_qualified
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
+from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store.tables import Tx, View
+
+DIVERGED = "-diverged-"
+"""What follows the original name of a volume that a failover has left behind, and precedes the time."""
+_MAX_NAME_LENGTH = 63
+_FILE_KEYS = ("volatile.last_state.idmap", "volatile.apply_template")
+"""The keys that describe the files of a root volume. They are rolled back together with the files."""
+
+
+def volumes_of(view: View, instance: Expanded, *, incomplete: bool = False) -> Iterator[list[VolumeRef]]:
+    """Yield a container's root volume and each attached custom volume, as a list that starts with its snapshots.
+
+    Args:
+        incomplete: Include the snapshots that are being created or deleted.
+    """
+    name, pool = instance.qualified_name, instance.container.pool
+    snapshots = sorted(view.all(SNAPSHOTS, instance.id), key=lambda pair: pair[1].created_at)
+    yield [
+        *(
+            VolumeRef(id, pool, Kind.SNAPSHOT, f"{name}/{snapshot.name}")
+            for id, snapshot in snapshots
+            if incomplete or snapshot.phase == "created"
+        ),
+        VolumeRef(instance.id, pool, Kind.CONTAINER, name),
+    ]
+    attached = (policy.attached_volume(view, instance, disk) for _name, disk in policy.volume_disks(instance))
+    for volume_id in dict.fromkeys(filter(None, attached)):
+        pool, volume = volumes_db.locate(view, volume_id)
+        of_volume = sorted(view.all(VOLUME_SNAPSHOTS, volume_id), key=lambda pair: pair[1].created_at)
+        yield [
+            *(
+                VolumeRef(id, pool, Kind.CUSTOM_SNAPSHOT, id)
+                for id, snapshot in of_volume
+                if incomplete or snapshot.phase == "created"
+            ),
+            VolumeRef(volume_id, pool, Kind.CUSTOM, to_driver_volume(volume).name),
+        ]
+
+
+def replicated_volumes(view: View, instance: Expanded, *, incomplete: bool = False) -> list[list[VolumeRef]]:
+    """Return the part of `volumes_of` that is not on shared storage."""
+    groups = volumes_of(view, instance, incomplete=incomplete)
+    return [group for group in groups if policy.is_replicated(view, group[-1].pool)]
+
+
+def file_state(view: View, instance: Expanded, volume: VolumeRef) -> dict[str, str]:
+    """Return the configuration keys that describe the files of one of a container's volumes."""
+    if volume.kind is Kind.CUSTOM:
+        config = volumes_db.locate(view, volume.id)[1].config
+        return {key: config[key] for key in IDMAP_KEYS if key in config}
+    keys = (*_FILE_KEYS, *_image_keys(instance.local)) if volume.kind is Kind.CONTAINER else ()
+    return {key: instance.local[key] for key in keys if key in instance.local}
+
+
+def _image_keys(config: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the keys that an update of an application replaces. Its old files need their own entry point."""
+    keys = (key for key in config if key.startswith(("image.", "volatile.base_image")))
+    return tuple(keys) if is_application(config) else ()
+
+
+def copy_of(replica: Replica, volume: VolumeRef) -> Copy | None:
+    """Return a replica's copy of a volume, which may have been renamed since, or None."""
+    return next(
+        (copy for copy in replica.copies if (copy.volume.id, copy.volume.pool) == (volume.id, volume.pool)), None
+    )
+
+
+def missing_volume(view: View, instance: Expanded, replica: Replica) -> str:
+    """Return the name of a volume that a container needs and that a replica lacks, or "" if it is complete."""
+    return next((group[-1].name for group in replicated_volumes(view, instance) if not copy_of(replica, group[-1])), "")
+
+
+def standby_obstacles(view: View, instance: Expanded, states: Members) -> dict[int, str]:
+    """Return, by member ID, why each other member could not start a container from a replica, or "" if it could."""
+    workload = policy.workload(instance)
+
+    def obstacle(member: Member) -> str:
+        if pool := policy.failed_pool(instance, states, member.number):
+            return f'has a failed storage pool "{pool}"'
+        return placement.unsuitable(view, member, workload) or _name_conflict(view, instance, member.number)
+
+    return {member.number: obstacle(member) for member in members(view) if member.number != instance.container.member}
+
+
+def _name_conflict(view: View, instance: Expanded, member: int) -> str:
+    """Describe the other data that a member has under the name of one of a container's volumes, or return ""."""
+    for _name, disk in policy.volume_disks(instance):
+        if policy.is_replicated(view, disk["pool"]) and volumes_db.find(view, instance.project, disk, member):
+            return f'has its own volume "{disk["source"]}" in pool "{disk["pool"]}" (rename or delete it)'
+    is_left = any(left.name == instance.qualified_name for _key, left in view.all(DIVERGENCES, str(member)))
+    return "has yet to return and set its old data of the container aside" if is_left else ""
+
+
+def diverged_suffix(at: float) -> str:
+    """Return what is appended to the names of the volumes that were left behind at a Unix time."""
+    return DIVERGED + time.strftime("%Y%m%d-%H%M%S", time.gmtime(at))
+
+
+def diverged_name(kind: Kind, name: str, id: str, suffix: str) -> str:
+    """Return the name under which a volume of the container `id` is kept as an orphan.
+
+    A container's name is shortened so that it can be adopted. It then ends with a part of the ID, to stay unique.
+    """
+    if kind not in (Kind.CONTAINER, Kind.SNAPSHOT):
+        return name + suffix
+    name, slash, snapshot = name.partition("/")
+    if (excess := len(name) + len(suffix) - _MAX_NAME_LENGTH) > 0:
+        name = name[: -min(excess + 4, len(split_qualified(name)[1]) - 1) or None] + id[:4]
+    return name + suffix + slash + snapshot
+
+
+# Replicas. `move` is the operation of the move that a replication is a pass of. No other is accepted during a move.
+
+
+def assign_standby(tx: Tx, id: str, owner: int, standby: int, move: str = "") -> None:
+    """Make a member the one to which a container is replicated.
+
+    Raises:
+        NodeError: The container is no longer on the member `owner`.
+    """
+    _check_owner(tx, id, owner, move)
+    replicas = dict(replicas_of(tx, id)) | {member: one for member, one in cached_replicas(tx, id) if member == standby}
+    for member, replica in (replicas | {standby: replicas.get(standby, Replica())}).items():
+        if member == standby:
+            tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="current"), id)
+        else:
+            state = "superseded" if replica.copies else "discarded"
+            tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state=state), id)
+
+
+def current_replica(view: View, id: str, owner: int, standby: int, move: str = "") -> Replica:
+    """Return the replica that a standby is to update from the member `owner`.
+
+    Raises:
+        NodeError: The container has another owner or another standby by now.
+    """
+    _check_owner(view, id, owner, move)
+    replica = view.get(REPLICAS, str(standby), id)
+    if replica is None or replica.state != "current":
+        raise NodeError(f"{name_of(view, standby)} is no longer the container's standby")
+    return replica
+
+
+def put_replica(tx: Tx, id: str, owner: int, standby: int, replica: Replica, move: str = "") -> None:
+    """Record what a standby has of a container. A complete replica replaces those on other members.
+
+    Raises:
+        NodeError: The container has another owner or another standby by now.
+    """
+    current_replica(tx, id, owner, standby, move)
+    for member, other in list(replicas_of(tx, id)) if replica.copies else ():
+        if member != standby:
+            is_awaited = member == expand(tx.peek, id).status.evacuated_from
+            state = "cached" if is_awaited and _can_be_cached(tx, other) else "discarded"
+            tx.put(REPLICAS, str(member), msgspec.structs.replace(other, state=state), id)
+    tx.put(REPLICAS, str(standby), replica, id)
+
+
+def exchange_roles(tx: Tx, id: str, source: int, target: int) -> None:
+    """Record that the replica of a moved container has become its volumes, and its old volumes the replica."""
+    replica = current_replica(tx, id, target, target)
+    for member, other in list(tx.all(REPLICAS, id)):
+        tx.put(REPLICAS, member, msgspec.structs.replace(other, state="discarded"), id)
+    tx.delete(REPLICAS, str(target), id)
+    # The source captures the snapshots again, and ZFS may still have their earlier copies.
+    copies = tuple(Copy(one.volume, uuid.uuid4().hex) if one.volume.kind.is_snapshot else one for one in replica.copies)
+    if policy.is_eligible(tx.peek, id):
+        tx.put(REPLICAS, str(source), Replica(copies, replica.taken_at), id)
+    elif _can_be_cached(tx, replica):
+        tx.put(REPLICAS, str(source), Replica(copies, replica.taken_at, "cached"), id)
+
+
+def cached_replicas(view: View, id: str) -> list[tuple[int, Replica]]:
+    """Return (member ID, record) for the replicas of a container that are only kept for a move back."""
+    return [(int(member), replica) for member, replica in view.all(REPLICAS, id) if replica.state == "cached"]
+
+
+def _can_be_cached(tx: Tx, replica: Replica) -> bool:
+    drivers = {policy.pool_driver(tx.peek, copy.volume.pool) for copy in replica.copies}
+    return bool(drivers) and drivers <= set(registry.CACHING_MOVES)
+
+
+def may_replicate(view: View, id: str, member: int, move: str) -> bool:
+    """Return whether a container is on a member, and in the move `move`, or in none if that is ""."""
+    container = view.get(CONTAINERS, id)
+    if container is None or container.member != member or container.phase == "deleting":
+        return False
+    return move == (container.operation if container.phase == "moving" else "")
+
+
+def _check_owner(view: View, id: str, member: int, move: str) -> None:
+    if not may_replicate(view, id, member, move):
+        raise NodeError("The move has been aborted" if move else "The container has been moved or deleted")
+
+
+def remove_member(tx: Tx, number: int) -> None:
+    """Delete the lease of a removed member, and the records of its replicas, handovers and diverged data."""
+    for id in [id for id, handover in tx.peek.all(HANDOVERS) if handover.source == number]:
+        tx.delete(HANDOVERS, id)
+    for id in tx.state.groups(REPLICAS.name):
+        if tx.peek.get(REPLICAS, str(number), id):
+            tx.delete(REPLICAS, str(number), id)
+    for key, _divergence in list(tx.all(DIVERGENCES, str(number))):
+        tx.delete(DIVERGENCES, key, str(number))
+    if tx.peek.get(LEASES, str(number)):
+        tx.delete(LEASES, str(number))
+
+
+# Failover
+
+
+def is_failing_over(view: View, id: str, member: int) -> bool:
+    """Return whether a member has taken over a container, and has yet to create or activate its volumes."""
+    container = view.get(CONTAINERS, id)
+    return container is not None and (container.member, container.operation) == (member, FAILING_OVER)
+
+
+def is_fenced(view: View, id: str) -> bool:
+    """Return whether the lease under which a container ran has expired."""
+    container = view.get(CONTAINERS, id)
+    lease = view.get(LEASES, str(container.member)) if container else None
+    return lease is not None and lease.state == "expired" and id in lease.containers
+
+
+def is_assigned(view: View, id: str, member: int) -> bool:
+    """Return whether the lease of a protected container's member has expired, and `member` is to take over."""
+    container = view.get(CONTAINERS, id)
+    lease = view.get(LEASES, str(container.member)) if container else None
+    is_target = lease is not None and lease.state == "expired" and lease.targets.get(id) == member
+    return is_target and policy.is_protected(view, id)
+
+
+def unstarted_on(view: View, instance: Expanded) -> tuple[int, ...]:
+    """Return the IDs of the members that have taken over a container that should run, and have not started it."""
+    past = view.get(FAILOVERS, instance.id)
+    is_waiting = past and past.last_used_at == instance.status.last_used_at and policy.should_run(instance)
+    return past.tried if past and is_waiting else ()
+
+
+def handover_obstacle(view: View, id: str, source: int) -> str:
+    """Return why a container cannot be handed over from the member `source`, or "" if it can."""
+    container = view.get(CONTAINERS, id)
+    if container is None or container.member != source:
+        return "it has been moved or deleted"
+    lease = view.get(LEASES, str(source))
+    if not (policy.is_protected(view, id) and lease and id in lease.containers):
+        return 'it is not protected (see "lxd-node failover list")'
+    return ""
+
+
+def request_handover(tx: Tx, id: str, handover: Handover) -> None:
+    """Record a handover. Only one that accepts a loss replaces another that is pending.
+
+    Raises:
+        Invalid: The container cannot be handed over.
+    """
+    name = expand(tx, id).name
+    if reason := handover_obstacle(tx, id, handover.source):
+        raise Invalid(f'Cannot fail over container "{name}": {reason}')
+    if pending_handover(tx, id) and not handover.accepts_loss:
+        raise Invalid(f'Container "{name}" is already failing over')
+    tx.put(HANDOVERS, id, handover)
+
+
+def abort_handover(tx: Tx, id: str, handover: Handover, error: str) -> None:
+    """Abort a handover if it is still pending. The container's member may then start it again."""
+    if pending_handover(tx, id) == handover:
+        tx.put(HANDOVERS, id, msgspec.structs.replace(handover, error=error))
+
+
+class Release(msgspec.Struct, frozen=True):
+    """A member's confirmation that it has killed a container for the handover `token`.
+
+    Attributes:
+        replica_taken_at: That of the replica which has all of the container's data, or 0 if there is none.
+    """
+
+    token: str
+    replica_taken_at: float = 0.0
+
+
+def _takeover_reason(view: View, id: str, member: int, release: Release | None) -> str:
+    """Return why a member may take over a container, which certainly no longer runs, or raise NodeError."""
+    handover = pending_handover(view, id)
+    if handover and handover.target == member and not handover_obstacle(view, id, handover.source):
+        is_released = release is not None and release.token == handover.token
+        if (is_released and expand(view, id).container.phase == "created") or (
+            handover.accepts_loss and is_fenced(view, id)
+        ):
+            return handover.reason
+    if is_assigned(view, id, member):
+        return "its member had lost its lease"
+    raise NodeError("The container no longer needs a failover, or is being moved")
+
+
+def take_over(tx: Tx, id: str, host: instance_db.Host, release: Release | None = None) -> None:
+    """Make a container and its custom volumes belong to the member at `host`, which must then call `finish`.
+
+    The records are rolled back to what the member's replica has, as far as they describe files.
+
+    Args:
+        release: The old member's confirmation. Without one, its lease must have expired.
+
+    Raises:
+        NodeError: The container's member is back, or the container cannot be taken over.
+    """
+    reason = _takeover_reason(tx, id, host.member, release)
+    instance = expand(tx, id)
+    source, replica = instance.container.member, dict(replicas_of(tx, id)).get(host.member, Replica())
+    if name := missing_volume(tx, instance, replica):
+        raise NodeError(f'The replica lacks the volume "{name}"')
+    groups = list(volumes_of(tx, instance, incomplete=True))
+    left = [volume for group in replicated_volumes(tx, instance, incomplete=True) for volume in group]
+    backups = {key: backup.name for key, backup in tx.all(BACKUPS, id)}
+    if left or backups:
+        complete = [] if instance.container.operation == FAILING_OVER else left
+        divergence = Divergence(
+            id,
+            instance.qualified_name,
+            diverged_suffix(time.time()),
+            tuple(left),
+            backups,
+            copies={volume.id: copy.name for volume in left if (copy := copy_of(replica, volume))},
+            states={volume.id: file_state(tx, instance, volume) for volume in complete if not volume.kind.is_snapshot},
+        )
+        tx.put(DIVERGENCES, str(uuid.uuid4()), divergence, str(source))
+    is_final = release is not None and 0 < release.replica_taken_at <= replica.taken_at
+    is_complete = all(is_final and copy_of(replica, one) for group in replicated_volumes(tx, instance) for one in group)
+    if release and not is_complete and (handover := pending_handover(tx, id)) and not handover.accepts_loss:
+        raise NodeError("A snapshot was created after its last replication. Try again")
+    _record_failover(tx, instance, host.member, reason, 0.0 if is_complete else replica.taken_at)
+    is_fenced_member = is_fenced(tx, id)
+    instance_db.transition(tx, id, STOPPED, stateful=False)
+    move_db.begin(tx, id, instance.name, FAILING_OVER, is_abandoned=is_fenced_member)
+    move_db.complete(tx, id, instance.name, FAILING_OVER, host)
+    move_db.begin(tx, id, instance.name, FAILING_OVER)
+    for *snapshots, volume in groups:
+        if volume.kind is Kind.CUSTOM and volumes_db.locate(tx, volume.id)[1].member != host.member:
+            volumes_db.change_member(tx, tx.get_by_name(POOLS, volume.pool)[0], volume.id, host.member)
+        if volume in left:
+            _roll_back_to_replica(tx, replica, volume, snapshots)
+    _add_events(tx, instance, host.member, reason, replica if left else None)
+
+
+def _record_failover(tx: Tx, instance: Expanded, target: int, reason: str, lost_since: float) -> None:
+    previous = tx.get(FAILOVERS, instance.id)
+    tried = unstarted_on(tx, instance)
+    record = PastFailover(
+        count=previous.count + 1 if previous else 1,
+        at=time.time(),
+        source=instance.container.member,
+        reason=reason,
+        lost_since=lost_since,
+        last_used_at=instance.status.last_used_at,
+        tried=tuple(sorted({*tried, target})),
+    )
+    if previous and tried and not lost_since:  # This continues the previous failover, whose loss must stay visible.
+        record = msgspec.structs.replace(previous, count=record.count, at=record.at, tried=record.tried)
+    tx.put(FAILOVERS, instance.id, record)
+    if tx.get(HANDOVERS, instance.id):
+        tx.delete(HANDOVERS, instance.id)
+
+
+def _roll_back_to_replica(tx: Tx, replica: Replica, volume: VolumeRef, snapshots: list[VolumeRef]) -> None:
+    copy = copy_of(replica, volume)
+    assert copy is not None
+    _set_file_state(tx, volume, copy.state)
+    for id in [snapshot.id for snapshot in snapshots if not copy_of(replica, snapshot)]:
+        if volume.kind is Kind.CONTAINER:
+            snapshot_db.delete_record(tx, volume.id, id)
+        else:
+            tx.delete(VOLUME_SNAPSHOTS, id, volume.id)
+
+
+def _set_file_state(tx: Tx, volume: VolumeRef, state: Mapping[str, str]) -> None:
+    if volume.kind is Kind.CONTAINER:
+        instance = expand(tx, volume.id)
+        config, volatile = split(_replace_keys(instance.local, (*_FILE_KEYS, *_image_keys(instance.local)), state))
+        tx.put(STATUS, volume.id, msgspec.structs.replace(instance.status, volatile=volatile))
+        if config != instance.container.config:
+            tx.put(CONTAINERS, volume.id, msgspec.structs.replace(instance.container, config=config))
+    else:
+        pool_id = tx.get_by_name(POOLS, volume.pool)[0]
+        record = volumes_db.get(tx, pool_id, volume.id)
+        config = _replace_keys(record.config, tuple(IDMAP_KEYS), state)
+        tx.put(VOLUMES, volume.id, msgspec.structs.replace(record, config=config), pool_id)
+
+
+def _replace_keys(config: Mapping[str, str], keys: tuple[str, ...], values: Mapping[str, str]) -> dict[str, str]:
+    return {key: value for key, value in config.items() if key not in keys} | dict(values)
+
+
+def _add_events(tx: Tx, instance: Expanded, target: int, reason: str, replica: Replica | None) -> None:
+    view, source = tx.preview(), instance.container.member
+    context = {"from": name_of(view, source), "to": name_of(view, target), "reason": reason}
+    if replica:
+        context["replica_taken_at"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(replica.taken_at))
+    tx.event(
+        "instance-failed-over", lifecycle_events.url("instances", instance.name, project=instance.project), **context
+    )
+    lease = tx.get(LEASES, str(source))
+    assert lease is not None
+    # Read through the transaction, so that exactly one of several concurrent failovers is the last.
+    remaining = (id for id in lease.targets if (other := tx.get(CONTAINERS, id)) and other.member == source)
+    if instance.id in lease.targets and not any(remaining):
+        tx.event("cluster-member-healed", lifecycle_events.url("cluster", "members", name_of(view, source)))
+
+
+def finish(tx: Tx, id: str, member: int, fetched: Divergence | None = None) -> None:
+    """Record that a member has the volumes of a container that it has taken over, and no longer needs the replica.
+
+    Args:
+        fetched: The former member's volumes, if their files have replaced those of the replica.
+
+    Raises:
+        NodeError: The container has failed over again.
+    """
+    if not is_failing_over(tx, id, member):
+        raise NodeError("The container has failed over to another member")
+    move_db.roll_back(tx, id, member)
+    if fetched and (past := tx.get(FAILOVERS, id)):
+        if all(volume.id in fetched.copies for volume in fetched.volumes):  # Otherwise a snapshot is missing.
+            tx.put(FAILOVERS, id, msgspec.structs.replace(past, lost_since=0.0))
+        for volume in fetched.volumes:
+            if volume.id in fetched.states:
+                _set_file_state(tx, volume, fetched.states[volume.id])
+    if replica := tx.get(REPLICAS, str(member), id):
+        tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="discarded"), id)
+
+
+def keep_stopped(tx: Tx, id: str) -> None:
+    """Keep a stopped container from starting by itself, because another copy of it may be running."""
+    container = expand(tx, id).container
+    tx.is_mandatory = True
+    tx.put(CONTAINERS, id, msgspec.structs.replace(container, config=container.config | {"boot.autostart": "false"}))
+    instance_db.transition(tx, id, STOPPED, last_state__power="STOPPED")
+    if tx.get(HANDOVERS, id):
+        tx.delete(HANDOVERS, id)

@@ -1,0 +1,209 @@
+"""Fail over one container while its member may still be running (doc/failover.md, "Handovers")."""
+
+import uuid
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.drivers.linux.timeouts import scaled_timeout
+from lxdnode.drivers.storage import fsutil
+from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
+from lxdnode.node.evacuation import db as evacuation_db
+from lxdnode.node.failover import db
+from lxdnode.node.failover.replication import Replication, host_volume
+from lxdnode.node.failover.targets import choose_target
+from lxdnode.node.instances.autostart import shutdown_timeout
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.lease import LeaseHolder
+from lxdnode.node.instances.availability.records import HANDOVERS, Handover, pending_handover
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.records import CONTAINERS, Expanded, check_created, expand
+from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.locks import Action
+from lxdnode.node.members.db import name_of
+from lxdnode.node.state import Node
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.trio_util import run_until
+
+logger = structlog.get_logger(__name__)
+_CLEAN_TIMEOUT = 120.0
+"""Seconds for the replication in a handover that accepts a loss. After that, the target fetches the files itself."""
+_START_TIMEOUT = 60.0
+"""Seconds for which a client waits for the container's start on its new member, which keeps trying afterwards."""
+
+
+def plan(node: Node, id: str, reason: str, *, accepts_loss: bool, exclude: Collection[int] = ()) -> Handover:
+    """Return a handover of a container to the best member that is not in `exclude`.
+
+    Raises:
+        Invalid: The container is not protected, or no member can take it over.
+    """
+    view = node.store.view()
+    instance = expand(view, id)
+    source = instance.container.member
+    others = {other: handover.target for other, handover in view.all(HANDOVERS) if not handover.error}
+    try:
+        if obstacle := db.handover_obstacle(view, id, source):
+            raise NodeError(obstacle)
+        if not accepts_loss and source not in node.members.reachable():
+            raise NodeError(f'{name_of(view, source)} is offline. To accept a loss, use "lxd-node failover force"')
+        return Handover(uuid.uuid4().hex, source, choose_target(node, instance, others, exclude), reason, accepts_loss)
+    except NodeError as error:
+        raise Invalid(f'Cannot fail over container "{instance.name}": {error}') from None
+
+
+async def request(node: Node, id: str, handover: Handover, requestor: str) -> None:
+    """Commit a planned handover, which its target then carries out. Raises NodeError."""
+    description = f"request the failover of container {expand(node.store.view(), id).qualified_name}"
+    write = partial(db.request_handover, id=id, handover=handover)
+    await node.store.transact(write, requestor=requestor, request=description)
+
+
+async def abort(node: Node, id: str, handover: Handover, error: str) -> None:
+    """Abort a handover for the reason `error`, if it is still pending. Raises NodeError."""
+    logger.warning("aborting the failover of a container", id=id, error=error)
+    write = partial(db.abort_handover, id=id, handover=handover, error=error)
+    await node.store.transact(write, requestor=f"member:{node.member}", request="abort the failover of a container")
+
+
+async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
+    """Wait until a container has been handed over, and runs if it should.
+
+    Raises:
+        NodeError: The handover was aborted, or the container does not start.
+    """
+    view = node.store.view
+
+    def is_started() -> bool:
+        return view().get(CONTAINERS, id) is None or not db.unstarted_on(view(), expand(view(), id))
+
+    await node.log.wait_until(lambda: not pending_handover(view(), id))
+    name = expand(view(), id).name
+    if aborted := view().get(HANDOVERS, id):
+        raise NodeError(f'Failed to fail over container "{name}": {aborted.error}')
+    is_provided = partial(node.log.wait_until, lambda: not db.is_failing_over(view(), id, handover.target))
+    if await run_until(is_provided, partial(node.peers.wait_offline, handover.target)):
+        with trio.move_on_after(scaled_timeout(_START_TIMEOUT)):
+            await node.log.wait_until(is_started)
+            return
+    raise NodeError(f'Container "{name}" has failed over, but has not started yet. See "lxc warning list"')
+
+
+async def obtain_release(node: Node, id: str, handover: Handover) -> db.Release | None:
+    """On the target, have the container's member release it. Return None once that is no longer needed.
+
+    Raises:
+        Unavailable: That member has refused or does not respond, and its lease has not expired.
+    """
+
+    def is_unneeded() -> bool:
+        view = node.store.view()
+        return pending_handover(view, id) != handover or db.is_fenced(view, id)
+
+    if is_unneeded():
+        return None
+    send = partial(node.peers.request, handover.source, "POST", f"/internal/containers/{id}/release", handover)
+    try:
+        response = await run_until(
+            send, partial(node.peers.wait_offline, handover.source), partial(node.log.wait_until, is_unneeded)
+        )
+        if is_unneeded():
+            return None
+        if response is None:
+            raise NodeError("it is offline")
+        return msgspec.convert(response.metadata(), db.Release)
+    except NodeError as error:
+        raise Unavailable(f"{name_of(node.store.view(), handover.source)} has not released it: {error}") from None
+
+
+class Releases:
+    """The old member's side of handovers. It commits nothing that matters, so it works with a full disk too."""
+
+    def __init__(
+        self,
+        node: Node,
+        storage: Storage,
+        containers: Lifecycle,
+        replication: Replication,
+        reports: StatusWriter,
+        lease: LeaseHolder,
+    ) -> None:
+        self._node = node
+        self._reports = reports
+        self._lease = lease
+        self._storage = storage
+        self._containers = containers
+        self._replication = replication
+
+    async def release(self, id: str, handover: Handover) -> db.Release:
+        """Stop a container and replicate it. If that is impossible and the handover accepts a loss, kill it.
+
+        Raises:
+            NodeError, DriverError, OSError: The container may still be running.
+        """
+        runner = self._containers.runner
+        await runner.wait_until_discovered()
+        await self._node.store.confirm()
+        instance = self._pending(id, handover)
+        await self._node.watermark.advance()
+        if not handover.accepts_loss:
+            return db.Release(handover.token, await self._release_cleanly(id, handover))
+        results: list[float] = []
+        done = trio.Event()
+        deadline = trio.current_time() + scaled_timeout(_CLEAN_TIMEOUT) + shutdown_timeout(instance)
+
+        async def attempt() -> None:
+            try:
+                with trio.move_on_at(deadline):
+                    results.append(await self._release_cleanly(id, handover))
+            except Exception as error:  # The container is killed instead.
+                logger.warning("failed to release a container cleanly", id=id, error=error_message(error))
+            done.set()
+
+        runner.start_task(attempt)  # A call that waits for a hung disk cannot be cancelled.
+        with trio.move_on_at(deadline):
+            await done.wait()
+        if results:
+            return db.Release(handover.token, results[0])
+        await self._lease.kill(self._pending(id, handover), runner.live(id))
+        return db.Release(handover.token)
+
+    def _pending(self, id: str, handover: Handover) -> Expanded:
+        """Return the container of a handover, or raise NodeError if the handover is no longer pending."""
+        view = self._node.store.view()
+        if pending_handover(view, id) != handover or db.handover_obstacle(view, id, self._node.member):
+            raise NodeError("The failover has been aborted")
+        return expand(view, id)
+
+    async def _release_cleanly(self, id: str, handover: Handover) -> float:
+        """Shut a container down, and return the result of `_flush`."""
+        runner = self._containers.runner
+        if failure := await self._containers.pool_failure(id):
+            raise NodeError(failure)
+        if runner.live(id):  # This shortens the outage, and causes none if the replication does not work.
+            await self._flush(id, handover)
+        async with self._containers.queued(id, Action.STOP):
+            instance = self._pending(id, handover)
+            check_created(instance.container)
+            if live := runner.live(id):
+                with suppress(Unavailable):  # It tells the next daemon process that the guest did not stop by itself.
+                    mark = partial(evacuation_db.set_stopped_for, id=id, member=self._node.member)
+                    await self._reports.transact(f"release container {instance.qualified_name}", mark)
+                with trio.CancelScope(shield=True):  # A guest that stops later would count as shut down from inside.
+                    await self._containers.stop_temporarily(id, live, shutdown_timeout(instance))
+                    await self._lease.kill(instance, None)  # It then starts again if the handover is aborted.
+        return await self._flush(id, handover)
+
+    async def _flush(self, id: str, handover: Handover) -> float:
+        """Make a container's data available to the target. Return the replica's `taken_at`, or 0 if it needs none."""
+        view = self._node.store.view()
+        instance = self._pending(id, handover)
+        for *_snapshots, volume in db.volumes_of(view, instance):
+            driver = self._storage.driver(volume.pool)
+            if driver.is_shared and await trio.Path(path := driver.path(host_volume(volume))).exists():
+                await fsutil.sync(path)
+        return await self._replication.replicate(id) if policy.needs_replica(view, instance) else 0.0

@@ -1,0 +1,353 @@
+"""Run this member's failover work in response to database changes, and retry what fails."""
+
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
+
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.errors import Invalid, NodeError, error_message, first_exception, is_internal_error
+from lxdnode.node.failover import db, status
+from lxdnode.node.failover.diverged import DivergedData
+from lxdnode.node.failover.handover import Releases
+from lxdnode.node.failover.planned_moves import PlannedMoves
+from lxdnode.node.failover.replication import Interrupted, ReplicaRequest, Replication
+from lxdnode.node.failover.standby import Standby
+from lxdnode.node.failover.takeover import Takeovers
+from lxdnode.node.instances.autostart import int_config
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.lease import LeaseHolder
+from lxdnode.node.instances.availability.records import DIVERGENCES, HANDOVERS, LEASES, REPLICAS
+from lxdnode.node.instances.intents import has_replicated_move
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.maas.registration import Registration
+from lxdnode.node.instances.records import (
+    CONTAINERS,
+    SNAPSHOTS,
+    STATUS,
+    STOPPED,
+    expand,
+    local_containers,
+    profile_users,
+)
+from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.members.members import Members
+from lxdnode.node.members.records import CLUSTERS, MEMBER_SETTINGS, MEMBERS
+from lxdnode.node.moves.recovery import MoveRecovery
+from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.settings.keys import HEALING_RESTART_GRACE
+from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.state import Node
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.store.tables import View
+from lxdnode.raft.fsm.watch import Change, Reset
+from lxdnode.raft.node import RaftNode
+
+logger = structlog.get_logger(__name__)
+_FIRST_RETRY, _LAST_RETRY = 1.0, 30.0
+_MAX_TAKEOVERS = 4
+_SHUTDOWN_TIMEOUT = 60.0
+"""Seconds for the last replication before the host shuts down."""
+_GROUPED_BY_CONTAINER = (SNAPSHOTS.name, REPLICAS.name)
+_KEYED_BY_CONTAINER = (CONTAINERS.name, STATUS.name)
+_MEMBERSHIP = (CLUSTERS.name, MEMBERS.name, MEMBER_SETTINGS.name)
+_GLOBAL = (PROFILES.name, SETTINGS.name, *_MEMBERSHIP)
+_OTHERS = (LEASES.name, HANDOVERS.name, DIVERGENCES.name)
+
+
+class _Jobs:
+    """Runs one task per (action, ID), and repeats it with backoff until it succeeds.
+
+    Attributes:
+        errors: The last error of each job that is being retried.
+    """
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        self._wake: dict[tuple[str, str], trio.Event] = {}
+        self.errors: dict[tuple[str, str], str] = {}
+
+    def request(self, action: str, id: str, work: Callable[[str], Awaitable[float | None]]) -> None:
+        """Have `work` run after this call. It returns the seconds after which it must run again, or None."""
+        if (action, id) not in self._wake:
+            self._wake[action, id] = trio.Event()
+            self._nursery.start_soon(self._run, (action, id), partial(work, id))
+        self._wake[action, id].set()
+
+    def is_running(self, action: str, id: str) -> bool:
+        return (action, id) in self._wake
+
+    async def _run(self, key: tuple[str, str], work: Callable[[], Awaitable[float | None]]) -> None:
+        retry = _FIRST_RETRY
+        while True:
+            self._wake[key] = wake = trio.Event()
+            try:
+                delay, retry = await work(), _FIRST_RETRY
+                self.errors.pop(key, None)
+            except Exception as error:  # One container must not keep the others from being protected.
+                cause = first_exception(error)
+                if (message := error_message(cause)) != self.errors.get(key):
+                    trace = error if is_internal_error(cause) else None
+                    logger.warning(f"failed to {key[0]}; will retry", id=key[1], error=message, exc_info=trace)
+                self.errors[key] = message
+                await trio.sleep(_FIRST_RETRY)
+                delay, retry = retry - _FIRST_RETRY, min(2 * retry, _LAST_RETRY)
+            if delay is None and not wake.is_set():
+                del self._wake[key]
+                return
+            with trio.move_on_after(delay or 0):
+                await wake.wait()
+
+
+class Failover:
+    """Entry point to failover on this member. The leader's part is in `monitor`."""
+
+    def __init__(
+        self,
+        node: Node,
+        storage: Storage,
+        containers: Lifecycle,
+        reports: StatusWriter,
+        lease: LeaseHolder,
+        maas: Registration,
+    ) -> None:
+        self._node = node
+        self._reports = reports
+        self._containers = containers
+        self._runner = containers.runner
+        self.lease = lease
+        self.replication = Replication(node, storage, containers.runner, reports)
+        self.standby = Standby(node, storage)
+        self.planned_moves = PlannedMoves(node, storage, self.replication)
+        self.move_recovery = MoveRecovery(node, storage, containers, self.planned_moves)
+        self.releases = Releases(node, storage, containers, self.replication, reports, lease)
+        self.diverged = DivergedData(node, storage, containers.runner, self.replication)
+        self._takeovers = Takeovers(node, storage, containers, self.standby, self.diverged, reports, lease, maas)
+        self._limiter = trio.CapacityLimiter(_MAX_TAKEOVERS)
+        self._jobs: _Jobs | None = None
+        self._eligible: dict[str, object] = {}
+        """This member's containers that can fail over, each with the facts whose change calls for a replication."""
+        self._requested: set[str] = set()
+        """This member's containers that ask for failover or are failing over. Membership concerns no others."""
+        self._moved: set[str] = set()
+        """The containers for which a move has given this member a replica or parent copies."""
+
+    async def run(self, raft: RaftNode) -> None:
+        """Follow the database until cancelled."""
+        tables = (*_GROUPED_BY_CONTAINER, *_KEYED_BY_CONTAINER, *_GLOBAL, *_OTHERS)
+        async with trio.open_nursery() as nursery, raft.watch(*tables) as changes:
+            self._jobs, self._eligible = (jobs := _Jobs(nursery)), {}
+            self.lease.on_fenced = self._on_fenced
+            try:
+                jobs.request("delete unused parent copies", "", self._sweep)
+                self._follow(jobs, None)
+                view = self._node.store.view()
+                for id in self._eligible:
+                    instance = expand(view, id)
+                    if db.unstarted_on(view, instance) or instance.status.stopped_for:
+                        self._on_fenced(id)
+                async for change in changes:
+                    self._follow(jobs, None if isinstance(change, Reset) else change)
+            finally:
+                self._jobs = None
+
+    def _follow(self, jobs: _Jobs, change: Change | None) -> None:
+        """Request the work that a change calls for. Without one, check everything."""
+        view, member = self._node.store.view(), self._node.member
+        tables = {table for table, _group, _name in change.keys} if change else {*_GLOBAL, *_OTHERS}
+        before = set(self._eligible)
+        for id in self._affected(view, change):
+            try:
+                self._follow_container(jobs, view, id)
+            except Exception as error:  # One container's records must not crash the daemon at every start.
+                logger.error("failed to check the failover of a container", id=id, exc_info=error)
+        if change is None or before != self._eligible.keys() or tables & {SETTINGS.name, CLUSTERS.name}:
+            self.lease.update(frozenset(self._eligible))
+        if tables & {LEASES.name, HANDOVERS.name}:
+            assigned = [
+                id for _key, lease in view.all(LEASES) for id in lease.targets if db.is_assigned(view, id, member)
+            ]
+            handed = (id for id, one in view.all(HANDOVERS) if one.target == member and not one.error)
+            assigned += [id for id in handed if view.get(CONTAINERS, id)]
+            for id in sorted(assigned, key=lambda id: -int_config(expand(view, id), "boot.autostart.priority")):
+                jobs.request("take over", id, self._take_over)
+        if DIVERGENCES.name in tables:
+            for key, _divergence in view.all(DIVERGENCES, str(member)):
+                jobs.request("set aside diverged data", key, self.diverged.set_aside)
+
+    def _affected(self, view: View, change: Change | None) -> Iterable[str]:
+        """Return the IDs of the containers that a change may concern."""
+        if change is None or any(table in (*_MEMBERSHIP, DIVERGENCES.name) for table, _group, _name in change.keys):
+            ids = {*self._eligible, *self._requested, *view.state.groups(REPLICAS.name)}
+        else:
+            ids = set()
+        if change is None or any(table == SETTINGS.name for table, _group, _name in change.keys):
+            ids |= self._moved
+        if change is None:
+            return ids | local_containers(self._node.log).keys()
+        for table, group, name in change.keys:
+            if table in _KEYED_BY_CONTAINER + _GROUPED_BY_CONTAINER:
+                ids.add(name if table in _KEYED_BY_CONTAINER else group)
+            elif table == PROFILES.name and (users := set(profile_users(view, name))):
+                ids |= users & {*local_containers(self._node.log), *view.state.groups(REPLICAS.name)}
+        return ids
+
+    def _follow_container(self, jobs: _Jobs, view: View, id: str) -> None:
+        container, member = view.get(CONTAINERS, id), self._node.member
+        is_failing_over = db.is_failing_over(view, id, member)
+        is_requested = container is not None and container.member == member and policy.is_requested(view, container)
+        (self._requested.add if is_requested or is_failing_over else self._requested.discard)(id)
+        if is_requested and policy.is_eligible(view, id):
+            if self._eligible.get(id) != (facts := _facts(view, id, self._node.members)):
+                self._eligible[id] = facts
+                jobs.request("replicate", id, self._replicate)
+        elif self._eligible.pop(id, None) is not None:
+            jobs.request("replicate", id, self._replicate)
+        if is_failing_over and not jobs.is_running("take over", id):
+            jobs.request("take over", id, self._take_over)
+        if self.standby.is_obsolete(view, id):
+            jobs.request("delete the replica", id, self.standby.dispose)
+        self._follow_move(jobs, view, id)
+
+    def _follow_move(self, jobs: _Jobs, view: View, id: str) -> None:
+        """Have the replicas and parent copies of a move deleted when they are no longer useful."""
+        container = view.get(CONTAINERS, id)
+        is_involved = container is not None and any(
+            self._node.member in (int(member), container.member)
+            and (replica.state == "cached" or container.phase == "moving")
+            for member, replica in view.all(REPLICAS, id)
+        )
+        if is_involved or id in self._moved:
+            jobs.request("expire the cached replica", id, self.planned_moves.expire)
+            if not self._is_replicated(id):
+                jobs.request("replicate", id, self._replicate)
+        (self._moved.add if is_involved else self._moved.discard)(id)
+
+    def _on_fenced(self, id: str) -> None:
+        if self._jobs and not self._jobs.is_running("start", id):
+            self._jobs.request("start", id, self._takeovers.start)
+
+    async def receive(self, id: str, request: ReplicaRequest) -> None:
+        """Update this member's replica of a container. Raises NodeError or DriverError."""
+        await self._node.wait_until_ready()
+        await self.move_recovery.finish_departure(id)
+        await self.standby.receive(id, request)
+
+    async def _take_over(self, id: str) -> None:
+        await self.move_recovery.finish_departure(id)
+        async with self._limiter:
+            is_taken = await self._takeovers.take_over(id)
+        if is_taken:
+            self._on_fenced(id)
+
+    def _is_replicated(self, id: str) -> bool:
+        view = self._node.store.view()
+        return id in self._eligible and policy.is_eligible(view, id) and policy.needs_replica(view, expand(view, id))
+
+    async def _replicate(self, id: str) -> float | None:
+        if has_replicated_move(self._node.local_state, id):
+            return _FIRST_RETRY
+        if not self._is_replicated(id):
+            await self.replication.forget(id)
+            return None
+        started, instance = trio.current_time(), expand(self._node.store.view(), id)
+        if pool := policy.failed_pool(instance, self._node.members, self._node.member):  # It may hang.
+            raise NodeError(f'Storage pool "{pool}" has failed')
+        if self.lease.is_handing_over(id):  # The release replicates, and the target must get exactly that replica.
+            return _FIRST_RETRY
+        if instance.container.phase == "created":  # Otherwise the end of its move calls for the next replication.
+            try:
+                await self.replication.replicate(id)
+            except Interrupted:
+                return _FIRST_RETRY
+        return max(started + status.interval(instance) - trio.current_time(), _FIRST_RETRY)
+
+    async def _sweep(self, _id: str) -> None:
+        for id in await self.replication.cached():
+            if self._jobs and not self._is_replicated(id):
+                self._jobs.request("replicate", id, self._replicate)
+
+    def check_replicated(self, id: str) -> None:
+        """Raise Invalid unless a container is replicated to a standby."""
+        view = self._node.store.view()
+        if not (policy.is_eligible(view, id) and policy.needs_replica(view, expand(view, id))):
+            raise Invalid(f"The container has no replica: that needs {FAILOVER}=true and a btrfs or ZFS pool")
+
+    async def replicate(self, id: str) -> None:
+        """Update the replica of one of this member's containers now. Raises NodeError or DriverError."""
+        await self._node.wait_until_ready()
+        await self.replication.replicate(id)
+
+    def errors(self, id: str) -> list[str]:
+        """Describe the work for a container that keeps failing on this member."""
+        errors = self._jobs.errors if self._jobs else {}
+        return [f"failed to {action}: {error}" for (action, own), error in errors.items() if own == id]
+
+    def failing(self) -> set[str]:
+        """Return the IDs for which `errors` has anything."""
+        return {id for _action, id in self._jobs.errors} if self._jobs else set()
+
+    @property
+    def has_replicated_containers(self) -> bool:
+        """Whether `shut_down` will have other members fetch data from this one."""
+        return any(map(self._is_replicated, self._eligible))
+
+    def _with_newer_data(self) -> set[str]:
+        """Return the IDs of the protected containers that have a replica, and whose pools are worth waiting for."""
+        node = self._node
+        view = node.store.view()
+        own = (expand(view, id) for id in self.lease.listed() if not db.handover_obstacle(view, id, node.member))
+        replicated = (instance for instance in own if policy.needs_replica(view, instance))
+        return {instance.id for instance in replicated if not policy.failed_pool(instance, node.members, node.member)}
+
+    async def prepare_restart(self) -> None:
+        """Let the containers run until the next daemon process, and keep them from failing over to older data."""
+        await self.lease.announce_stop(self._with_newer_data(), self._node.settings.number(HEALING_RESTART_GRACE))
+
+    async def disown(self) -> list[str]:
+        """On a member that its cluster has excluded, cancel the start of the containers that may have failed over.
+
+        Returns:
+            Their IDs, for `db.keep_stopped`.
+        """
+        view = self._node.store.view()
+        local = local_containers(self._node.log)
+        ids = [id for id in local if id in self.lease.listed() or policy.is_protected(view, id)]
+        ids = [id for id in ids if self._runner.state(id) == STOPPED]
+        for id in ids:
+            self.lease.forget(id)
+            logger.warning("container may have failed over, and will not start by itself", container=local[id].name)
+            if self._runner.discovered.is_set():  # A queued report may say that it should run.
+                await self._reports.report(id, STOPPED)
+        return ids
+
+    async def shut_down(self) -> None:
+        """Replicate the stopped containers, so that their failover loses nothing, and stop the fence."""
+        replicated = set()
+
+        async def replicate(id: str) -> None:
+            with suppress(NodeError, DriverError, OSError):
+                if not await self._containers.pool_failure(id):
+                    await self.replication.replicate(id)
+                    replicated.add(id)
+
+        with trio.move_on_after(_SHUTDOWN_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for id in filter(self._is_replicated, list(self._eligible)):
+                    nursery.start_soon(replicate, id)
+        if awaited := self._with_newer_data() - replicated:
+            await self.lease.announce_stop(awaited)
+        if self._runner.discovered.is_set() and not any(self._runner.live(id) for id in self.lease.fence.registered()):
+            self.lease.stop()
+
+
+def _facts(view: View, id: str, members: Members) -> object:
+    """Return what makes a container's replica incomplete or misplaced when it changes, and whether it is stopped."""
+    instance = expand(view, id)
+    volumes = db.replicated_volumes(view, instance)
+    settings = (instance.config.get(FAILOVER_STANDBY), status.interval(instance))
+    standbys = db.standby_obstacles(view, instance, members)
+    return volumes, settings, standbys, instance.container.phase, instance.status.state == STOPPED

@@ -1,0 +1,201 @@
+"""On the leader, expire the leases of silent members, and fail over their containers and those on failed pools."""
+
+import math
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.evacuation.policy import STOP_MODES
+from lxdnode.node.failover import db, handover
+from lxdnode.node.failover.targets import choose_target
+from lxdnode.node.instances.availability import lease_db, policy
+from lxdnode.node.instances.availability.lease import SILENT_AFTER
+from lxdnode.node.instances.availability.records import (
+    FAILING_OVER,
+    HANDOVERS,
+    LEASES,
+    Lease,
+    pending_handover,
+)
+from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.members.db import name_of
+from lxdnode.node.members.peers import OFFLINE_AFTER
+from lxdnode.node.members.records import settings_of
+from lxdnode.node.moves import db as move_db
+from lxdnode.node.networks.external.records import has_leased_addresses
+from lxdnode.node.settings.keys import HEALING_BOOT_GRACE
+from lxdnode.node.state import Node
+from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store.tables import Tx, View
+from lxdnode.raft.node import RaftNode
+
+logger = structlog.get_logger(__name__)
+_POLL_INTERVAL = 0.5
+"""Seconds between checks while any member has a lease. Missing heartbeats cause no event."""
+_OUTAGE = 10.0
+"""Seconds without quorum after which its return counts as a cold start. An election is much shorter."""
+_HANDOVER_RETRY = 30.0
+"""Seconds between attempts to take a container from a failed pool."""
+
+
+class ColdStart:
+    """Tracks the members that have not been seen since the cluster came up. They may merely be slow to boot.
+
+    Every member does so, in case it becomes the leader. Times are in seconds of a monotonic clock.
+    """
+
+    def __init__(self) -> None:
+        self._lost_at: float | None = -math.inf
+        self._up_at = 0.0
+        self._seen: set[int] = set()
+
+    def observe(self, now: float, has_quorum: bool, ages: Mapping[int, float]) -> None:
+        """Note the state of the cluster. `ages` has the seconds since each member's last heartbeat."""
+        if not has_quorum:
+            self._lost_at = now if self._lost_at is None else self._lost_at
+            return
+        if self._lost_at is not None and now - self._lost_at > _OUTAGE:
+            self._up_at = now
+            self._seen = set()
+        self._lost_at = None
+        self._seen |= {member for member, age in ages.items() if age < now - self._up_at}
+
+    def is_awaited(self, member: int, now: float, grace: float) -> bool:
+        """Return whether a member is missing since a cold start that was less than `grace` seconds ago."""
+        return member not in self._seen and now - self._up_at < grace
+
+
+async def run(node: Node, raft: RaftNode) -> None:
+    """Watch the leases until cancelled."""
+    timer = lease_db.ExpiryTimer()
+    cold_start = ColdStart()
+    attempts: dict[str, float] = {}
+    async with raft.watch(LEASES.name) as changes:
+        while True:
+            view = node.store.view()
+            due = timer.due(view, trio.current_time())
+            # A late member is back only once it has a lease again, which is a moment after its first heartbeat.
+            lapsed = {int(member) for member, lease in view.all(LEASES) if lease.state != "active"}
+            ages = {member: age for member, age in raft.liveness().items() if member not in lapsed}
+            cold_start.observe(trio.current_time(), raft.status().has_quorum, ages)
+            try:
+                if raft.is_leader:
+                    await _step(node, view, due, cold_start)
+                    await _abort_stranded_handovers(node)
+                    await _leave_failed_pools(node, attempts)
+            except NodeError as error:  # Leadership or quorum was lost. The next leader continues.
+                logger.info("failed to update a lease", error=str(error))
+            except Exception as error:  # Restarting the task would restart the expiry timers.
+                logger.error("failed to update a lease", exc_info=error)
+            with trio.move_on_after(_POLL_INTERVAL if view.raw_records(LEASES.name, "") else math.inf):
+                await anext(changes)
+
+
+async def _step(node: Node, view: View, due: list[tuple[int, str]], cold_start: ColdStart) -> None:
+    async def commit(func: Callable[[Tx], None], action: str, member: int) -> None:
+        await node.store.transact(func, requestor="leader", request=f"{action} {name_of(view, member)}")
+
+    for member, token in due:
+        logger.warning("lease has expired: failing over its containers", member=name_of(view, member))
+        await commit(partial(_expire, member=member, token=token), "expire the lease of", member)
+    ages, without_lease = node.log.liveness(), node.members.without_lease()
+    for key, lease in node.store.view().all(LEASES):
+        member = int(key)
+        is_silent = ages.get(member, 0.0) > SILENT_AFTER or member in without_lease
+        if lease.state == "active" and is_silent and (lease.containers or has_leased_addresses(view, member)):
+            await commit(partial(lease_db.revoke, member=member, token=lease.token), "revoke the lease of", member)
+        elif lease.state == "expired" and (planned := _plan(node, member, lease, cold_start)) != lease:
+            await commit(partial(_assign, member=member, planned=planned), "plan the failover of", member)
+
+
+def _expire(tx: Tx, member: int, token: str) -> None:
+    if lease_db.expire(tx, member, token):
+        tx.event("cluster-member-fenced", lifecycle_events.url("cluster", "members", name_of(tx.peek, member)))
+
+
+def _assign(tx: Tx, member: int, planned: Lease) -> None:
+    lease = tx.get(LEASES, str(member))
+    if lease is None or lease.token != planned.token:
+        return
+    tx.put(LEASES, str(member), planned)
+    for id in planned.targets:
+        container = tx.get(CONTAINERS, id)
+        if container and container.phase == "moving" and container.operation != FAILING_OVER:
+            move_db.roll_back(tx, id, member)  # The target of that move then deletes what it has received.
+
+
+def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease:
+    """Return an expired lease with a target or a problem for each container that is still on its member."""
+    view, reachable = node.store.view(), node.members.reachable()
+    targets, problems = dict(lease.targets), dict[str, str]()
+    for id in lease.containers:
+        container = view.get(CONTAINERS, id)
+        if container is None or container.member != member or targets.get(id) in reachable:
+            continue
+        targets.pop(id, None)
+        if policy.is_protected(view, id):
+            instance = expand(view, id)
+            try:
+                target = choose_target(node, instance, targets)
+            except NodeError as error:
+                problems[id] = str(error)
+                continue
+            if reason := _reason_to_wait(node, instance, lease, cold_start):
+                problems[id] = f'{reason}. Start that member, or run "lxd-node failover force"'
+            else:
+                targets[id] = target
+    return msgspec.structs.replace(lease, targets=targets, problems=problems)
+
+
+def _reason_to_wait(node: Node, instance: Expanded, lease: Lease, cold_start: ColdStart) -> str:
+    """Return why a fenced container waits for its member although it could fail over, or ""."""
+    view = node.store.view()
+    member = instance.container.member
+    if settings_of(view, member).evacuated and (mode := instance.config.get("cluster.evacuate")) in STOP_MODES:
+        return f"it is evacuated, and the container has cluster.evacuate={mode}"
+    if not policy.needs_replica(view, instance):
+        return ""
+    if instance.id in lease.awaited:
+        return "its daemon was stopped on purpose, and the replica lacks the latest writes"
+    if cold_start.is_awaited(member, trio.current_time(), node.settings.number(HEALING_BOOT_GRACE)):
+        return f"it may still be booting, and {HEALING_BOOT_GRACE} has not passed"
+    return ""
+
+
+async def _abort_stranded_handovers(node: Node) -> None:
+    """Abort the handovers that their targets cannot finish, so that the containers can start again."""
+    view = node.store.view()
+    for id, pending in [(id, record) for id, record in view.all(HANDOVERS) if not record.error]:
+        if node.log.liveness().get(pending.target, math.inf) > OFFLINE_AFTER:
+            await handover.abort(node, id, pending, f"{name_of(view, pending.target)} is offline")
+        elif pending.target in node.log.stuck_members():
+            await handover.abort(node, id, pending, f"{name_of(view, pending.target)} cannot write to its disk")
+        elif reason := db.handover_obstacle(view, id, pending.source):
+            await handover.abort(node, id, pending, reason)
+
+
+async def _leave_failed_pools(node: Node, attempts: dict[str, float]) -> None:
+    """Request the handover of each protected container whose pool has failed.
+
+    Args:
+        attempts: The time of each recent request, by container ID. It is updated.
+    """
+    now = trio.current_time()
+    for id in [id for id, at in attempts.items() if now - at > _HANDOVER_RETRY]:
+        del attempts[id]
+    for key, lease in node.store.view().all(LEASES):
+        member = int(key)
+        for id in lease.containers if lease.state == "active" and node.members.failed_pools(member) else ():
+            view = node.store.view()
+            if id in attempts or pending_handover(view, id) or db.handover_obstacle(view, id, member):
+                continue
+            if pool := policy.failed_pool(expand(view, id), node.members, member):
+                attempts[id] = now
+                with suppress(Invalid):  # The container's status says why no member can take it.
+                    planned = handover.plan(node, id, f'its storage pool "{pool}" had failed', accepts_loss=True)
+                    await handover.request(node, id, planned, "leader")

@@ -1,0 +1,355 @@
+"""Replicate the volumes of this member's protected containers to their standby members.
+
+The owner captures read-only copies and asks the standby to fetch them (`standby.py`). It keeps the last copy of each
+volume as the parent of the next stream.
+"""
+
+import math
+import time
+import uuid
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Set
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+
+import msgspec
+import trio
+
+from lxdnode.drivers.storage import registry, rsync
+from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume
+from lxdnode.drivers.storage.replicas import Replicas
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.failover import db
+from lxdnode.node.http.connection import ConnectionBroken
+from lxdnode.node.instances import intents, placement, placement_groups
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
+from lxdnode.node.instances.records import CONTAINERS, Expanded, check_created, expand
+from lxdnode.node.instances.running.freeze import freezer_for
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.locks import Action, Effect
+from lxdnode.node.members import db as member_db
+from lxdnode.node.members.records import settings_of
+from lxdnode.node.profiles.instance_keys import FAILOVER_STANDBY, PLACEMENT_GROUP
+from lxdnode.node.state import Node
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.store.tables import View
+from lxdnode.node.trio_util import run_until
+
+SENT = "sent-"
+"""Prefix of the set of copies that a container's own member keeps."""
+_REPLACE_AFTER = 600.0
+"""Seconds for which a standby may be offline, as for a reboot, before a complete transfer to another one begins."""
+_MAX_TRANSFERS = 4
+_CONFLICTS = (Effect.REPLACES_FILES, Effect.SNAPSHOTS)
+"""Actions with these effects abort the transfer, which ZFS would wait for."""
+
+
+class Interrupted(NodeError):
+    """A replication gave way to another operation, such as the container's deletion."""
+
+
+class ReplicaRequest(msgspec.Struct):
+    """Request from a container's member, asking the standby to update its replica.
+
+    Attributes:
+        replica: What the standby has afterwards.
+        parents: The copies that it must fetch, in order, each with the name of its parent or "".
+        move: The operation of the move that this is a pass of, or "".
+    """
+
+    member: int
+    replica: Replica
+    parents: dict[str, str]
+    move: str = ""
+
+
+def replicas_in(storage: Storage, pool: str) -> Replicas:
+    """Return the replicas in a pool, or raise NodeError if it is not ready or cannot replicate."""
+    if (replicas := registry.replicas_of(storage.driver(pool))) is None:
+        raise NodeError(f'Storage pool "{pool}" does not support replication')
+    return replicas
+
+
+def all_replicas(storage: Storage) -> list[Replicas]:
+    """Return the replicas in each mounted pool that can have any."""
+    return [replicas for driver in storage.mounted_drivers() if (replicas := registry.replicas_of(driver))]
+
+
+async def prune_all(storage: Storage, set_name: str, kept: Callable[[str], Collection[str]] = lambda pool: ()) -> None:
+    """Delete the copies of a set in all pools, except those that `kept` names for a pool."""
+    for driver in storage.mounted_drivers():
+        if replicas := registry.replicas_of(driver):
+            async with storage.mount_lock(driver.pool):  # The pool may be deleted right after its last container.
+                if driver.is_mounted:
+                    await replicas.prune(set_name, kept(driver.pool))
+
+
+class Replication:
+    """The sending side of replication. Methods take container IDs, and raise NodeError or DriverError."""
+
+    def __init__(self, node: Node, storage: Storage, runner: Runner, reports: StatusWriter) -> None:
+        self._node = node
+        self._reports = reports
+        self._storage = storage
+        self._runner = runner
+        self._limiter = trio.CapacityLimiter(_MAX_TRANSFERS)
+        self._offered: dict[str, ReplicaRequest] = {}
+        self._running: dict[str, trio.CancelScope] = {}
+
+    async def replicate(self, id: str) -> float:
+        """Bring a container's replica up to date, choosing a standby if necessary. Return its new `taken_at`."""
+        node = self._node
+        async with node.locks.hold_named(SENT + id, "replicate"):
+            if not intents.has_replicated_move(node.local_state, id):
+                try:
+                    with self._running.setdefault(id, trio.CancelScope()):
+                        async with self._limiter:
+                            return await self._replicate(id)
+                finally:
+                    del self._running[id]
+        raise Interrupted("The container is being moved")
+
+    async def _replicate(self, id: str) -> float:
+        node = self._node
+        await node.store.confirm()
+        standby = await self._assign_standby(id)
+        previous = db.current_replica(node.store.view(), id, node.member, standby)
+        await self._prune(id, previous)
+        async with self._locked(id):
+            request = await self._capture(id, previous)
+        with node.locks.session(id, _CONFLICTS):
+            await self._request(id, standby, request)
+            await self._prune(id, request.replica)
+            return request.replica.taken_at
+        raise Interrupted("The transfer was aborted for another operation on the container")
+
+    @asynccontextmanager
+    async def preempted(self, id: str) -> AsyncIterator[None]:
+        """Lock the parent copies of a moving container. A replication may have them, and be waiting for the move."""
+        if scope := self._running.get(id):
+            scope.cancel()
+        async with self._node.locks.hold_named(SENT + id, "move"):
+            yield
+
+    async def replicate_for_move(self, id: str, target: int, move: str, volumes: Collection[str]) -> float:
+        """Like `replicate`, but to the target of the operation `move`, which has locked the volumes with these IDs."""
+        node = self._node
+        async with self.preempted(id):
+            await node.store.catch_up()
+            if _standby_of(node.store.view(), id) != target:
+                await self._set_standby(id, target, move)
+            previous = db.current_replica(node.store.view(), id, node.member, target, move)
+            if self._runner.live(id):  # Otherwise its users are waiting.
+                await self._prune(id, previous)
+            request = await self._capture(id, previous, volumes)
+            await self._request(id, target, msgspec.structs.replace(request, move=move))
+            return request.replica.taken_at
+
+    async def _request(self, id: str, standby: int, request: ReplicaRequest) -> None:
+        peers = self._node.peers
+        send = partial(peers.request, standby, "POST", f"/internal/containers/{id}/replica", request)
+        role = "target member" if request.move else "the standby"
+        lost = f"Lost contact with {role} {member_db.name_of(self._node.store.view(), standby)}"
+        self._offered[id] = request
+        try:
+            response = await run_until(send, partial(peers.wait_offline, standby))
+        except ConnectionBroken:
+            response = None
+        except NodeError as error:
+            raise Unavailable(f"{lost}: {error}") from None
+        finally:
+            del self._offered[id]
+        if response is None:
+            raise Unavailable(lost)
+        response.metadata()
+
+    async def stream(self, id: str, name: str) -> AsyncGenerator[bytes, None]:
+        """Yield the stream of a copy that the standby has been asked to fetch."""
+        request = self._offered.get(id)
+        if request is None or name not in request.parents:
+            raise NodeError("This replication was aborted")
+        pool = next(copy.volume.pool for copy in request.replica.copies if copy.name == name)
+        async with aclosing(replicas_in(self._storage, pool).send(SENT + id, name, request.parents[name])) as blocks:
+            async for block in blocks:
+                if self._offered.get(id) is not request:
+                    raise NodeError("This replication was aborted")
+                yield block
+
+    async def cached(self) -> set[str]:
+        """Return the IDs of the containers for which this member keeps parent copies."""
+        sets = [name for replicas in all_replicas(self._storage) for name in await replicas.sets()]
+        return {name.removeprefix(SENT) for name in sets if name.startswith(SENT)}
+
+    async def forget(self, id: str) -> None:
+        """Delete the parent copies of a container that this member no longer replicates."""
+        if has_diverged(self._node.store.view(), self._node.member, id):
+            return  # `is_unchanged` needs them.
+        async with self._node.locks.hold_named(SENT + id, "replicate"):
+            if intents.has_replicated_move(self._node.local_state, id):
+                return  # The end of the move calls for this again.
+            await prune_all(self._storage, SENT + id, partial(self._cached_parents, id))
+
+    def _cached_parents(self, id: str, pool: str) -> set[str]:
+        """Return the names of the copies in a pool from which a container's move back can start."""
+        view = self._node.store.view()
+        container = view.get(CONTAINERS, id)
+        if container is None or container.member != self._node.member:
+            return set()
+        origin = expand(view, id).status.evacuated_from  # Its replica is cached once another is complete.
+        kept = [*db.cached_replicas(view, id), *(pair for pair in replicas_of(view, id) if pair[0] == origin)]
+        copies = (copy for _member, replica in kept for copy in replica.copies)
+        return {copy.name for copy in copies if copy.volume.pool == pool and not copy.volume.kind.is_snapshot}
+
+    async def is_unchanged(self, id: str, volume: VolumeRef, name: str) -> bool:
+        """Return whether one of a container's volumes has the same files as its parent copy `name`."""
+        driver = self._storage.driver(volume.pool)
+        ignored = (BACKUP_YAML,) if volume.kind is Kind.CONTAINER else ()
+        async with (
+            self._node.locks.hold_named(SENT + id, "replicate"),
+            replicas_in(self._storage, volume.pool).opened(SENT + id, name) as copy,
+            driver.mounted(host_volume(volume)) as path,
+        ):
+            return await rsync.is_identical(path, copy, ignored)
+
+    async def _prune(self, id: str, replica: Replica) -> None:
+        """Delete the local copies, except those that can be the parents of the streams that follow `replica`."""
+        view = self._node.store.view()
+        kept = {copy.name for copy in replica.copies if not copy.volume.kind.is_snapshot}
+        pools = {group[-1].pool for group in db.replicated_volumes(view, expand(view, id))}
+        for pool in pools | {copy.volume.pool for copy in replica.copies if policy.pool_driver(view, copy.volume.pool)}:
+            await replicas_in(self._storage, pool).prune(SENT + id, kept | self._cached_parents(id, pool))
+
+    @asynccontextmanager
+    async def _locked(self, id: str) -> AsyncIterator[None]:
+        """Lock a container and its replicated volumes."""
+        node = self._node
+        async with node.locks.hold(id, Action.SCHEDULED), AsyncExitStack() as stack:
+            check_created(intents.readable(node, id))
+            for *_snapshots, volume in db.replicated_volumes(node.store.view(), expand(node.store.view(), id)):
+                if volume.kind is Kind.CUSTOM:
+                    await stack.enter_async_context(self._storage.volumes.snapshots.locked(volume.id, Action.REPLICATE))
+            yield
+
+    async def _capture(self, id: str, previous: Replica, only: Collection[str] | None = None) -> ReplicaRequest:
+        """Capture a locked container's volumes at one instant, and the snapshots that the replica `previous` lacks.
+
+        Args:
+            only: IDs of the volumes to capture, if not all.
+        """
+        view = self._node.store.view()
+        instance = self._reports.expand_with_pending(id)
+        groups = [group for group in db.replicated_volumes(view, instance) if only is None or group[-1].id in only]
+        copies = list[Copy]()
+        parents = dict[str, str]()
+        for group in groups:
+            parent = db.copy_of(previous, group[-1])
+            for volume in group:
+                if volume.kind.is_snapshot and (known := db.copy_of(previous, volume)):
+                    copies.append(Copy(volume, known.name))
+                    continue
+                copies.append(Copy(volume, uuid.uuid4().hex, db.file_state(view, instance, volume)))
+                parents[copies[-1].name] = parent.name if parent else ""
+                if volume.kind.is_snapshot and await replicas_in(self._storage, volume.pool).can_be_parent(
+                    host_volume(volume), host_volume(group[-1])
+                ):
+                    parent = copies[-1]
+        new = [copy for copy in copies if copy.name in parents]
+        await self._capture_each(id, (copy for copy in new if copy.volume.kind.is_snapshot))
+        # One volume needs no freeze: its copy is what a power cut would leave. Nor does a copy that is never started.
+        needs_freeze = len(groups) > 1 and policy.is_eligible(view, id)
+        freezer = freezer_for(self._runner.live(id)) if needs_freeze else None
+        async with freezer() if freezer else nullcontext():
+            taken_at = time.time()
+            await self._capture_each(id, (copy for copy in new if not copy.volume.kind.is_snapshot))
+        return ReplicaRequest(self._node.member, Replica(tuple(copies), taken_at), parents)
+
+    async def _capture_each(self, id: str, copies: Iterable[Copy]) -> None:
+        for copy in copies:
+            await replicas_in(self._storage, copy.volume.pool).capture(SENT + id, copy.name, host_volume(copy.volume))
+
+    async def _assign_standby(self, id: str) -> int:
+        node, view = self._node, self._node.store.view()
+        current = _standby_of(view, id)
+        standby = self._choose_standby(view, expand(view, id), current)
+        if standby != current:
+            await self._set_standby(id, standby)
+        if standby not in node.members.reachable():
+            raise Unavailable(f"The standby {member_db.name_of(view, standby)} is offline")
+        return standby
+
+    async def _set_standby(self, id: str, standby: int, move: str = "") -> None:
+        node = self._node
+        await node.store.transact(
+            partial(db.assign_standby, id=id, owner=node.member, standby=standby, move=move),
+            requestor=f"member:{node.member}",
+            request=f"make {member_db.name_of(node.store.view(), standby)} the standby of {self._reports.name(id)}",
+        )
+
+    def _choose_standby(self, view: View, instance: Expanded, current: int | None) -> int:
+        """Return the configured standby if it is usable, or else the current one, or else the best other member."""
+        node, workload = self._node, policy.workload(instance)
+        obstacles = db.standby_obstacles(view, instance, node.members)
+        tried = db.unstarted_on(view, instance)
+        if any(not obstacles[number] for number in (node.members.reachable() & obstacles.keys()).difference(tried)):
+            obstacles |= dict.fromkeys(obstacles.keys() & tried, "has failed to start it")
+        usable = {number: member_db.name_of(view, number) for number, reason in obstacles.items() if not reason}
+        reachable = node.members.reachable() & usable.keys()
+        configured = next(
+            (number for number in reachable if usable[number] == instance.config.get(FAILOVER_STANDBY)), 0
+        )
+        if configured:
+            return configured
+        if current is not None and current in usable:
+            replica = view.get(REPLICAS, str(current), instance.id)
+            is_awaited = replica and replica.copies and node.log.liveness().get(current, math.inf) < _REPLACE_AFTER
+            is_preferred = current in _preferred_standbys(view, instance, reachable | {current}, has_standby=True)
+            if is_preferred and (current in reachable or is_awaited):
+                return current
+        if not reachable:
+            reasons = (f"{member_db.name_of(view, number)} {why or 'is offline'}" for number, why in obstacles.items())
+            raise NodeError(f"No member can be the standby: {'; '.join(reasons)}")
+        reachable = _preferred_standbys(view, instance, reachable, has_standby=current in reachable)
+        standbys = [member for id in view.state.groups(REPLICAS.name) for member, _replica in replicas_of(view, id)]
+        choose = partial(
+            placement.choose_member,
+            view,
+            node,
+            replace(workload, config=workload.config | {PLACEMENT_GROUP: ""}),
+            planned=[(member, placement.Workload(instance.project)) for member in standbys],
+            needs_memory=False,
+        )
+        domain = settings_of(view, node.member).failure_domain
+        try:
+            return choose(among={number for number in reachable if settings_of(view, number).failure_domain != domain})
+        except placement.NoMemberFits:
+            try:
+                return choose(among=reachable)
+            except placement.NoMemberFits as error:
+                raise NodeError(f"{error}. Name the standby with {FAILOVER_STANDBY}") from None
+
+
+def _preferred_standbys(view: View, instance: Expanded, candidates: Set[int], *, has_standby: bool) -> set[int]:
+    """Return the candidates on which a container would follow its placement group best if its member failed."""
+    if (group := placement_groups.find(view, instance.project, instance.config)) is None:
+        return set(candidates)
+    peers = Counter[int]()
+    for id, member in placement_groups.locations(view, group).items():
+        if member != instance.container.member:
+            peers[member] += 1
+        # Of two containers whose standbys conflict, only one must change. Otherwise they could swap forever.
+        elif id < instance.id or (id != instance.id and not has_standby):
+            peers.update(standby for standby, replica in replicas_of(view, id) if replica.state == "current")
+    scheduled = [number for number in candidates if not placement.unscheduled(view, number)]
+    return set(placement_groups.best_members(group, peers, scheduled or candidates))
+
+
+def _standby_of(view: View, id: str) -> int | None:
+    return next((member for member, replica in replicas_of(view, id) if replica.state == "current"), None)
+
+
+def host_volume(volume: VolumeRef) -> Volume:
+    """Return the storage driver's object for a volume."""
+    return Volume(volume.kind, volume.name)

@@ -1,0 +1,179 @@
+"""Describe how well a container is protected, for the API, the metrics and the health checks."""
+
+import re
+import time
+from collections.abc import Iterator
+from datetime import datetime
+
+import msgspec
+
+from lxdnode.node.failover import db
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import (
+    FAILING_OVER,
+    FAILOVERS,
+    HANDOVERS,
+    LEASES,
+    pending_handover,
+    replicas_of,
+)
+from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.members.db import name_of
+from lxdnode.node.members.members import Members
+from lxdnode.node.profiles.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER_INTERVAL
+from lxdnode.node.settings.keys import HEALING_THRESHOLD
+from lxdnode.node.store.tables import View
+from lxdnode.node.timeutil import to_datetime
+
+_LATE_FACTOR, _LATE_MARGIN = 2, 30
+"""A replica is late once it is older than this many intervals plus this many seconds."""
+
+
+class LastFailover(msgspec.Struct):
+    """A container's latest failover.
+
+    Attributes:
+        source: The member that it left.
+        count: Number of failovers that it has had.
+        lost_since: The time of the replica from which it was started, or null if it got all of its data. Any later
+            writes on the old member are missing.
+    """
+
+    at: datetime
+    source: str
+    reason: str
+    count: int
+    lost_since: datetime | None
+
+
+class FailoverStatus(msgspec.Struct):
+    """The protection of a container that has `cluster.failover=true`.
+
+    Attributes:
+        status: `Protected`, `Degraded` if its replica is late, `Unprotected` or `Failing over`.
+        message: Why it is not `Protected`.
+        standby: The member that has or receives the replica. It is "" on shared storage.
+        replica_taken_at: When the state in the newest complete replica was current, or null.
+        replica_age: Seconds since then: the writes that a failover would lose now.
+        last_failover: Null if it has never failed over.
+        bound_addresses: A phrase for each address that would not follow it to another member. It is null
+            outside the administrators' list, because it names the forwards of shared networks.
+    """
+
+    name: str
+    project: str
+    location: str
+    status: str = "Protected"
+    message: str = ""
+    standby: str = ""
+    replica_taken_at: datetime | None = None
+    replica_age: int | None = None
+    last_failover: LastFailover | None = None
+    bound_addresses: list[str] | None = None
+
+
+def interval(instance: Expanded) -> int:
+    """Return the seconds between a container's replications."""
+    value = instance.config.get(FAILOVER_INTERVAL, "")  # Anything, if it was imported before the key existed.
+    return int(value) if re.fullmatch("[0-9]{1,9}", value) else DEFAULT_FAILOVER_INTERVAL
+
+
+def requested(view: View, member: int | None = None) -> Iterator[Expanded]:
+    """Yield the containers that ask for failover, optionally only those of one member."""
+    for id, container in view.all(CONTAINERS):
+        if member in (None, container.member) and container.phase != "pending" and policy.is_requested(view, container):
+            yield expand(view, id)
+
+
+def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatus:
+    """Return the protection of a container that asks for failover."""
+    owner = instance.container.member
+    status = FailoverStatus(instance.name, instance.project, name_of(view, owner))
+    replicas = [(member, replica) for member, replica in replicas_of(view, instance.id) if member != owner]
+    complete = [pair for pair in replicas if pair[1].copies and not db.missing_volume(view, instance, pair[1])]
+    for member, replica in complete[:1]:
+        status.replica_taken_at = to_datetime(replica.taken_at)
+        status.replica_age = max(round(time.time() - replica.taken_at), 0)
+        status.standby = name_of(view, member)
+    if replicas and not complete:
+        status.standby = name_of(view, replicas[0][0])
+    if past := view.get(FAILOVERS, instance.id):
+        lost_since = to_datetime(past.lost_since) if past.lost_since else None
+        source = name_of(view, past.source)
+        status.last_failover = LastFailover(to_datetime(past.at), source, past.reason, past.count, lost_since)
+    failure = _failure(view, instance, members)
+    if progress := _progress(view, instance):
+        status.status = "Failing over"
+        status.message = progress
+    elif reason := _why_unprotected(view, instance, [member for member, _replica in complete], members):
+        status.status = "Unprotected"
+        status.message = f"{failure}, but {reason}" if failure else reason
+    elif failure:
+        status.status = "Failing over"
+        status.message = failure
+    elif is_late(instance, status):
+        status.status = "Degraded"
+        status.message = f"its replica is {status.replica_age} seconds old"
+    return status
+
+
+def is_late(instance: Expanded, status: FailoverStatus) -> bool:
+    """Return whether a container's replica is much older than its interval allows."""
+    return (status.replica_age or 0) > _LATE_FACTOR * interval(instance) + _LATE_MARGIN
+
+
+def is_down(view: View, instance: Expanded, members: Members) -> bool:
+    """Return whether a container should run, but has been fenced, has lost its pool or has yet to start elsewhere."""
+    owner = instance.container.member
+    is_lost = db.is_fenced(view, instance.id) or policy.failed_pool(instance, members, owner)
+    return policy.should_run(instance) and bool(is_lost or db.unstarted_on(view, instance))
+
+
+def _progress(view: View, instance: Expanded) -> str:
+    """Describe the step of a failover that is in progress, or return ""."""
+    lease = view.get(LEASES, str(instance.container.member))
+    if instance.container.operation == FAILING_OVER and not db.is_fenced(view, instance.id):
+        return "its new member is preparing the volumes"
+    if lease and instance.id in lease.targets:
+        return f"{name_of(view, lease.targets[instance.id])} is taking over"
+    if handover := pending_handover(view, instance.id):
+        return f"{name_of(view, handover.target)} takes over as soon as it has certainly stopped"
+    if db.unstarted_on(view, instance) and not db.is_fenced(view, instance.id):
+        return "it has not started on its new member yet"
+    return ""
+
+
+def _failure(view: View, instance: Expanded, members: Members) -> str:
+    """Describe the failure of a container's member or pool, or return ""."""
+    owner = instance.container.member
+    lease = view.get(LEASES, str(owner))
+    if lease and lease.state != "active":
+        return "its member has lost its lease" if lease.state == "expired" else "its member does not renew its lease"
+    pool = policy.failed_pool(instance, members, owner)
+    return pool and f'its storage pool "{pool}" has failed'
+
+
+def _why_unprotected(view: View, instance: Expanded, standbys: list[int], members: Members) -> str:
+    """Return why a container would not fail over, given the IDs of the members that have a complete replica."""
+    lease = view.get(LEASES, str(instance.container.member))
+    if lease and instance.id in lease.problems:
+        return lease.problems[instance.id]
+    if lease and instance.id in lease.awaited:
+        return "its daemon was stopped on purpose, so it waits for that daemon"
+    aborted = view.get(HANDOVERS, instance.id)
+    if aborted and aborted.error and policy.failed_pool(instance, members, instance.container.member):
+        return f"its failover was aborted: {aborted.error}"
+    if reason := policy.obstacle(view, instance) or policy.cluster_obstacle(view, instance):
+        return reason
+    if reason := policy.volume_obstacle(view, instance):
+        return reason
+    if not policy.threshold(view):
+        return f"{HEALING_THRESHOLD} is not set"
+    if policy.needs_replica(view, instance):
+        if not standbys:
+            return "it has no complete replica yet"
+        obstacles = db.standby_obstacles(view, instance, members)
+        obstacles |= dict.fromkeys(set(standbys) - {member.number for member in members.online()}, "is offline")
+        if all(obstacles.get(member) for member in standbys):
+            return f"its standby {name_of(view, standbys[0])} {obstacles[standbys[0]]}"
+    return "" if lease and instance.id in lease.containers else "its member has no lease for it yet"

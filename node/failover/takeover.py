@@ -1,0 +1,172 @@
+"""Take over containers from a member that has released them or whose lease has expired, and start them."""
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+import structlog
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.base import Kind
+from lxdnode.node.errors import NodeError, Unavailable, error_message
+from lxdnode.node.failover import db, handover
+from lxdnode.node.failover.diverged import DivergedData
+from lxdnode.node.failover.replication import host_volume
+from lxdnode.node.failover.standby import Standby
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.lease import LeaseHolder
+from lxdnode.node.instances.availability.records import Divergence, Handover, pending_handover
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.maas.registration import Registration
+from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.locks import Action
+from lxdnode.node.members.db import name_of
+from lxdnode.node.members.records import settings_of
+from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.pools import apply_size
+from lxdnode.node.store.tables import Tx
+
+logger = structlog.get_logger(__name__)
+_LOCAL_STARTS = 3
+"""Failed starts after a takeover from which on another member is tried."""
+
+
+class Takeovers:
+    """The new member's side of a failover. Methods can be repeated, and raise NodeError or DriverError."""
+
+    def __init__(
+        self,
+        node: Node,
+        storage: Storage,
+        containers: Lifecycle,
+        standby: Standby,
+        diverged: DivergedData,
+        reports: StatusWriter,
+        lease: LeaseHolder,
+        maas: Registration,
+    ) -> None:
+        self._node = node
+        self._reports = reports
+        self._lease = lease
+        self._maas = maas
+        self._storage = storage
+        self._containers = containers
+        self._standby = standby
+        self._diverged = diverged
+        self._failed_starts = Counter[str]()
+
+    async def take_over(self, id: str) -> bool:
+        """Take over a container that has been assigned to this member. Return False if it no longer is."""
+        node = self._node
+        async with node.locks.hold(id, Action.MOVE):
+            await node.store.confirm()
+            if db.is_assigned(node.store.view(), id, node.member):
+                await self._standby.check_promotable(expand(node.store.view(), id))
+                await self._commit(id, None)
+            elif (pending := pending_handover(node.store.view(), id)) and pending.target == node.member:
+                await self._take_from_member(id, pending)
+            if not db.is_failing_over(node.store.view(), id, node.member):
+                return False
+            await node.watermark.advance()
+            instance = expand(node.store.view(), id)
+            await self._containers.root_volumes.remove_stale_logs(instance.qualified_name)
+            fetched = await self._create_volumes(instance)
+            await self._provide_volumes(instance)
+            finish = partial(db.finish, id=id, member=node.member, fetched=fetched)
+            await self._transact(finish, f"finish the failover of container {instance.qualified_name}", waits=True)
+            await node.watermark.advance()
+        self._maas.schedule_sync(instance)
+        return True
+
+    async def _take_from_member(self, id: str, pending: Handover) -> None:
+        try:
+            await self._standby.check_promotable(expand(self._node.store.view(), id))
+            await self._commit(id, await handover.obtain_release(self._node, id, pending))
+        except (NodeError, DriverError, OSError) as error:
+            if pending.accepts_loss and isinstance(error, Unavailable):
+                raise  # It is repeated until the old member responds or its lease expires.
+            await handover.abort(self._node, id, pending, error_message(error))
+
+    async def _commit(self, id: str, release: db.Release | None) -> None:
+        view = self._node.store.view()
+        instance = expand(view, id)
+        request = f"fail over container {instance.qualified_name} from {name_of(view, instance.container.member)}"
+        await self._transact(partial(db.take_over, id=id, host=self._containers.host, release=release), request)
+        logger.warning("taking over container", container=instance.qualified_name)
+
+    async def _create_volumes(self, instance: Expanded) -> Divergence | None:
+        """Create a container's local volumes with the newest data available, and return what the old member gave."""
+        await self._standby.promote(instance)
+        try:
+            return await self._diverged.fetch(instance.id)
+        except (NodeError, DriverError, OSError) as error:
+            logger.warning(
+                "cannot fetch the newest data from the old member: using the replica",
+                container=instance.qualified_name,
+                error=error_message(error),
+            )
+        await self._standby.promote(instance)
+        return None
+
+    async def _provide_volumes(self, instance: Expanded) -> None:
+        storage, view = self._storage, self._node.store.view()
+
+        async def confirm() -> None:
+            await self._node.store.confirm()
+            if not db.is_failing_over(self._node.store.view(), instance.id, self._node.member):
+                raise NodeError("The container has failed over to another member")
+
+        for *snapshots, volume in db.volumes_of(view, instance):
+            driver = storage.driver(volume.pool)
+            if driver.is_shared:
+                await driver.evict(host_volume(volume), confirm)
+                for part in (*snapshots, volume):
+                    await driver.activate(host_volume(part))
+            elif volume.kind is Kind.CUSTOM:
+                await apply_size(driver, volumes_db.locate(view, volume.id)[1])
+            else:
+                await self._containers.root_volumes.apply_quota(instance)
+        pool, name = instance.container.pool, instance.qualified_name
+        if policy.is_replicated(view, pool):
+            await self._containers.root_volumes.sync_to_disk(pool, name, ())
+        storage.link_all(pool, name)
+
+    async def start(self, id: str) -> None:
+        """Start a container of this member that was running before its failover, or before it was fenced.
+
+        After a failover, a container that keeps failing to start is handed over to a member that has not tried yet.
+        """
+        node = self._node
+        try:
+            await self._start(id)
+        except (NodeError, DriverError, OSError):
+            self._failed_starts[id] += 1
+            tried = db.unstarted_on(node.store.view(), expand(node.store.view(), id))
+            if tried and self._failed_starts[id] >= _LOCAL_STARTS:
+                with suppress(NodeError):  # No other member has the data yet, or all have tried.
+                    planned = handover.plan(node, id, "it did not start there", accepts_loss=False, exclude=tried)
+                    await handover.request(node, id, planned, f"member:{node.member}")
+            raise
+        del self._failed_starts[id]
+
+    async def _start(self, id: str) -> None:
+        node, runner = self._node, self._containers.runner
+        if id in self._lease.fence.fenced() and (live := runner.live(id)):
+            await live.running.kill()  # A frozen container has yet to be thawed.
+            await live.ended.wait()
+        await node.log.wait_until(lambda: not self._lease.is_handing_over(id))
+        async with node.locks.hold(id, Action.START):
+            container = node.store.view().get(CONTAINERS, id)
+            if container and (container.member, container.phase) == (node.member, "created") and not runner.live(id):
+                self._lease.fence.disarm(id)
+                instance = self._reports.expand_with_pending(id)
+                is_evacuated = instance.status.stopped_for and settings_of(node.store.view(), node.member).evacuated
+                if policy.should_run(instance) and not is_evacuated and not node.shutdown.is_set():
+                    await runner.start(id)
+
+    async def _transact(self, func: Callable[[Tx], None], request: str, *, waits: bool = False) -> None:
+        await self._node.store.transact(func, requestor=f"member:{self._node.member}", request=request, waits=waits)

@@ -1,0 +1,50 @@
+"""Choose the member that takes over a container."""
+
+from collections.abc import Collection, Mapping
+
+from lxdnode.node.errors import NodeError
+from lxdnode.node.failover import db
+from lxdnode.node.instances import placement
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.availability.records import replicas_of
+from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.members.db import name_of
+from lxdnode.node.state import Node
+
+
+def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], exclude: Collection[int] = ()) -> int:
+    """Return the ID of the member that is to take over a container, or raise NodeError with the reason.
+
+    Args:
+        targets: The members that have been chosen for other containers, by container ID.
+        exclude: IDs of the members that have failed to start this one.
+    """
+    view = node.store.view()
+    if reason := policy.volume_obstacle(view, instance):
+        raise NodeError(reason)
+    reachable = node.members.reachable() - {instance.container.member}
+    if not policy.needs_replica(view, instance):
+        waiting = (id for id in targets if (other := view.get(CONTAINERS, id)) and other.member != targets[id])
+        return placement.choose_member(
+            view,
+            node,
+            policy.workload(instance),
+            exclude=exclude,
+            among={member for member in reachable if not policy.failed_pool(instance, node.members, member)},
+            planned=[(targets[id], policy.workload(expand(view, id))) for id in waiting],
+            needs_memory=False,
+        )
+    reasons = []
+    obstacles = db.standby_obstacles(view, instance, node.members) | dict.fromkeys(exclude, "has failed to start it")
+    for member, replica in replicas_of(view, instance.id):
+        if member == instance.container.member or not replica.copies:
+            continue
+        if name := db.missing_volume(view, instance, replica):
+            reasons.append(f'the replica on {name_of(view, member)} lacks the volume "{name}"')
+        elif member not in reachable:
+            reasons.append(f"its standby {name_of(view, member)} is offline")
+        elif obstacle := obstacles.get(member):
+            reasons.append(f"its standby {name_of(view, member)} {obstacle}")
+        else:
+            return member
+    raise NodeError("; ".join(reasons) or "it has no complete replica")

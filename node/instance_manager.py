@@ -1,0 +1,200 @@
+"""Entry point to the container services of this member, and their order at daemon startup."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import trio
+
+from lxdnode.node.application_updates.scheduler import UpdateScheduler
+from lxdnode.node.application_updates.updater import Updater
+from lxdnode.node.copies.refresh import Refreshes
+from lxdnode.node.copies.remote import Migrations
+from lxdnode.node.errors import NodeError
+from lxdnode.node.evacuation.manager import Evacuations
+from lxdnode.node.evacuation.steps import EvacuationSteps
+from lxdnode.node.exports.manager import Backups
+from lxdnode.node.exports.recovery_writer import RecoveryWriter
+from lxdnode.node.failover import db as failover_db
+from lxdnode.node.failover.manager import Failover
+from lxdnode.node.healthchecks.monitor import HealthMonitor
+from lxdnode.node.images.downloads import Downloads
+from lxdnode.node.images.images import Images
+from lxdnode.node.instances import db
+from lxdnode.node.instances.autostart import Autostart
+from lxdnode.node.instances.availability.lease import LeaseHolder
+from lxdnode.node.instances.driver.handle import DevlxdHandler
+from lxdnode.node.instances.idmap_shift import RootfsShifter
+from lxdnode.node.instances.intents import (
+    containers_with_intents,
+    departures,
+    drop_orphaned_intents,
+    drop_taken_over_intents,
+)
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.maas.registration import Registration
+from lxdnode.node.instances.placement import Launches
+from lxdnode.node.instances.profile_changes import ProfileChanges
+from lxdnode.node.instances.reconcile import InstanceReconciler
+from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.running.runner import NewDrivers, Runner
+from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.instances.undelete import Undelete
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.moves.source import MoveSource
+from lxdnode.node.moves.target import MoveTarget
+from lxdnode.node.networks.manager import Networks
+from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.snapshots.manager import Snapshots
+from lxdnode.node.snapshots.scheduler import Scheduler
+from lxdnode.node.state import Node
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.store.tables import Tx, View
+
+
+class InstanceManager:
+    """Manager for the containers on this member.
+
+    It constructs the services, such as `lifecycle`, `snapshots` and `moves`, and runs their crash recovery in order.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        storage: Storage,
+        networks: Networks,
+        images: Images,
+        downloads: Downloads,
+        drivers: NewDrivers,
+    ) -> None:
+        self._node = node
+        self.runner: Runner  # These three and the runner call each other.
+        self.reports = StatusWriter(node, lambda id: self.runner.state(id))
+        self.lease = LeaseHolder(node, lambda instance: self.runner.cgroup_of(instance))
+        self._maas = Registration(node, lambda *call: self.runner.start_task(*call))
+        self.lifecycle = Lifecycle(node, storage, networks, images, drivers, self.reports, self.lease, self._maas)
+        self.runner = self.lifecycle.runner
+        self._storage = storage
+        self.launches = Launches(node)
+        self.boot = Autostart(node, self.lifecycle, self.reports)
+        self._changes = InstanceReconciler(node, storage, self.lifecycle)
+        self.profile_changes = ProfileChanges(
+            node, self.runner, self.lifecycle.root_volumes, self.lifecycle.held_allocations, self._maas
+        )
+        self.snapshots = Snapshots(node, storage, self.lifecycle, self.reports, self._maas)
+        self.backups = Backups(node, storage, self.runner)
+        self.scheduler = Scheduler(node, self.snapshots, self.backups)
+        self.runner.before_start = self.scheduler.before_start
+        self.recovery_writer = RecoveryWriter(node, storage)
+        self.failover = Failover(node, storage, self.lifecycle, self.reports, self.lease, self._maas)
+        self._move_recovery = self.failover.move_recovery
+        self.move_source = MoveSource(node, storage, self.lifecycle, self._move_recovery)
+        self.move_target = MoveTarget(node, storage, self.lifecycle, self._move_recovery, self._maas)
+        self.evacuations = Evacuations(node, EvacuationSteps(node, self.lifecycle, self.move_source, self.reports))
+        self.undelete = Undelete(node, storage, self.lifecycle, self._maas)
+        self.refreshes = Refreshes(node, storage, self.lifecycle, self.reports)
+        self.migrations = Migrations(node, storage, self.lifecycle, self.refreshes, self.reports)
+        health = HealthMonitor(node, self.runner)
+        self.runner.on_configured = health.follow
+        self.updater = Updater(
+            node, storage, downloads, self.lifecycle, self.reports, self.snapshots, self.refreshes, health
+        )
+        self.update_scheduler = UpdateScheduler(node, self.updater)
+
+    async def run(
+        self,
+        recorded: trio.Event,
+        serve_guest: DevlxdHandler,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Supervise containers until cancelled. Reports readiness once the API may create and update containers.
+
+        Args:
+            recorded: Set once this daemon start is recorded in the cluster database. Crash recovery needs quorum, so it
+                waits for this. Containers that need no recovery can start and stop before then.
+            serve_guest: Handler for devlxd connections.
+        """
+        takeover, began_alone = self.runner.reattacher, not recorded.is_set()
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.runner.run, serve_guest)
+            held = None if recorded.is_set() else containers_with_intents(self._node.local_state)
+            if held is not None:
+                self.boot.may_start.set()
+                if not self._node.log.is_removed:  # The containers of a removed member may be running elsewhere by now.
+                    nursery.start_soon(self.boot.start_containers, lambda id: id not in held)
+                await recorded.wait()
+            if began_alone:
+                await takeover.report_stopped()
+            leaving = departures(self._node.local_state)  # Recovery deletes their records.
+            await self._recover(nursery)
+            interrupted = self.evacuations.interrupted_moves(leaving)  # Before new moves can begin.
+            task_status.started()
+            self.boot.may_start.set()
+            await self.boot.start_containers(
+                lambda id: held is None or id in held or id not in takeover.ran_before_ready
+            )
+            self.boot.done.set()
+            for id in interrupted:
+                self.runner.start_task(self.evacuations.finish_move, id)
+
+    async def _recover(self, nursery: trio.Nursery) -> None:
+        await drop_taken_over_intents(self._node.local_state, self._node.store.view(), self._node.member)
+        steps: tuple[Callable[[], Awaitable[None]], ...] = (
+            self._storage.recover,
+            RootfsShifter(self._node, self._storage).recover,
+            self.runner.shifter.recover,
+            partial(self.runner.checkpoint_store.recover, self.runner.all()),
+            self.refreshes.recover,  # Before pending snapshots are deleted.
+            self.snapshots.recover,
+            self.backups.recover,
+            partial(self._move_recovery.recover, nursery),
+            self._recover_volumes,
+            self.lifecycle.renames.recover,
+            partial(self.updater.recover, nursery),
+        )
+        for finish in steps:
+            with log_recovery_errors():  # The intent records may be unreadable.
+                await finish()
+
+    async def _recover_volumes(self) -> None:
+        for id in await self.lifecycle.root_volumes.recover():
+            with log_recovery_errors(container=id):
+                instance = expand(self._node.store.view(), id)
+                await self.lifecycle.delete_records(id)
+                self._maas.schedule_sync(instance)
+
+    def reconcilers(self) -> list[Reconciler]:
+        """Return the reconcilers that apply container and profile changes to running containers."""
+        return [
+            self._changes.reconciler(),
+            self.profile_changes.reconciler(),
+            *self.lifecycle.held_allocations.reconcilers(),
+        ]
+
+    def check_removable(self, view: View, number: int) -> None:
+        """Raise NodeError if a member that is about to be removed still has containers."""
+        if held := sorted(
+            container.qualified_name for _, container in view.all(CONTAINERS) if container.member == number
+        ):
+            raise NodeError(f"node still has the following containers: {', '.join(held)}")
+
+    def remove_member(self, tx: Tx, number: int) -> None:
+        """Delete the container records of a forcibly removed member, whose data is lost with it."""
+        for id, container in tx.all(CONTAINERS):
+            if container.member == number:
+                db.delete_records(tx, id)
+        failover_db.remove_member(tx, number)
+
+    async def keep_unknown(self, view: View) -> None:
+        """Keep crash recovery from deleting the volumes of containers that the incoming database `view` lacks."""
+        await drop_orphaned_intents(self._node.local_state, view)
+
+    def schedule_maas_cleanup(self, before: View) -> None:
+        """Schedule the removal of the MAAS devices of removed members' containers, which their members cannot do.
+
+        Args:
+            before: An earlier view of the database, in which the containers still existed.
+        """
+        view = self._node.store.view()
+        for id, container in before.all(CONTAINERS):
+            if container.member != self._node.member and view.get(CONTAINERS, id) is None:
+                self._maas.schedule_sync(expand(before, id))

@@ -1,1 +1,0 @@
-"""Migration of containers to and from other LXD servers."""

@@ -1,0 +1,177 @@
+"""Transaction functions for moving a container to another member or storage pool.
+
+The `moving` phase acts as a fence. The target's commit and the source's rollback write the same record, so only one of
+them can succeed.
+"""
+
+import msgspec
+
+from lxdnode.drivers.instance_type import CONTAINER
+from lxdnode.drivers.storage.keys import known_volume_keys
+from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.instances import cloud_init, name_reservations, snapshot_db, validation, volatile
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.availability.records import LEASES
+from lxdnode.node.instances.records import CONTAINERS, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
+from lxdnode.node.members import db as member_db
+from lxdnode.node.members.records import settings_of
+from lxdnode.node.moves import volumes
+from lxdnode.node.projects.records import qualify
+from lxdnode.node.storage import backup_db, volumes_db
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store.tables import Tx
+
+RUNNING_ERROR = "Container is running. Stop it first"
+"""Error for an attempt to move a running container: LXD's message, followed by the remedy."""
+_STATEFUL_RENAME_ERROR = 'Copying stateful instances requires that source "{}" and target "{}" name be identical'
+_IDMAP_MISMATCH = (
+    "Cannot live-migrate container {}: its ID map on the source member ({}) differs from the one on the "
+    "target ({}). Stop it first, or give both members the same /etc/subuid and /etc/subgid"
+)
+
+
+class MoveAborted(NodeError):
+    """A move has been rolled back, possibly by another member."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"The move of container '{name}' was aborted")
+
+
+def begin(
+    tx: Tx,
+    id: str,
+    name: str,
+    operation: str,
+    *,
+    live: bool = False,
+    restarts: bool = False,
+    is_abandoned: bool = False,
+) -> None:
+    """Put a container into the `moving` phase for an operation, and reserve `name` if it is a new name.
+
+    Args:
+        live: The container may be running, in which case the move cannot change its name.
+        restarts: The container may be running, and is stopped before the commit.
+        is_abandoned: The container's member is offline, so the container is not treated as running.
+    """
+    container = _get(tx, id)
+    # The member that was moving it may be offline too. Anything that member writes later is rejected.
+    if not (is_abandoned and container.phase == "moving"):
+        check_created(container)
+    lease = tx.get(LEASES, str(container.member)) if is_abandoned else None
+    if lease and id in lease.containers and lease.state != "expired":
+        raise NodeError(
+            f'Cannot move container "{container.name}": it may run on its offline member until the lease of that '
+            "member expires. Wait for its failover"
+        )
+    if instance_db.is_running(tx, id) and not (live or restarts or is_abandoned):
+        raise NodeError(RUNNING_ERROR)
+    if live and name != container.name:
+        raise NodeError(_STATEFUL_RENAME_ERROR.format(container.name, name))
+    if name != container.name:
+        validation.check_name(name)
+        name_reservations.reserve(tx, id, qualify(container.project, name))
+    tx.put(CONTAINERS, id, msgspec.structs.replace(container, phase="moving", operation=operation))
+
+
+def roll_back(tx: Tx, id: str, member: int) -> bool:
+    """Roll a move back to the source member. Return False if the target committed first or the container is gone."""
+    container = tx.get(CONTAINERS, id)
+    if container is None or container.member != member:
+        return False
+    if container.phase == "moving":
+        container = msgspec.structs.replace(container, phase="created", operation="")
+        name_reservations.release(tx, id)
+    # Write even if it is not moving, to fence off a `begin` with unknown outcome that nobody would finalize.
+    tx.put(CONTAINERS, id, container)
+    return True
+
+
+def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host, *, live: bool = False) -> None:
+    """Commit a move by assigning the container to the member at `host`, which has received its data.
+
+    Backups are not moved, as in LXD, where a move is a copy.
+
+    Raises:
+        NodeError: The move was aborted, or it is live and the container would get a different ID map.
+    """
+    instance = expand(tx, id)
+    container = instance.container
+    _check_moving(container, operation)
+    member_db.check_not_witness(tx, host.member)
+    kept = dict(instance.status.volatile)
+    if container.type == CONTAINER:
+        volatile.change_member(tx, id, container.member, host.member, host.range, instance.config, kept)
+    before, after = (volatile.get("volatile.idmap.next", "[]") for volatile in (instance.status.volatile, kept))
+    if live and before != after:
+        raise NodeError(_IDMAP_MISMATCH.format(container.name, before, after))
+    name_reservations.release(tx, id)
+    moved = msgspec.structs.replace(container, name=name, member=host.member, phase="created", operation="")
+    if name != container.name:
+        tx.release_name(KIND, container.name, container.project)
+        tx.register_name(KIND, name, id, f'Name "{name}" already in use', project=container.project)
+        snapshot_db.rename_parent(tx, id, container, moved)
+        kept |= cloud_init.new_id()
+    backup_db.instances.delete_all_records(tx, id)
+    tx.put(CONTAINERS, id, moved)
+    status = tx.get(STATUS, id) or Status()
+    tx.put(STATUS, id, msgspec.structs.replace(status, volatile=kept, state=status.state if live else STOPPED))
+
+
+def check_target(tx: Tx, id: str, target: int) -> None:
+    """Raise NodeError if the target of a move has been evacuated, unless the container returns after a failed start."""
+    if settings_of(tx, target).evacuated and expand(tx, id).status.stopped_for != target:
+        raise NodeError(f"Target member {member_db.name_of(tx, target)} has been evacuated. Choose another target")
+
+
+def carry_volumes(tx: Tx, id: str, target: int, received: volumes.Carried) -> None:
+    """Assign a moving container's custom volumes to the member that has received them. `complete` must follow.
+
+    Raises:
+        NodeError: The container needs other volumes by now, or they can no longer move.
+    """
+    instance = expand(tx, id)
+    # Not read through the transaction, which would conflict with every change of any container.
+    if volumes.carried(tx.peek, instance, target) != received:
+        raise NodeError(f'The volumes of container "{instance.name}" have changed during its move. Retry the move')
+    for *_snapshots, volume in received:
+        volumes_db.change_member(tx, tx.get_by_name(POOLS, volume.pool)[0], volume.id, target)
+
+
+def change_pool(tx: Tx, id: str, pool: str, operation: str, container_only: bool) -> None:
+    """Commit a move between pools by assigning a container and its snapshots to the new pool.
+
+    With `container_only`, the snapshot records are deleted instead.
+
+    Raises:
+        NodeError: The move was aborted.
+    """
+    instance = expand(tx, id)
+    container = instance.container
+    _check_moving(container, operation)
+    driver = tx.get_by_name(POOLS, pool)[1].driver
+    moved = msgspec.structs.replace(
+        container,
+        pool=pool,
+        devices=snapshot_db.with_root_pool(container.devices, instance.devices, pool),
+        volume=known_volume_keys(driver, container.volume),
+        phase="created",
+        operation="",
+    )
+    instance_db.put(tx, id, container, moved)
+    if container_only:
+        snapshot_db.delete_all_records(tx, id)
+    else:
+        snapshot_db.change_pool(tx, id, pool)
+
+
+def _check_moving(container: Instance, operation: str) -> None:
+    if container.phase != "moving" or container.operation != operation:
+        raise MoveAborted(container.name)
+
+
+def _get(tx: Tx, id: str) -> Instance:
+    container = tx.get(CONTAINERS, id)
+    if container is None:
+        raise NotFound
+    return container

@@ -1,0 +1,224 @@
+"""Finish or roll back a container's move on either side, by its outcome in the database, also after a crash."""
+
+from collections.abc import Callable
+from typing import TypeVar
+
+import trio
+
+from lxdnode.drivers.storage.base import Volume
+from lxdnode.node.errors import NotFound, Unavailable
+from lxdnode.node.instances import name_reservations
+from lxdnode.node.instances.availability.records import has_diverged
+from lxdnode.node.instances.backup_paths import remove as remove_backups
+from lxdnode.node.instances.intents import MOVES, MoveIntent
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.records import CONTAINERS, Instance
+from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.locks import Action
+from lxdnode.node.members.db import members
+from lxdnode.node.moves import db as move_db
+from lxdnode.node.moves.replicator import Replicator
+from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.records import POOLS, VOLUMES
+from lxdnode.node.store.tables import Tx
+
+T = TypeVar("T")
+_RETRY_INTERVAL = 2.0
+"""Seconds between attempts to determine the outcome of a move while there is no quorum."""
+
+
+def get_instance(node: Node, id: str) -> Instance:
+    """Return a container's record, whichever member has it, or raise NotFound."""
+    if (container := node.store.view().get(CONTAINERS, id)) is None:
+        raise NotFound
+    return container
+
+
+async def transact(node: Node, requestor: str, func: Callable[[Tx], T]) -> T:
+    """Commit a transaction that is a step of a move, and return its result."""
+    return await node.store.transact(func, requestor=requestor, request="move container")
+
+
+class MoveRecovery:
+    """Cleans up after the moves in which this member took part.
+
+    Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
+    """
+
+    def __init__(self, node: Node, storage: Storage, containers: Lifecycle, replicator: Replicator) -> None:
+        self.replicator = replicator
+        self._node = node
+        self._storage = storage
+        self._containers = containers
+        self._root_volumes = containers.root_volumes
+        self._nursery: trio.Nursery
+        self.first_pass_received: dict[str, str] = {}
+        """Maps container ID to the move operation whose first pass this daemon process received."""
+
+    async def recover(self, nursery: trio.Nursery) -> None:
+        """Finalize moves that a daemon crash interrupted. Undecided moves are retried in `nursery`."""
+        self._nursery = nursery
+        for id, _ in list(self._node.local_state.all(MOVES)):
+            if not await self.try_finalize(id):
+                nursery.start_soon(self._finalize_with_retries, id)
+
+    def finalize_in_background(self, id: str) -> None:
+        """Clean up after a move as soon as its outcome is known."""
+        self._nursery.start_soon(self._finalize_with_retries, id)
+
+    async def _finalize_with_retries(self, id: str) -> None:
+        while True:
+            if await self.try_finalize(id):
+                return
+            await trio.sleep(_RETRY_INTERVAL)
+
+    async def try_finalize(self, id: str) -> bool:
+        """Try to finalize a move. Return False if there is no quorum or the other member has not finished yet."""
+        with log_recovery_errors(move=id):
+            try:
+                await self._node.store.barrier()
+                if self._node.local_state.get(MOVES, id):  # Otherwise the lock would only make a client fail as busy.
+                    async with self._node.locks.hold(id, Action.MOVE):
+                        await self._finalize(id)
+            except Unavailable:
+                return False
+        return True
+
+    async def finish_departure(self, id: str) -> None:
+        """Wait until this member has made its replica of a container that has just moved away, if there is one."""
+        intent = self._node.local_state.get(MOVES, id)
+        if intent and intent.side == "send" and not await self.try_finalize(id):
+            raise Unavailable("the outcome of the container's move is not known yet")
+
+    async def _finalize(self, id: str) -> bool:
+        """Clean up after a move: roll it back if it did not commit, and delete any unused local data.
+
+        The target keeps the data it received until the move has ended, because its final transaction may still commit.
+
+        Returns:
+            True if the container stays on this member, and in its original pool.
+        """
+        intent = self._node.local_state.get(MOVES, id)
+        if intent is None:
+            return True
+        member = self._node.member
+        if intent.side in ("receive", "take"):
+            container = self._node.store.view().get(CONTAINERS, id)
+            # Even if it is not moving: that transaction may still commit.
+            if intent.side == "take" and container is not None:
+                await self._roll_back(id, container.member)
+                container = self._node.store.view().get(CONTAINERS, id)
+            has_stayed = container is not None and container.member == member
+            if (
+                container
+                and container.phase == "moving"
+                and (has_stayed or intent.operation in ("", container.operation))
+            ):
+                raise Unavailable("the container's move to another member is still in progress")
+        else:
+            has_stayed = await self._roll_back(id)
+        if intent.side == "pool":
+            has_stayed = await self._finalize_pool_move(id, intent)
+        elif not has_stayed:
+            await self.remove_local_data(id, intent)
+        else:
+            if intent.side == "send" and self._storage.shared.is_shared(get_instance(self._node, id).pool):
+                await self._root_volumes.acquire_shared(get_instance(self._node, id), intent.snapshots)
+            if intent.side == "receive" and intent.is_replicated:
+                await self.replicator.arrived(id)
+            await self._containers.runner.resume_after_move(id)
+        await self.clear_intent(id)
+        return has_stayed
+
+    async def _finalize_pool_move(self, id: str, intent: MoveIntent) -> bool:
+        """Delete the unused copy after a move between pools, and return whether the container is in its original pool.
+
+        If the container has no record any more, both copies are kept, because either could be the valid one.
+        """
+        container = self._node.store.view().get(CONTAINERS, id)
+        if container is None:
+            return True
+        is_kept = container.pool == intent.pool
+        if not self._is_name_reused(id, intent.name):
+            left = intent.target if is_kept else intent.pool
+            await self._root_volumes.delete_from_pool(left, intent.name, intent.snapshots, container)
+        return is_kept
+
+    async def remove_local_data(self, id: str, intent: MoveIntent) -> None:
+        """Stop a moved container and delete its local data, unless another local container has taken its name."""
+        has_failed_over = has_diverged(self._node.store.view(), self._node.member, id)  # Its data is then kept.
+        if not has_failed_over and intent.side == "send" and intent.is_replicated:
+            await self.replicator.left(id)
+        if not self._is_name_reused(id, intent.name) and not has_failed_over:
+            await self._containers.runner.kill_by_name(intent.name)
+            created = Instance(name=intent.name, member=self._node.member, pool=intent.pool)
+            await self._root_volumes.release(created, intent.snapshots)
+        if not (has_failed_over or self._is_only_copy(id, intent)):
+            await self._remove_volumes(intent)
+        remove_backups(self._node.directory, intent.backups)
+
+    def _is_only_copy(self, id: str, intent: MoveIntent) -> bool:
+        """Return whether a container that has left was dropped together with its new member."""
+        view = self._node.store.view()
+        is_removed = intent.side == "send" and all(member.number != intent.receiver for member in members(view))
+        return is_removed and view.get(CONTAINERS, id) is None
+
+    async def _remove_volumes(self, intent: MoveIntent) -> None:
+        """Delete the local copies of a move's custom volumes, except what this member has a record for."""
+        for part in intent.volumes:
+            view = self._node.store.view()
+            if pool_id := view.find(POOLS.kind, part.pool):
+                own = (pair for pair in view.all(VOLUMES, pool_id) if pair[1].member == self._node.member)
+                volume = Volume(part.kind, part.name)
+                if not any(volume in volumes_db.with_snapshots(view, *pair) for pair in own):
+                    await self._storage.driver(part.pool).delete_volume(volume)
+
+    def _is_name_reused(self, id: str, name: str) -> bool:
+        """Return whether a name belongs to a different container on this member."""
+        view = self._node.store.view()
+        other = name_reservations.find_owner(view, name)
+        owner = view.get(CONTAINERS, other) if other else None
+        return other != id and owner is not None and owner.member == self._node.member
+
+    async def roll_back_until_committed(self, id: str) -> bool:
+        """Roll back a failed move, waiting indefinitely for quorum, and return whether the container stayed here.
+
+        The local data is kept in either case.
+        """
+        while True:
+            try:
+                has_stayed = await self._roll_back(id)
+            except Unavailable:
+                await trio.sleep(_RETRY_INTERVAL)
+                continue
+            if has_stayed:
+                await self.clear_intent(id)
+            return has_stayed
+
+    async def _roll_back(self, id: str, owner: int | None = None) -> bool:
+        """Roll a move back to `owner`, by default this member, and return whether that member has the container."""
+        local_member = self._node.member
+        return await transact(
+            self._node, f"member:{local_member}", lambda tx: move_db.roll_back(tx, id, owner or local_member)
+        )
+
+    async def finalize_or_defer(self, id: str) -> bool:
+        """Clean up after a container move, or defer the cleanup if the move's outcome is not known yet.
+
+        A deferred cleanup is retried in the background, and the container stays busy meanwhile.
+
+        Returns:
+            False if the container is known to have left this member or its original pool.
+        """
+        try:
+            return await self._finalize(id)
+        except Unavailable:
+            self._nursery.start_soon(self._finalize_with_retries, id)
+            return True
+
+    async def clear_intent(self, id: str) -> None:
+        """Forget a move that needs no further cleanup on this member."""
+        self.first_pass_received.pop(id, None)
+        await self._node.local_state.delete(MOVES, id)

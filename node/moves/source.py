@@ -1,0 +1,463 @@
+"""The source side of a container's move to another member, and moves between the pools of one member."""
+
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import block_volume_files, fsutil, tar_transfer
+from lxdnode.drivers.storage.base import Volume
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.http.connection import ConnectionBroken
+from lxdnode.node.http.operation_websockets import Socket
+from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.driver.interface import LiveMigrationDriver
+from lxdnode.node.instances.intents import MOVES, MoveIntent, check_no_pending_shift
+from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Instance, expand
+from lxdnode.node.locks import Action
+from lxdnode.node.members.db import name_of
+from lxdnode.node.moves import db as move_db
+from lxdnode.node.moves import live_machine, live_sync, volumes
+from lxdnode.node.moves.live_cutover import CheckpointFailed, check_not_frozen, live_cutover
+from lxdnode.node.moves.recovery import MoveRecovery, get_instance, transact
+from lxdnode.node.moves.target import HandoverRequest
+from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.state import Node
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store.tables import Tx
+from lxdnode.node.trio_util import run_until
+
+logger = structlog.get_logger(__name__)
+StopCallback = Callable[[InstanceHandle], Awaitable[None]]
+_SHORT_PASS = 2.0
+"""Seconds. After a pre-copy pass that took less, another would hardly shorten the downtime."""
+_MIN_GAIN = 0.7
+"""Passes also end with one that took more than this fraction of the previous one: the guest writes too fast."""
+
+
+class MoveSource:
+    """Moves this member's containers away.
+
+    Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
+    """
+
+    def __init__(self, node: Node, storage: Storage, containers: Lifecycle, recovery: MoveRecovery) -> None:
+        self._node = node
+        self._storage = storage
+        self._containers = containers
+        self._root_volumes = containers.root_volumes
+        self._recovery = recovery
+
+    async def send(
+        self,
+        id: str,
+        target: int,
+        name: str,
+        operation: str,
+        requestor: str,
+        *,
+        live_migration: bool = False,
+        stop: StopCallback | None = None,
+    ) -> None:
+        """Move a container and its local custom volumes to another member, optionally renaming it.
+
+        Args:
+            live_migration: Move the processes of a running container with it.
+            stop: Stops a running container after most of its data has been copied. With `live_migration`, it is called
+                only if the container cannot be checkpointed. The caller starts the container again, also after a
+                failure.
+        """
+        await self._node.wait_until_ready()
+        async with self._containers.exclusive(id, Action.MOVE), AsyncExitStack() as locks:
+            check_no_pending_shift(self._node.local_state, id)
+            live = self._containers.runner.live(id)
+            if live is not None and not (live_migration or stop):
+                raise NodeError(move_db.RUNNING_ERROR)
+            if live is not None and self.is_shared(id):
+                # Its processes would keep the volume busy, and the target needs it.
+                raise NodeError(move_db.RUNNING_ERROR)
+            is_live = live is not None and live_migration
+            migration = self._containers.runner.checkpoints(live.type).live_migration if live and is_live else None
+            handover = HandoverRequest(
+                self._node.member,
+                name,
+                operation,
+                live=is_live,
+                requestor=lifecycle_events.requestor_of(requestor),
+                restarts=live is not None and stop is not None,
+                volumes=await self._lock_volumes(id, target, locks, is_live=is_live and not migration),
+            )
+            self._node.store.dry_run(partial(_begin, id=id, handover=handover))
+            handover.incremental = not await self._needs_tar(id, is_running=live is not None)
+            handover.is_replicated = self._uses_replica(id, handover)
+            if live and migration:
+                await self._send_machine(live, migration, target, handover, requestor)
+                return
+            if live is not None:
+                await self._send_running(id, live, target, handover, requestor, stop)
+                return
+            try:
+                await self._hand_over(id, target, handover, requestor)
+            except (DriverError, NodeError, OSError):
+                if await self._recovery.finalize_or_defer(id):
+                    raise
+            else:
+                await self._recovery.finalize_or_defer(id)
+
+    async def _lock_volumes(self, id: str, target: int, locks: AsyncExitStack, *, is_live: bool) -> volumes.Carried:
+        """Lock the custom volumes that move with a container, so that their snapshots do not change, and list them."""
+
+        def carried() -> volumes.Carried:
+            return volumes.carried(self._node.store.view(), expand(self._node.store.view(), id), target)
+
+        ids = [group[-1].id for group in carried()]
+        if ids and is_live:
+            raise NodeError(volumes.LIVE_ERROR)
+        for volume in ids:
+            with interruptible():  # A backup can hold the lock for long.
+                async with self._node.locks.hold_briefly(volume):
+                    pass
+            await locks.enter_async_context(self._storage.volumes.snapshots.locked(volume, Action.MOVE))
+            await self._storage.volumes.snapshots.delete_incomplete(volume)
+        return [group for group in carried() if group[-1].id in ids]  # The target rejects an incomplete list.
+
+    def _uses_replica(self, id: str, handover: HandoverRequest) -> bool:
+        """Return whether a move has volumes on btrfs or ZFS, which are replicated."""
+        view = self._node.store.view()
+        pools = {get_instance(self._node, id).pool, *(group[-1].pool for group in handover.volumes)}
+        return any(policy.is_replicated(view, pool) for pool in pools)
+
+    async def _hand_over(self, id: str, target: int, handover: HandoverRequest, requestor: str) -> None:
+        await self._begin(id, target, handover, requestor)
+        if self.is_shared(id):
+            point_of_no_return()
+            await self._storage.shared.release(
+                get_instance(self._node, id).pool,
+                get_instance(self._node, id).qualified_name,
+                self._root_volumes.snapshot_names(id),
+            )
+        with interruptible():  # The caller rolls the move back, unless the target has committed first.
+            await self._send_pass(id, target, handover)
+        point_of_no_return()
+
+    async def _begin(self, id: str, target: int, handover: HandoverRequest, requestor: str) -> None:
+        container = get_instance(self._node, id)
+        backups = [backup_id for backup_id, _ in self._node.store.view().all(BACKUPS, id)]
+        intent = MoveIntent(
+            "send",
+            container.pool,
+            container.qualified_name,
+            self._root_volumes.snapshot_names(id),
+            backups,
+            volumes=handover.parts,
+            is_replicated=handover.is_replicated,
+            receiver=target,
+        )
+        await self._node.local_state.put(MOVES, id, intent)
+        await transact(self._node, requestor, partial(_begin, id=id, handover=handover))
+
+    async def _send_pass(self, id: str, target: int, handover: HandoverRequest) -> None:
+        """Bring the target's copy of all volumes up to date. Unless the pass is `ahead`, the target then commits."""
+        if handover.is_replicated and (handover.ahead or not handover.machine):
+            ids = {id, *(part.id for part in handover.parts)}
+            taken_at = await self._recovery.replicator.send(id, target, handover.operation, ids)
+            handover = msgspec.structs.replace(handover, replica_taken_at=taken_at)
+        await self._request_receive(id, target, handover)
+
+    async def _request_receive(self, id: str, target: int, handover: HandoverRequest) -> None:
+        """Ask the target member to receive a container, and wait for its response.
+
+        Raises:
+            NodeError: The target failed or went offline. The wait ends then because the container may be frozen.
+        """
+        peers = self._node.peers
+        path = f"/internal/containers/{id}/receive"
+        request = partial(peers.request, target, "POST", path, handover)
+        with self._containers.transfers.sender(id) as sender:
+            try:
+                response = await run_until(request, partial(peers.wait_offline, target))
+            except ConnectionBroken:
+                response = None
+            if response is None:
+                raise self._lost_contact(target)
+            try:
+                response.metadata()
+            except NodeError as error:
+                if cause := await sender.failure():
+                    raise NodeError(f"On the source member: {cause}\nOn the target member: {error}") from None
+                raise
+
+    def _lost_contact(self, target: int) -> Unavailable:
+        name = name_of(self._node.store.view(), target)
+        return Unavailable(
+            f"Lost contact with target member {name}. Start it or fix its network connection, then retry the move"
+        )
+
+    async def _send_running(
+        self,
+        id: str,
+        live: InstanceHandle,
+        target: int,
+        handover: HandoverRequest,
+        requestor: str,
+        stop: StopCallback | None,
+    ) -> None:
+        """Move a running container to another member.
+
+        Most data is sent while the container runs. For the final pass it is stopped with `stop` or, in a live move,
+        frozen until the outcome of the move is known.
+        """
+        if handover.live:
+            check_not_frozen(live)
+        try:
+            await self._begin(id, target, handover, requestor)
+            previous = math.inf
+            duration = await self._precopy(id, target, handover)
+            while stop and (previous == math.inf or _SHORT_PASS < duration < _MIN_GAIN * previous):
+                previous = duration
+                duration = await self._precopy(id, target, handover)  # Catches up with the writes during the last.
+            has_left = handover.live and await self._send_processes(id, live, target, handover, may_fail=bool(stop))
+            if stop and not has_left:
+                point_of_no_return()
+                await stop(live)
+                await self._final_pass(id, target, msgspec.structs.replace(handover, live=False))
+                self._recovery.finalize_in_background(id)  # The container stays down until this call returns.
+                return
+        except (DriverError, NodeError, OSError):
+            await self._recovery.roll_back_until_committed(id)
+            raise
+        await self._recovery.finalize_or_defer(id)
+
+    async def _send_processes(
+        self, id: str, live: InstanceHandle, target: int, handover: HandoverRequest, *, may_fail: bool
+    ) -> bool:
+        """Checkpoint a container and complete its live move. With `may_fail`, return False if CRIU cannot dump it."""
+        checkpoints = self._containers.runner.checkpoints(live.type)
+        instance = expand(self._node.store.view(), id)
+        predumps = list[int]()
+        try:
+            try:
+                with self._containers.transfers.checkpointing(id):
+                    predumps = await checkpoints.predump(id, live, instance.config)
+            except DriverError as error:
+                raise CheckpointFailed(instance.name, error) from None
+            if predumps:
+                await self._precopy(id, target, handover)
+            point_of_no_return()
+            async with live_cutover(self._containers, instance, live, predumps=predumps):
+                if handover.is_replicated:  # A ZFS snapshot lacks what was written through mmap and not yet flushed.
+                    await fsutil.sync(self._storage.container_path(instance.container.pool, instance.qualified_name))
+                await self._final_pass(id, target, handover)
+        except (DriverError, NodeError) as error:
+            if predumps:
+                await self._containers.runner.checkpoint_store.delete(id)
+                await self._containers.runner.checkpoint_store.clear_intent(id)
+            if not (may_fail and isinstance(error, CheckpointFailed)):
+                raise
+            logger.info("container cannot be checkpointed, stopping it to move it", container=instance.qualified_name)
+            return False
+        return True
+
+    async def _send_machine(
+        self,
+        live: InstanceHandle,
+        migration: LiveMigrationDriver[InstanceHandle],
+        target: int,
+        handover: HandoverRequest,
+        requestor: str,
+    ) -> None:
+        """Move a running virtual machine to another member, as `live_machine` describes."""
+        id = live.id
+        check_not_frozen(live)
+        async with live.lock:  # Both machines must have the same devices.
+            handover.machine = await migration.describe(live)
+            view = self._node.store.view()
+            instance = expand(view, id)
+            handover.mirrored = live_machine.mirrored_volumes(view, instance, handover.machine, handover.volumes)
+            # QEMU sends the disks itself, so a replication is only worthwhile to have a replica at all times.
+            handover.is_replicated = policy.is_eligible(view, id)
+            try:
+                await self._begin(id, target, handover, requestor)
+                await self._node.watermark.advance()  # A daemon that did not know of the move would resume the guest.
+                await self._precopy(id, target, handover)
+                await self._switch_over(live, migration, target, handover)
+            except (DriverError, NodeError, OSError):
+                await self._recovery.roll_back_until_committed(id)
+                raise
+        await live.abort()
+        await self._recovery.finalize_or_defer(id)
+
+    async def _switch_over(
+        self,
+        live: InstanceHandle,
+        migration: LiveMigrationDriver[InstanceHandle],
+        target: int,
+        handover: HandoverRequest,
+    ) -> None:
+        """Send a machine's disks and memory, and have the target commit. If that fails, the guest runs here."""
+        id = live.id
+        peers = self._node.peers
+
+        async def fail_when_offline() -> None:
+            await peers.wait_offline(target)
+            raise self._lost_contact(target)
+
+        may_have_left = False
+        try:
+            async with live_machine.channels(peers, target, id, handover.operation) as connect:
+                send = partial(run_until, partial(migration.send, live, connect), fail_when_offline)
+                await self._until_aborted(id, handover, send)
+                point_of_no_return()
+                may_have_left = True
+                try:
+                    await self._final_pass(id, target, handover)
+                except NodeError:
+                    may_have_left = False  # The rollback is committed.
+                    raise
+                live.busy = True
+        finally:
+            if not may_have_left:
+                with trio.CancelScope(shield=True):
+                    await migration.resume(live)
+
+    async def _needs_tar(self, id: str, *, is_running: bool) -> bool:
+        """Return whether rsync would spend more time on the holes of sparse files than it saves on snapshots."""
+        container = get_instance(self._node, id)
+        snapshots = self._root_volumes.snapshot_names(id)
+        if not snapshots or self.is_shared(id) or policy.is_replicated(self._node.store.view(), container.pool):
+            return False
+        for snapshot in snapshots if is_running else ["", *snapshots]:
+            async with self._mounted(container, snapshot) as volume:
+                if await fsutil.hollow_files(volume):
+                    return True
+        return False
+
+    async def _final_pass(self, id: str, target: int, handover: HandoverRequest) -> None:
+        """Have the target fetch the remaining differences and commit. A lost response after its commit is ignored."""
+        try:
+            await self._send_pass(id, target, handover)
+        except NodeError:
+            if await self._recovery.roll_back_until_committed(id):
+                raise
+        # Whoever gets the container's lock next must see that it has left.
+        await self._node.log.wait_until(partial(self._has_ended, id, handover))
+
+    def _has_ended(self, id: str, handover: HandoverRequest) -> bool:
+        container = self._node.store.view().get(CONTAINERS, id)
+        return container is None or container.operation != handover.operation
+
+    async def _precopy(self, id: str, target: int, handover: HandoverRequest) -> float:
+        """Copy a running container's data to the target before the final pass, and return the seconds taken."""
+        started = trio.current_time()
+        send = partial(self._send_pass, id, target, msgspec.structs.replace(handover, ahead=True))
+        await self._until_aborted(id, handover, send)
+        return trio.current_time() - started
+
+    async def _until_aborted(self, id: str, handover: HandoverRequest, send: Callable[[], Awaitable[None]]) -> None:
+        """Run a copy of a running instance's data, or raise NodeError if it is aborted.
+
+        A forced stop aborts the copy, because container root can stall it. So does a rollback by another member.
+        """
+        is_aborted = partial(self._has_ended, id, handover)
+        with self._containers.transfers.outgoing(id) as scope, interruptible():
+            await run_until(send, partial(self._node.log.wait_until, is_aborted))
+        if scope.cancelled_caught:
+            raise NodeError("The container was force-stopped while its files were being transferred")
+        if is_aborted():
+            raise move_db.MoveAborted(handover.name)
+
+    def stream_volume(self, id: str, snapshot: str, custom: str, *, disk: bool) -> AsyncIterator[bytes]:
+        """Stream a moving volume or snapshot with tar, or only its `disk`. See `live_sync.receive` for the rest."""
+        read = block_volume_files.read_sparse if disk else tar_transfer.send
+        return self._report_failure(id, _stream(self._outgoing_files(id, snapshot, custom), read))
+
+    async def send_files(
+        self, id: str, socket: Socket, snapshot: str, custom: str, *, is_last: bool, in_place: bool, no_disk: bool
+    ) -> None:
+        """Send one rsync pass of a moving container's volume or snapshot. See `live_sync` for the arguments."""
+        files = self._outgoing_files(id, snapshot, custom)
+        with self._containers.transfers.sending(id):
+            async with files as volume:
+                await live_sync.send(volume, socket, is_last=is_last, in_place=in_place, no_disk=no_disk)
+
+    def _outgoing_files(self, id: str, snapshot: str, custom: str) -> AbstractAsyncContextManager[Path]:
+        container = self._get_outgoing(id)
+        if not custom:
+            return self._mounted(container, snapshot)
+        intent = self._node.local_state.get(MOVES, id)
+        for part in intent.volumes if intent else ():
+            if part.id == (snapshot or custom):
+                return self._storage.driver(part.pool).mounted(Volume(part.kind, part.name))
+        raise move_db.MoveAborted(container.name)
+
+    async def _report_failure(self, id: str, source: AsyncGenerator[bytes, None]) -> AsyncIterator[bytes]:
+        """Yield the blocks of a stream, and report its failure to the move that it belongs to."""
+        with self._containers.transfers.sending(id):
+            async with aclosing(source):
+                async for block in source:
+                    yield block
+
+    def _get_outgoing(self, id: str) -> Instance:
+        container = get_instance(self._node, id)
+        if container.phase != "moving" or container.member != self._node.member:
+            raise NodeError(f"Container '{container.name}' is not being moved from this member")
+        return container
+
+    def _mounted(self, container: Instance, snapshot: str) -> AbstractAsyncContextManager[Path]:
+        return self._storage.mounted(container.pool, f"{container.qualified_name}/{snapshot}".rstrip("/"))
+
+    async def change_pool(
+        self, id: str, pool: str, operation: str, requestor: str, *, container_only: bool = False
+    ) -> None:
+        """Move a stopped container to another pool on this member. With `container_only`, its snapshots are deleted."""
+        await self._node.wait_until_ready()
+        async with self._containers.exclusive(id, Action.MOVE):
+            check_no_pending_shift(self._node.local_state, id)
+            if self._containers.runner.live(id) is not None:  # Its start may not be recorded in the database yet.
+                raise NodeError(move_db.RUNNING_ERROR)
+            instance = expand(self._node.store.view(), id)
+            snapshots = self._root_volumes.snapshot_names(id)
+            container = instance.container
+            copied = [] if container_only else snapshots
+            await self._root_volumes.check_no_orphans(pool, container.qualified_name, copied)
+            await self._node.local_state.put(
+                MOVES, id, MoveIntent("pool", container.pool, container.qualified_name, snapshots, target=pool)
+            )
+            try:
+                await transact(self._node, requestor, lambda tx: move_db.begin(tx, id, container.name, operation))
+                with interruptible():
+                    await self._root_volumes.copy_to_pool(instance, pool, copied)
+                point_of_no_return()
+                await transact(
+                    self._node, requestor, lambda tx: move_db.change_pool(tx, id, pool, operation, container_only)
+                )
+            except Exception:  # After any failure, one of the two copies must be deleted.
+                if await self._recovery.finalize_or_defer(id):
+                    raise
+            else:
+                await self._recovery.finalize_or_defer(id)
+
+    def is_shared(self, id: str) -> bool:
+        """Return whether a container is on a shared storage pool, in which case a move copies no data."""
+        return self._storage.shared.is_shared(get_instance(self._node, id).pool)
+
+
+def _begin(tx: Tx, id: str, handover: HandoverRequest) -> None:
+    move_db.begin(tx, id, handover.name, handover.operation, live=handover.live, restarts=handover.restarts)
+
+
+async def _stream(
+    files: AbstractAsyncContextManager[Path], read: Callable[[Path], AsyncGenerator[bytes, None]]
+) -> AsyncGenerator[bytes, None]:
+    async with files as volume, aclosing(read(volume)) as blocks:
+        async for block in blocks:
+            yield block
