@@ -14,7 +14,7 @@ from lxdnode.node.auth.entitlements import ENTITLEMENTS, INSTANCE
 from lxdnode.node.instances.placement_groups import PLACEMENT_GROUP_KEYS
 from lxdnode.node.members.keys import MEMBER_KEYS
 from lxdnode.node.notifications import channels
-from lxdnode.node.offsite.targets import TARGET_KEYS
+from lxdnode.node.offsite_backups.targets import TARGET_KEYS
 from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.projects.keys import PROJECT_KEYS
 from lxdnode.node.settings.keys import SERVER_KEYS

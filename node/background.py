@@ -5,10 +5,10 @@ from functools import partial
 import trio
 
 from lxdnode.node.cluster import health, resync, upgrade, voters
+from lxdnode.node.diagnostics import instance_checks
 from lxdnode.node.failover import monitor as failover_monitor
-from lxdnode.node.health import instance_checks
+from lxdnode.node.failover.records import FAILOVERS
 from lxdnode.node.instances import logs, ports
-from lxdnode.node.instances.availability.records import FAILOVERS
 from lxdnode.node.instances.quota_repair import repair_quotas
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.metrics.usage_history import UsageRecorder

@@ -39,17 +39,16 @@ from lxdnode.node.cluster.orphans import Orphans
 from lxdnode.node.cluster.raft_supervisor import RaftSupervisor
 from lxdnode.node.cluster.recovery import Recovery
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
+from lxdnode.node.diagnostics.findings import RunningDaemon
+from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.errors import NodeError, Unavailable, first_exception
-from lxdnode.node.health.findings import RunningDaemon
-from lxdnode.node.health.warnings import Warnings
 from lxdnode.node.history.history import History
 from lxdnode.node.images.auto_update import ImageUpdater
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.replication import ImageReplicator
 from lxdnode.node.instance_manager import InstanceManager
-from lxdnode.node.instances import logs, placement_groups, ports
-from lxdnode.node.instances.availability import policy as failover_policy
+from lxdnode.node.instances import failover_policy, logs, placement_groups, ports
 from lxdnode.node.instances.driver.interface import Drivers
 from lxdnode.node.instances.idmap_shift import VolumeShifter
 from lxdnode.node.instances.lxc.driver import LxcDriver
@@ -61,7 +60,7 @@ from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.networks.external.holder import ExternalAddresses
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.notifications.notifier import Notifier
-from lxdnode.node.offsite.manager import Offsite
+from lxdnode.node.offsite_backups.manager import Offsite
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.journal import Journal

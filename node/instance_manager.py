@@ -21,8 +21,8 @@ from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db
 from lxdnode.node.instances.autostart import Autostart
-from lxdnode.node.instances.availability.lease import LeaseHolder
 from lxdnode.node.instances.driver.handle import DevlxdHandler
+from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.idmap_shift import RootfsShifter
 from lxdnode.node.instances.intents import (
     containers_with_intents,

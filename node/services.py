@@ -7,7 +7,7 @@ from lxdnode.node.cluster.leave import ClusterLeave
 from lxdnode.node.cluster.membership import Membership
 from lxdnode.node.cluster.orphans import Orphans
 from lxdnode.node.cluster.recovery import Recovery
-from lxdnode.node.health.warnings import Warnings
+from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.history.history import History
 from lxdnode.node.images.auto_update import ImageUpdater
 from lxdnode.node.images.downloads import Downloads
@@ -18,7 +18,7 @@ from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.networks.external.holder import ExternalAddresses
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.notifications.notifier import Notifier
-from lxdnode.node.offsite.manager import Offsite
+from lxdnode.node.offsite_backups.manager import Offsite
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
 from lxdnode.node.server.configuration import Configuration

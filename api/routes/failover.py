@@ -11,10 +11,10 @@ from lxdnode.api.routes.instances import find_local_container, start_operation
 from lxdnode.api.types.instances import FailoverPost
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.failover import bound_addresses, handover, status
+from lxdnode.node.failover.records import Handover, VolumeRef
 from lxdnode.node.failover.replication import ReplicaRequest
 from lxdnode.node.failover.status import FailoverStatus
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.availability.records import Handover, VolumeRef
 from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("failover", __name__)

@@ -25,8 +25,8 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.creation import new_id
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.db import find_member, is_clustered
-from lxdnode.node.migration.dial import connect_member_operation, connect_operation
-from lxdnode.node.migration.session import (
+from lxdnode.node.migration_protocol.dial import connect_member_operation, connect_operation
+from lxdnode.node.migration_protocol.session import (
     CRIU_SOCKET,
     LIVE_SOCKET_NAMES,
     SOCKET_NAMES,

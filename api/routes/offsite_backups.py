@@ -26,13 +26,13 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import placement
 from lxdnode.node.instances.records import CONTAINERS, expand, expanded_value
 from lxdnode.node.members.db import members, name_of
-from lxdnode.node.offsite import catalog, coverage, restore_test
-from lxdnode.node.offsite.catalog import Found
-from lxdnode.node.offsite.coverage import Coverage, Subject
-from lxdnode.node.offsite.jobs import PROGRESS, check_not_paused
-from lxdnode.node.offsite.records import TARGETS, VolumeRef, is_paused
-from lxdnode.node.offsite.restore import RestoreOptions
-from lxdnode.node.offsite.restore_files import normalized
+from lxdnode.node.offsite_backups import catalog, coverage, restore_test
+from lxdnode.node.offsite_backups.catalog import Found
+from lxdnode.node.offsite_backups.coverage import Coverage, Subject
+from lxdnode.node.offsite_backups.jobs import PROGRESS, check_not_paused
+from lxdnode.node.offsite_backups.records import TARGETS, VolumeRef, is_paused
+from lxdnode.node.offsite_backups.restore import RestoreOptions
+from lxdnode.node.offsite_backups.restore_files import normalized
 from lxdnode.node.operations.operations import Operation, Run
 from lxdnode.node.operations.visibility import visible_error
 from lxdnode.node.profiles.instance_keys import PLACEMENT_GROUP

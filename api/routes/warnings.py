@@ -10,8 +10,8 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
+from lxdnode.node.diagnostics.findings import Report
 from lxdnode.node.errors import Forbidden, Invalid, NotFound
-from lxdnode.node.health.findings import Report
 from lxdnode.node.members import db as member_db
 from lxdnode.raft.fsm.transaction import Event
 

@@ -5,9 +5,9 @@ from typing import Literal
 
 import msgspec
 
-from lxdnode.node.offsite.catalog import Condition
-from lxdnode.node.offsite.coverage import State
-from lxdnode.node.offsite.records import Kind
+from lxdnode.node.offsite_backups.catalog import Condition
+from lxdnode.node.offsite_backups.coverage import State
+from lxdnode.node.offsite_backups.records import Kind
 
 
 class BackupTargetPatch(msgspec.Struct):

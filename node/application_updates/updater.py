@@ -26,7 +26,7 @@ from lxdnode.node.healthchecks.monitor import HealthMonitor
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.instances import creation, intents
 from lxdnode.node.instances.autostart import shutdown_timeout
-from lxdnode.node.instances.availability.policy import attached_volume, volume_disks, volume_users
+from lxdnode.node.instances.failover_policy import attached_volume, volume_disks, volume_users
 from lxdnode.node.instances.intents import IMAGE_UPDATES, UpdateIntent
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, UNHEALTHY, UPDATES, Expanded, UpdateState, expand

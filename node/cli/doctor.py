@@ -52,7 +52,7 @@ def _collect(directory: Path, target: str | None) -> Any:
             raise
         if os.geteuid() != 0:
             raise ApiError(f"{error}. Run this command as root to check the host without the daemon") from error
-        from lxdnode.node.health.checks import check_without_daemon  # Slow to import.
+        from lxdnode.node.diagnostics.checks import check_without_daemon  # Slow to import.
 
         cause = f"Cannot reach the daemon at {directory}/unix.socket: {error.__cause__}"
         return msgspec.to_builtins(check_without_daemon(directory, cause))

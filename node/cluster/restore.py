@@ -17,9 +17,9 @@ from lxdnode.node.cluster_resources.db import required_for_join
 from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.errors import Invalid
 from lxdnode.node.failover import db as failover_db
+from lxdnode.node.failover.records import REPLICAS
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.files import files_of
-from lxdnode.node.instances.availability.records import REPLICAS
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import (

@@ -32,9 +32,9 @@ from lxdnode.node.instances.source import MigrationSource
 from lxdnode.node.instances.validation import find_profiles_for_create
 from lxdnode.node.instances.volume_layout import layout_of, root_volume
 from lxdnode.node.locks import Action
-from lxdnode.node.migration import messages
-from lxdnode.node.migration.messages import LIVE, STATELESS, Header
-from lxdnode.node.migration.session import (
+from lxdnode.node.migration_protocol import messages
+from lxdnode.node.migration_protocol.messages import LIVE, STATELESS, Header
+from lxdnode.node.migration_protocol.session import (
     LIVE_SOCKET_NAMES,
     SOCKET_NAMES,
     MigrationSockets,

@@ -4,8 +4,8 @@ from msgspec.structs import replace
 
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.availability.policy import pool_driver
-from lxdnode.node.instances.availability.records import FAILING_OVER
+from lxdnode.node.failover.records import FAILING_OVER
+from lxdnode.node.instances.failover_policy import pool_driver
 from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.moves import db as move_db

@@ -37,7 +37,7 @@ from lxdnode.node.instances.source import BackupSource, DiskSource
 from lxdnode.node.instances.validation import default_profile, find_profiles_for_create, profile_ids
 from lxdnode.node.instances.volatile import UUID
 from lxdnode.node.instances.volume_layout import layout_of
-from lxdnode.node.migration.messages import MAX_SNAPSHOTS
+from lxdnode.node.migration_protocol.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects.uploads import Decompression, Upload
 from lxdnode.node.state import Node

@@ -11,10 +11,7 @@ from lxdnode.drivers.storage import registry
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import placement, snapshot_db
-from lxdnode.node.instances.availability import policy
-from lxdnode.node.instances.availability.records import (
+from lxdnode.node.failover.records import (
     DIVERGENCES,
     FAILING_OVER,
     FAILOVERS,
@@ -30,6 +27,8 @@ from lxdnode.node.instances.availability.records import (
     pending_handover,
     replicas_of,
 )
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import failover_policy, placement, snapshot_db
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.instances.volatile import split
 from lxdnode.node.members.db import members, name_of
@@ -65,7 +64,9 @@ def volumes_of(view: View, instance: Expanded, *, incomplete: bool = False) -> I
         ),
         VolumeRef(instance.id, pool, Kind.CONTAINER, name),
     ]
-    attached = (policy.attached_volume(view, instance, disk) for _name, disk in policy.volume_disks(instance))
+    attached = (
+        failover_policy.attached_volume(view, instance, disk) for _name, disk in failover_policy.volume_disks(instance)
+    )
     for volume_id in dict.fromkeys(filter(None, attached)):
         pool, volume = volumes_db.locate(view, volume_id)
         of_volume = sorted(view.all(VOLUME_SNAPSHOTS, volume_id), key=lambda pair: pair[1].created_at)
@@ -82,7 +83,7 @@ def volumes_of(view: View, instance: Expanded, *, incomplete: bool = False) -> I
 def replicated_volumes(view: View, instance: Expanded, *, incomplete: bool = False) -> list[list[VolumeRef]]:
     """Return the part of `volumes_of` that is not on shared storage."""
     groups = volumes_of(view, instance, incomplete=incomplete)
-    return [group for group in groups if policy.is_replicated(view, group[-1].pool)]
+    return [group for group in groups if failover_policy.is_replicated(view, group[-1].pool)]
 
 
 def file_state(view: View, instance: Expanded, volume: VolumeRef) -> dict[str, str]:
@@ -114,10 +115,10 @@ def missing_volume(view: View, instance: Expanded, replica: Replica) -> str:
 
 def standby_obstacles(view: View, instance: Expanded, states: Members) -> dict[int, str]:
     """Return, by member ID, why each other member could not start a container from a replica, or "" if it could."""
-    workload = policy.workload(instance)
+    workload = failover_policy.workload(instance)
 
     def obstacle(member: Member) -> str:
-        if pool := policy.failed_pool(instance, states, member.number):
+        if pool := failover_policy.failed_pool(instance, states, member.number):
             return f'has a failed storage pool "{pool}"'
         return placement.unsuitable(view, member, workload) or _name_conflict(view, instance, member.number)
 
@@ -126,8 +127,8 @@ def standby_obstacles(view: View, instance: Expanded, states: Members) -> dict[i
 
 def _name_conflict(view: View, instance: Expanded, member: int) -> str:
     """Describe the other data that a member has under the name of one of a container's volumes, or return ""."""
-    for _name, disk in policy.volume_disks(instance):
-        if policy.is_replicated(view, disk["pool"]) and volumes_db.find(view, instance.project, disk, member):
+    for _name, disk in failover_policy.volume_disks(instance):
+        if failover_policy.is_replicated(view, disk["pool"]) and volumes_db.find(view, instance.project, disk, member):
             return f'has its own volume "{disk["source"]}" in pool "{disk["pool"]}" (rename or delete it)'
     is_left = any(left.name == instance.qualified_name for _key, left in view.all(DIVERGENCES, str(member)))
     return "has yet to return and set its old data of the container aside" if is_left else ""
@@ -206,7 +207,7 @@ def exchange_roles(tx: Tx, id: str, source: int, target: int) -> None:
     tx.delete(REPLICAS, str(target), id)
     # The source captures the snapshots again, and ZFS may still have their earlier copies.
     copies = tuple(Copy(one.volume, uuid.uuid4().hex) if one.volume.kind.is_snapshot else one for one in replica.copies)
-    if policy.is_eligible(tx.peek, id):
+    if failover_policy.is_eligible(tx.peek, id):
         tx.put(REPLICAS, str(source), Replica(copies, replica.taken_at), id)
     elif _can_be_cached(tx, replica):
         tx.put(REPLICAS, str(source), Replica(copies, replica.taken_at, "cached"), id)
@@ -218,7 +219,7 @@ def cached_replicas(view: View, id: str) -> list[tuple[int, Replica]]:
 
 
 def _can_be_cached(tx: Tx, replica: Replica) -> bool:
-    drivers = {policy.pool_driver(tx.peek, copy.volume.pool) for copy in replica.copies}
+    drivers = {failover_policy.pool_driver(tx.peek, copy.volume.pool) for copy in replica.copies}
     return bool(drivers) and drivers <= set(registry.CACHING_MOVES)
 
 
@@ -269,13 +270,13 @@ def is_assigned(view: View, id: str, member: int) -> bool:
     container = view.get(CONTAINERS, id)
     lease = view.get(LEASES, str(container.member)) if container else None
     is_target = lease is not None and lease.state == "expired" and lease.targets.get(id) == member
-    return is_target and policy.is_protected(view, id)
+    return is_target and failover_policy.is_protected(view, id)
 
 
 def unstarted_on(view: View, instance: Expanded) -> tuple[int, ...]:
     """Return the IDs of the members that have taken over a container that should run, and have not started it."""
     past = view.get(FAILOVERS, instance.id)
-    is_waiting = past and past.last_used_at == instance.status.last_used_at and policy.should_run(instance)
+    is_waiting = past and past.last_used_at == instance.status.last_used_at and failover_policy.should_run(instance)
     return past.tried if past and is_waiting else ()
 
 
@@ -285,7 +286,7 @@ def handover_obstacle(view: View, id: str, source: int) -> str:
     if container is None or container.member != source:
         return "it has been moved or deleted"
     lease = view.get(LEASES, str(source))
-    if not (policy.is_protected(view, id) and lease and id in lease.containers):
+    if not (failover_policy.is_protected(view, id) and lease and id in lease.containers):
         return 'it is not protected (see "lxd-node failover list")'
     return ""
 

@@ -12,15 +12,15 @@ from lxdnode.drivers.storage import fsutil, rsync
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, NotFound, Unavailable, error_message
 from lxdnode.node.failover import db
+from lxdnode.node.failover.records import DIVERGENCES, FAILING_OVER, FAILOVERS, Divergence, VolumeRef
 from lxdnode.node.failover.replication import Replication, host_volume
 from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.instances import backup_paths, intents, states
-from lxdnode.node.instances.availability.records import DIVERGENCES, FAILING_OVER, FAILOVERS, Divergence, VolumeRef
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.locks import Action
-from lxdnode.node.migration.dial import open_member_websocket
-from lxdnode.node.migration.fs_channel import FilesystemChannel
+from lxdnode.node.migration_protocol.dial import open_member_websocket
+from lxdnode.node.migration_protocol.fs_channel import FilesystemChannel
 from lxdnode.node.moves import live_sync
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volume_snapshots, volumes_db

@@ -14,12 +14,12 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.evacuation import db as evacuation_db
 from lxdnode.node.failover import db
+from lxdnode.node.failover.records import HANDOVERS, Handover, pending_handover
 from lxdnode.node.failover.replication import Replication, host_volume
 from lxdnode.node.failover.targets import choose_target
+from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.autostart import shutdown_timeout
-from lxdnode.node.instances.availability import policy
-from lxdnode.node.instances.availability.lease import LeaseHolder
-from lxdnode.node.instances.availability.records import HANDOVERS, Handover, pending_handover
+from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, Expanded, check_created, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
@@ -206,4 +206,4 @@ class Releases:
             driver = self._storage.driver(volume.pool)
             if driver.is_shared and await trio.Path(path := driver.path(host_volume(volume))).exists():
                 await fsutil.sync(path)
-        return await self._replication.replicate(id) if policy.needs_replica(view, instance) else 0.0
+        return await self._replication.replicate(id) if failover_policy.needs_replica(view, instance) else 0.0

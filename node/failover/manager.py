@@ -13,13 +13,13 @@ from lxdnode.node.failover import db, status
 from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.handover import Releases
 from lxdnode.node.failover.planned_moves import PlannedMoves
+from lxdnode.node.failover.records import DIVERGENCES, HANDOVERS, LEASES, REPLICAS
 from lxdnode.node.failover.replication import Interrupted, ReplicaRequest, Replication
 from lxdnode.node.failover.standby import Standby
 from lxdnode.node.failover.takeover import Takeovers
+from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.autostart import int_config
-from lxdnode.node.instances.availability import policy
-from lxdnode.node.instances.availability.lease import LeaseHolder
-from lxdnode.node.instances.availability.records import DIVERGENCES, HANDOVERS, LEASES, REPLICAS
+from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.intents import has_replicated_move
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.maas.registration import Registration
@@ -198,9 +198,11 @@ class Failover:
     def _follow_container(self, jobs: _Jobs, view: View, id: str) -> None:
         container, member = view.get(CONTAINERS, id), self._node.member
         is_failing_over = db.is_failing_over(view, id, member)
-        is_requested = container is not None and container.member == member and policy.is_requested(view, container)
+        is_requested = (
+            container is not None and container.member == member and failover_policy.is_requested(view, container)
+        )
         (self._requested.add if is_requested or is_failing_over else self._requested.discard)(id)
-        if is_requested and policy.is_eligible(view, id):
+        if is_requested and failover_policy.is_eligible(view, id):
             if self._eligible.get(id) != (facts := _facts(view, id, self._node.members)):
                 self._eligible[id] = facts
                 jobs.request("replicate", id, self._replicate)
@@ -245,7 +247,11 @@ class Failover:
 
     def _is_replicated(self, id: str) -> bool:
         view = self._node.store.view()
-        return id in self._eligible and policy.is_eligible(view, id) and policy.needs_replica(view, expand(view, id))
+        return (
+            id in self._eligible
+            and failover_policy.is_eligible(view, id)
+            and failover_policy.needs_replica(view, expand(view, id))
+        )
 
     async def _replicate(self, id: str) -> float | None:
         if has_replicated_move(self._node.local_state, id):
@@ -254,7 +260,7 @@ class Failover:
             await self.replication.forget(id)
             return None
         started, instance = trio.current_time(), expand(self._node.store.view(), id)
-        if pool := policy.failed_pool(instance, self._node.members, self._node.member):  # It may hang.
+        if pool := failover_policy.failed_pool(instance, self._node.members, self._node.member):  # It may hang.
             raise NodeError(f'Storage pool "{pool}" has failed')
         if self.lease.is_handing_over(id):  # The release replicates, and the target must get exactly that replica.
             return _FIRST_RETRY
@@ -273,7 +279,7 @@ class Failover:
     def check_replicated(self, id: str) -> None:
         """Raise Invalid unless a container is replicated to a standby."""
         view = self._node.store.view()
-        if not (policy.is_eligible(view, id) and policy.needs_replica(view, expand(view, id))):
+        if not (failover_policy.is_eligible(view, id) and failover_policy.needs_replica(view, expand(view, id))):
             raise Invalid(f"The container has no replica: that needs {FAILOVER}=true and a btrfs or ZFS pool")
 
     async def replicate(self, id: str) -> None:
@@ -300,8 +306,12 @@ class Failover:
         node = self._node
         view = node.store.view()
         own = (expand(view, id) for id in self.lease.listed() if not db.handover_obstacle(view, id, node.member))
-        replicated = (instance for instance in own if policy.needs_replica(view, instance))
-        return {instance.id for instance in replicated if not policy.failed_pool(instance, node.members, node.member)}
+        replicated = (instance for instance in own if failover_policy.needs_replica(view, instance))
+        return {
+            instance.id
+            for instance in replicated
+            if not failover_policy.failed_pool(instance, node.members, node.member)
+        }
 
     async def prepare_restart(self) -> None:
         """Let the containers run until the next daemon process, and keep them from failing over to older data."""
@@ -315,7 +325,7 @@ class Failover:
         """
         view = self._node.store.view()
         local = local_containers(self._node.log)
-        ids = [id for id in local if id in self.lease.listed() or policy.is_protected(view, id)]
+        ids = [id for id in local if id in self.lease.listed() or failover_policy.is_protected(view, id)]
         ids = [id for id in ids if self._runner.state(id) == STOPPED]
         for id in ids:
             self.lease.forget(id)

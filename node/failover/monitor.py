@@ -12,16 +12,17 @@ import trio
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.evacuation.policy import STOP_MODES
 from lxdnode.node.failover import db, handover
-from lxdnode.node.failover.targets import choose_target
-from lxdnode.node.instances.availability import lease_db, policy
-from lxdnode.node.instances.availability.lease import SILENT_AFTER
-from lxdnode.node.instances.availability.records import (
+from lxdnode.node.failover.records import (
     FAILING_OVER,
     HANDOVERS,
     LEASES,
     Lease,
     pending_handover,
 )
+from lxdnode.node.failover.targets import choose_target
+from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances.fencing import lease_db
+from lxdnode.node.instances.fencing.lease import SILENT_AFTER
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.peers import OFFLINE_AFTER
@@ -138,7 +139,7 @@ def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease
         if container is None or container.member != member or targets.get(id) in reachable:
             continue
         targets.pop(id, None)
-        if policy.is_protected(view, id):
+        if failover_policy.is_protected(view, id):
             instance = expand(view, id)
             try:
                 target = choose_target(node, instance, targets)
@@ -158,7 +159,7 @@ def _reason_to_wait(node: Node, instance: Expanded, lease: Lease, cold_start: Co
     member = instance.container.member
     if settings_of(view, member).evacuated and (mode := instance.config.get("cluster.evacuate")) in STOP_MODES:
         return f"it is evacuated, and the container has cluster.evacuate={mode}"
-    if not policy.needs_replica(view, instance):
+    if not failover_policy.needs_replica(view, instance):
         return ""
     if instance.id in lease.awaited:
         return "its daemon was stopped on purpose, and the replica lacks the latest writes"
@@ -194,7 +195,7 @@ async def _leave_failed_pools(node: Node, attempts: dict[str, float]) -> None:
             view = node.store.view()
             if id in attempts or pending_handover(view, id) or db.handover_obstacle(view, id, member):
                 continue
-            if pool := policy.failed_pool(expand(view, id), node.members, member):
+            if pool := failover_policy.failed_pool(expand(view, id), node.members, member):
                 attempts[id] = now
                 with suppress(Invalid):  # The container's status says why no member can take it.
                     planned = handover.plan(node, id, f'its storage pool "{pool}" had failed', accepts_loss=True)

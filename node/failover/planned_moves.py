@@ -11,11 +11,11 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.failover import db
+from lxdnode.node.failover.records import REPLICAS, Replica
 from lxdnode.node.failover.replication import SENT, Replication, all_replicas, host_volume, replicas_in
 from lxdnode.node.failover.standby import RECEIVED
 from lxdnode.node.history.queries import REPLICATION
-from lxdnode.node.instances.availability import policy
-from lxdnode.node.instances.availability.records import REPLICAS, Replica
+from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -117,7 +117,7 @@ class PlannedMoves:
         for member, replica in db.cached_replicas(view, id):
             if container and self._node.member in (member, container.member):
                 delay = _POLL_INTERVAL
-                is_used = _pools(replica) <= policy.pools_of(expand(view, id))
+                is_used = _pools(replica) <= failover_policy.pools_of(expand(view, id))
                 if not (is_used and await self._is_affordable(replica)):
                     await self._discard(id, member, replica)
         return delay

@@ -21,10 +21,9 @@ from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume
 from lxdnode.drivers.storage.replicas import Replicas
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.failover import db
+from lxdnode.node.failover.records import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
 from lxdnode.node.http.connection import ConnectionBroken
-from lxdnode.node.instances import intents, placement, placement_groups
-from lxdnode.node.instances.availability import policy
-from lxdnode.node.instances.availability.records import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
+from lxdnode.node.instances import failover_policy, intents, placement, placement_groups
 from lxdnode.node.instances.records import CONTAINERS, Expanded, check_created, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
@@ -219,7 +218,9 @@ class Replication:
         view = self._node.store.view()
         kept = {copy.name for copy in replica.copies if not copy.volume.kind.is_snapshot}
         pools = {group[-1].pool for group in db.replicated_volumes(view, expand(view, id))}
-        for pool in pools | {copy.volume.pool for copy in replica.copies if policy.pool_driver(view, copy.volume.pool)}:
+        for pool in pools | {
+            copy.volume.pool for copy in replica.copies if failover_policy.pool_driver(view, copy.volume.pool)
+        }:
             await replicas_in(self._storage, pool).prune(SENT + id, kept | self._cached_parents(id, pool))
 
     @asynccontextmanager
@@ -259,7 +260,7 @@ class Replication:
         new = [copy for copy in copies if copy.name in parents]
         await self._capture_each(id, (copy for copy in new if copy.volume.kind.is_snapshot))
         # One volume needs no freeze: its copy is what a power cut would leave. Nor does a copy that is never started.
-        needs_freeze = len(groups) > 1 and policy.is_eligible(view, id)
+        needs_freeze = len(groups) > 1 and failover_policy.is_eligible(view, id)
         freezer = freezer_for(self._runner.live(id)) if needs_freeze else None
         async with freezer() if freezer else nullcontext():
             taken_at = time.time()
@@ -290,7 +291,7 @@ class Replication:
 
     def _choose_standby(self, view: View, instance: Expanded, current: int | None) -> int:
         """Return the configured standby if it is usable, or else the current one, or else the best other member."""
-        node, workload = self._node, policy.workload(instance)
+        node, workload = self._node, failover_policy.workload(instance)
         obstacles = db.standby_obstacles(view, instance, node.members)
         tried = db.unstarted_on(view, instance)
         if any(not obstacles[number] for number in (node.members.reachable() & obstacles.keys()).difference(tried)):

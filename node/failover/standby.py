@@ -9,10 +9,10 @@ import structlog
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.failover import db
+from lxdnode.node.failover.records import FAILING_OVER, REPLICAS, Copy, Replica, VolumeRef
 from lxdnode.node.failover.replication import ReplicaRequest, host_volume, prune_all, replicas_in
 from lxdnode.node.history.queries import REPLICATION
-from lxdnode.node.instances.availability import policy
-from lxdnode.node.instances.availability.records import FAILING_OVER, REPLICAS, Copy, Replica, VolumeRef
+from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node
@@ -44,7 +44,7 @@ class Standby:
             if not request.move:
                 _check_interfaces(node, expand(node.store.view(), id))
             pools = {copy.volume.pool for copy in (*previous.copies, *request.replica.copies)}
-            pools = {pool for pool in pools if policy.is_replicated(node.store.view(), pool)}
+            pools = {pool for pool in pools if failover_policy.is_replicated(node.store.view(), pool)}
             present = await self._names(id, pools)
             put = partial(db.put_replica, id=id, owner=request.member, standby=node.member, move=request.move)
             reused = {copy.name for copy in request.replica.copies} - request.parents.keys()
@@ -126,7 +126,9 @@ class Standby:
             return True
         if replica.state == "cached" or container.phase == "moving":
             return False
-        return not (policy.is_requested(view, container) and policy.needs_replica(view, expand(view, id)))
+        return not (
+            failover_policy.is_requested(view, container) and failover_policy.needs_replica(view, expand(view, id))
+        )
 
     async def dispose(self, id: str) -> None:
         """Delete a replica that is no longer needed.
@@ -156,7 +158,9 @@ class Standby:
 
     async def _keep_as_orphans(self, id: str, replica: Replica) -> None:
         """Create volumes from a replica. They get other names if anything, such as an interrupted move, has theirs."""
-        copies = [copy for copy in replica.copies if policy.is_replicated(self._node.store.view(), copy.volume.pool)]
+        copies = [
+            copy for copy in replica.copies if failover_policy.is_replicated(self._node.store.view(), copy.volume.pool)
+        ]
         taken = [await self._storage.driver(copy.volume.pool).has_volume(host_volume(copy.volume)) for copy in copies]
         suffix = db.diverged_suffix(replica.taken_at)
         for copy in copies:

@@ -8,8 +8,7 @@ from datetime import datetime
 import msgspec
 
 from lxdnode.node.failover import db
-from lxdnode.node.instances.availability import policy
-from lxdnode.node.instances.availability.records import (
+from lxdnode.node.failover.records import (
     FAILING_OVER,
     FAILOVERS,
     HANDOVERS,
@@ -17,6 +16,7 @@ from lxdnode.node.instances.availability.records import (
     pending_handover,
     replicas_of,
 )
+from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
@@ -81,7 +81,11 @@ def interval(instance: Expanded) -> int:
 def requested(view: View, member: int | None = None) -> Iterator[Expanded]:
     """Yield the containers that ask for failover, optionally only those of one member."""
     for id, container in view.all(CONTAINERS):
-        if member in (None, container.member) and container.phase != "pending" and policy.is_requested(view, container):
+        if (
+            member in (None, container.member)
+            and container.phase != "pending"
+            and failover_policy.is_requested(view, container)
+        ):
             yield expand(view, id)
 
 
@@ -125,8 +129,8 @@ def is_late(instance: Expanded, status: FailoverStatus) -> bool:
 def is_down(view: View, instance: Expanded, members: Members) -> bool:
     """Return whether a container should run, but has been fenced, has lost its pool or has yet to start elsewhere."""
     owner = instance.container.member
-    is_lost = db.is_fenced(view, instance.id) or policy.failed_pool(instance, members, owner)
-    return policy.should_run(instance) and bool(is_lost or db.unstarted_on(view, instance))
+    is_lost = db.is_fenced(view, instance.id) or failover_policy.failed_pool(instance, members, owner)
+    return failover_policy.should_run(instance) and bool(is_lost or db.unstarted_on(view, instance))
 
 
 def _progress(view: View, instance: Expanded) -> str:
@@ -149,7 +153,7 @@ def _failure(view: View, instance: Expanded, members: Members) -> str:
     lease = view.get(LEASES, str(owner))
     if lease and lease.state != "active":
         return "its member has lost its lease" if lease.state == "expired" else "its member does not renew its lease"
-    pool = policy.failed_pool(instance, members, owner)
+    pool = failover_policy.failed_pool(instance, members, owner)
     return pool and f'its storage pool "{pool}" has failed'
 
 
@@ -161,15 +165,15 @@ def _why_unprotected(view: View, instance: Expanded, standbys: list[int], member
     if lease and instance.id in lease.awaited:
         return "its daemon was stopped on purpose, so it waits for that daemon"
     aborted = view.get(HANDOVERS, instance.id)
-    if aborted and aborted.error and policy.failed_pool(instance, members, instance.container.member):
+    if aborted and aborted.error and failover_policy.failed_pool(instance, members, instance.container.member):
         return f"its failover was aborted: {aborted.error}"
-    if reason := policy.obstacle(view, instance) or policy.cluster_obstacle(view, instance):
+    if reason := failover_policy.obstacle(view, instance) or failover_policy.cluster_obstacle(view, instance):
         return reason
-    if reason := policy.volume_obstacle(view, instance):
+    if reason := failover_policy.volume_obstacle(view, instance):
         return reason
-    if not policy.threshold(view):
+    if not failover_policy.threshold(view):
         return f"{HEALING_THRESHOLD} is not set"
-    if policy.needs_replica(view, instance):
+    if failover_policy.needs_replica(view, instance):
         if not standbys:
             return "it has no complete replica yet"
         obstacles = db.standby_obstacles(view, instance, members)

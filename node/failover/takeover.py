@@ -12,11 +12,11 @@ from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.failover import db, handover
 from lxdnode.node.failover.diverged import DivergedData
+from lxdnode.node.failover.records import Divergence, Handover, pending_handover
 from lxdnode.node.failover.replication import host_volume
 from lxdnode.node.failover.standby import Standby
-from lxdnode.node.instances.availability import policy
-from lxdnode.node.instances.availability.lease import LeaseHolder
-from lxdnode.node.instances.availability.records import Divergence, Handover, pending_handover
+from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.lifecycle import Lifecycle
 from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
@@ -131,7 +131,7 @@ class Takeovers:
             else:
                 await self._containers.root_volumes.apply_quota(instance)
         pool, name = instance.container.pool, instance.qualified_name
-        if policy.is_replicated(view, pool):
+        if failover_policy.is_replicated(view, pool):
             await self._containers.root_volumes.sync_to_disk(pool, name, ())
         storage.link_all(pool, name)
 
@@ -165,7 +165,7 @@ class Takeovers:
                 self._lease.fence.disarm(id)
                 instance = self._reports.expand_with_pending(id)
                 is_evacuated = instance.status.stopped_for and settings_of(node.store.view(), node.member).evacuated
-                if policy.should_run(instance) and not is_evacuated and not node.shutdown.is_set():
+                if failover_policy.should_run(instance) and not is_evacuated and not node.shutdown.is_set():
                     await runner.start(id)
 
     async def _transact(self, func: Callable[[Tx], None], request: str, *, waits: bool = False) -> None:

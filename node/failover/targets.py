@@ -4,9 +4,8 @@ from collections.abc import Collection, Mapping
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.failover import db
-from lxdnode.node.instances import placement
-from lxdnode.node.instances.availability import policy
-from lxdnode.node.instances.availability.records import replicas_of
+from lxdnode.node.failover.records import replicas_of
+from lxdnode.node.instances import failover_policy, placement
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node
@@ -20,18 +19,18 @@ def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], ex
         exclude: IDs of the members that have failed to start this one.
     """
     view = node.store.view()
-    if reason := policy.volume_obstacle(view, instance):
+    if reason := failover_policy.volume_obstacle(view, instance):
         raise NodeError(reason)
     reachable = node.members.reachable() - {instance.container.member}
-    if not policy.needs_replica(view, instance):
+    if not failover_policy.needs_replica(view, instance):
         waiting = (id for id in targets if (other := view.get(CONTAINERS, id)) and other.member != targets[id])
         return placement.choose_member(
             view,
             node,
-            policy.workload(instance),
+            failover_policy.workload(instance),
             exclude=exclude,
-            among={member for member in reachable if not policy.failed_pool(instance, node.members, member)},
-            planned=[(targets[id], policy.workload(expand(view, id))) for id in waiting],
+            among={member for member in reachable if not failover_policy.failed_pool(instance, node.members, member)},
+            planned=[(targets[id], failover_policy.workload(expand(view, id))) for id in waiting],
             needs_memory=False,
         )
     reasons = []

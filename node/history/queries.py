@@ -19,7 +19,7 @@ from lxdnode.node.images.records import REGISTRIES
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.records import ENDPOINTS
 from lxdnode.node.notifications.records import CHANNELS
-from lxdnode.node.offsite.records import TARGETS
+from lxdnode.node.offsite_backups.records import TARGETS
 from lxdnode.node.projects.records import (
     ALLOCATION_LOCKS,
     HELD_ALLOCATIONS,

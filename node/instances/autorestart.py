@@ -11,8 +11,8 @@ import trio
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.availability.lease import LeaseHolder
 from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, expand
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter

@@ -16,7 +16,7 @@ from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.records import settings_of
-from lxdnode.node.offsite.records import is_paused
+from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.profiles.instance_keys import START_PROTECTION
 from lxdnode.node.state import Node
 

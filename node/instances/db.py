@@ -23,9 +23,11 @@ from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.keys import check_volume, default_size, known_volume_keys
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, error_context, instance_busy
+from lxdnode.node.failover.records import FAILOVERS, HANDOVERS, REPLICAS, replicas_of
 from lxdnode.node.instances import (
     applicability,
     cloud_init,
+    failover_policy,
     ip_allocations,
     name_reservations,
     ports,
@@ -34,8 +36,6 @@ from lxdnode.node.instances import (
     validation,
     volatile,
 )
-from lxdnode.node.instances.availability import policy as failover_policy
-from lxdnode.node.instances.availability.records import FAILOVERS, HANDOVERS, REPLICAS, replicas_of
 from lxdnode.node.instances.records import (
     CONTAINERS,
     FROZEN,

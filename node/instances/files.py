@@ -16,9 +16,9 @@ from lxdnode.drivers.linux.files import TMPFS, Root, file_system_type
 from lxdnode.drivers.storage.tar_transfer import feed
 from lxdnode.node.errors import NodeError, Unavailable, instance_busy
 from lxdnode.node.instances import intents
-from lxdnode.node.instances.availability.lease import LeaseHolder
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
+from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.locks import Effect

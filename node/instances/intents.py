@@ -12,7 +12,7 @@ from typing import Any, Literal
 import msgspec
 
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.instances.availability.records import VolumeRef
+from lxdnode.node.failover.records import VolumeRef
 from lxdnode.node.instances.records import CONTAINERS, Instance, expand
 from lxdnode.node.local_state import LocalState, N, StateKind, log_recovery_errors
 from lxdnode.node.state import Node

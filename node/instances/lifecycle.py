@@ -20,9 +20,9 @@ from lxdnode.node.errors import NodeError, instance_busy
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db, unsupported_keys, vm_disks
 from lxdnode.node.instances.autorestart import AutoRestarts
-from lxdnode.node.instances.availability.lease import LeaseHolder, NoLease
-from lxdnode.node.instances.availability.policy import pools_of
 from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.failover_policy import pools_of
+from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.held_allocations import HeldAllocations
 from lxdnode.node.instances.inflight import Transfers
 from lxdnode.node.instances.intents import check_no_pending_intent, current

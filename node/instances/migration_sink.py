@@ -21,9 +21,9 @@ from lxdnode.node.instances.driver.interface import CheckpointDriver
 from lxdnode.node.instances.records import Snapshot, expand
 from lxdnode.node.instances.validation import profile_ids
 from lxdnode.node.instances.volume_layout import layout_of
-from lxdnode.node.migration import messages
-from lxdnode.node.migration.messages import LIVE
-from lxdnode.node.migration.session import CRIU_SOCKET, MigrationSockets, ProgressCallback, Sink
+from lxdnode.node.migration_protocol import messages
+from lxdnode.node.migration_protocol.messages import LIVE
+from lxdnode.node.migration_protocol.session import CRIU_SOCKET, MigrationSockets, ProgressCallback, Sink
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import CheckpointValidator, validate_volume
 from lxdnode.node.storage.manager import Storage

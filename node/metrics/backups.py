@@ -2,9 +2,9 @@
 
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.metrics.exposition import Samples
-from lxdnode.node.offsite import targets
-from lxdnode.node.offsite.coverage import Coverage, Coverages
-from lxdnode.node.offsite.records import TARGETS
+from lxdnode.node.offsite_backups import targets
+from lxdnode.node.offsite_backups.coverage import Coverage, Coverages
+from lxdnode.node.offsite_backups.records import TARGETS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 

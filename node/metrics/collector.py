@@ -16,7 +16,7 @@ from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.cluster.health import unready_reason
 from lxdnode.node.errors import NodeError
 from lxdnode.node.failover import status as failover_status
-from lxdnode.node.instances.availability.records import LEASES
+from lxdnode.node.failover.records import LEASES
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STOPPED, expand, local_containers
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.members import db as member_db
@@ -27,7 +27,7 @@ from lxdnode.node.networks.external.records import holding_of, services
 from lxdnode.node.networks.external.status import Candidates
 from lxdnode.node.notifications.notifier import Notifier
 from lxdnode.node.notifications.records import CHANNELS
-from lxdnode.node.offsite.coverage import Coverages
+from lxdnode.node.offsite_backups.coverage import Coverages
 from lxdnode.node.operations.operations import CANCELLED, FAILURE, STATUSES, SUCCESS
 from lxdnode.node.projects import trash
 from lxdnode.node.state import Node

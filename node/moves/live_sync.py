@@ -14,8 +14,8 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil, rsync
 from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.members.peers import Peers
-from lxdnode.node.migration.dial import open_member_websocket
-from lxdnode.node.migration.fs_channel import FilesystemChannel
+from lxdnode.node.migration_protocol.dial import open_member_websocket
+from lxdnode.node.migration_protocol.fs_channel import FilesystemChannel
 
 logger = structlog.get_logger(__name__)
 _FEATURES = frozenset({"xattrs", "delete", "links", "acls"})

@@ -7,8 +7,8 @@ import trio
 
 from lxdnode.drivers.storage.base import Volume
 from lxdnode.node.errors import NotFound, Unavailable
+from lxdnode.node.failover.records import has_diverged
 from lxdnode.node.instances import name_reservations
-from lxdnode.node.instances.availability.records import has_diverged
 from lxdnode.node.instances.backup_paths import remove as remove_backups
 from lxdnode.node.instances.intents import MOVES, MoveIntent
 from lxdnode.node.instances.lifecycle import Lifecycle

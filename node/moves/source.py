@@ -16,7 +16,7 @@ from lxdnode.drivers.storage.base import Volume
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.http.operation_websockets import Socket
-from lxdnode.node.instances.availability import policy
+from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.interface import LiveMigrationDriver
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_no_pending_shift
@@ -134,7 +134,7 @@ class MoveSource:
         """Return whether a move has volumes on btrfs or ZFS, which are replicated."""
         view = self._node.store.view()
         pools = {get_instance(self._node, id).pool, *(group[-1].pool for group in handover.volumes)}
-        return any(policy.is_replicated(view, pool) for pool in pools)
+        return any(failover_policy.is_replicated(view, pool) for pool in pools)
 
     async def _hand_over(self, id: str, target: int, handover: HandoverRequest, requestor: str) -> None:
         await self._begin(id, target, handover, requestor)
@@ -284,7 +284,7 @@ class MoveSource:
             instance = expand(view, id)
             handover.mirrored = live_machine.mirrored_volumes(view, instance, handover.machine, handover.volumes)
             # QEMU sends the disks itself, so a replication is only worthwhile to have a replica at all times.
-            handover.is_replicated = policy.is_eligible(view, id)
+            handover.is_replicated = failover_policy.is_eligible(view, id)
             try:
                 await self._begin(id, target, handover, requestor)
                 await self._node.watermark.advance()  # A daemon that did not know of the move would resume the guest.
@@ -333,7 +333,11 @@ class MoveSource:
         """Return whether rsync would spend more time on the holes of sparse files than it saves on snapshots."""
         container = get_instance(self._node, id)
         snapshots = self._root_volumes.snapshot_names(id)
-        if not snapshots or self.is_shared(id) or policy.is_replicated(self._node.store.view(), container.pool):
+        if (
+            not snapshots
+            or self.is_shared(id)
+            or failover_policy.is_replicated(self._node.store.view(), container.pool)
+        ):
             return False
         for snapshot in snapshots if is_running else ["", *snapshots]:
             async with self._mounted(container, snapshot) as volume:

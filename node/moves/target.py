@@ -16,8 +16,8 @@ from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.instances.availability import policy
-from lxdnode.node.instances.availability.records import VolumeRef
+from lxdnode.node.failover.records import VolumeRef
+from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.interface import LiveMigrationDriver, MachineDescription
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_name_unused
@@ -253,7 +253,7 @@ class MoveTarget:
         await self._root_volumes.remove_stale_logs(self._new_volume_name(id, request))
 
     def _is_in_replica(self, pool: str, request: HandoverRequest) -> bool:
-        return request.is_replicated and policy.is_replicated(self._node.store.view(), pool)
+        return request.is_replicated and failover_policy.is_replicated(self._node.store.view(), pool)
 
     async def _promote(self, id: str, request: HandoverRequest, *, is_first: bool) -> None:
         """Create what is in the replica: the snapshots in the first pass, and the volumes in the last."""

@@ -6,9 +6,8 @@ from dataclasses import replace
 from lxdnode.drivers.storage import registry
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances import placement
-from lxdnode.node.instances.availability import policy
-from lxdnode.node.instances.availability.records import VolumeRef
+from lxdnode.node.failover.records import VolumeRef
+from lxdnode.node.instances import failover_policy, placement
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.storage import snapshots_db, volumes_db
@@ -22,9 +21,9 @@ Carried = list[list[VolumeRef]]
 
 def local_disks(view: View, instance: Expanded) -> Iterator[tuple[str, Mapping[str, str], str]]:
     """Yield (device name, device, volume ID) for the attached volumes that only the instance's member can reach."""
-    for name, disk in policy.volume_disks(instance):
-        id = policy.attached_volume(view, instance, disk)
-        if id and not registry.find(policy.pool_driver(view, disk["pool"])).is_shared:
+    for name, disk in failover_policy.volume_disks(instance):
+        id = failover_policy.attached_volume(view, instance, disk)
+        if id and not registry.find(failover_policy.pool_driver(view, disk["pool"])).is_shared:
             yield name, disk, id
 
 
@@ -44,12 +43,12 @@ def carried(view: View, instance: Expanded, target: int, *, needs_all: bool = Fa
     Raises:
         Invalid: A volume can neither move nor stay.
     """
-    needs_all = needs_all or policy.is_requested(view, instance.container)
+    needs_all = needs_all or failover_policy.is_requested(view, instance.container)
     groups = {}
     for name, disk, id in local_disks(view, instance):
         pool, volume = volumes_db.locate(view, id)
         label = f'volume "{volume.name}" of pool "{pool}"'
-        others = [user for user in policy.volume_users(view, id) if user.id != instance.id]
+        others = [user for user in failover_policy.volume_users(view, id) if user.id != instance.id]
         if volumes_db.find(view, instance.project, disk, target):
             if needs_all or (name in instance.container.devices and not others):
                 raise Invalid(f"{name_of(view, target)} has its own {label}. Rename or delete one of the two")

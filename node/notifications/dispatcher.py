@@ -14,7 +14,7 @@ from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.notifications import channels, mail, messages, webhook
 from lxdnode.node.notifications.ledger import Ledger
 from lxdnode.node.notifications.records import CHANNELS, Channel, Delivery, Problem
-from lxdnode.node.offsite.records import is_paused
+from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.state import Node
 from lxdnode.node.tasks import Wakeup
 

@@ -25,7 +25,7 @@ from lxdnode.node.notifications.records import (
     Delivery,
     Problem,
 )
-from lxdnode.node.offsite.records import RECOVERY
+from lxdnode.node.offsite_backups.records import RECOVERY
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Table, Tx
 from lxdnode.node.tasks import Task, Wakeup

@@ -20,7 +20,7 @@ from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances.records import Instance
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import name_of
-from lxdnode.node.migration.session import Sink
+from lxdnode.node.migration_protocol.session import Sink
 from lxdnode.node.projects import limits, trash
 from lxdnode.node.projects.records import qualify, split_qualified
 from lxdnode.node.reconcile.loop import Reconciler

@@ -17,8 +17,8 @@ from lxdnode.drivers.storage.block_volume_files import size_of
 from lxdnode.drivers.storage.registry import STREAM_FORMATS, needs_trust
 from lxdnode.drivers.storage.stream_format import Consumer, History, Stream, StreamFormat, Subvolume, member_name
 from lxdnode.node.local_state import log_recovery_errors
-from lxdnode.node.migration.messages import Snapshot
-from lxdnode.node.migration.session import Sink, StreamSource
+from lxdnode.node.migration_protocol.messages import Snapshot
+from lxdnode.node.migration_protocol.session import Sink, StreamSource
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import CheckpointValidator, validate_volume
 from lxdnode.node.storage.instance_snapshots import container_volumes

@@ -24,7 +24,7 @@ from lxdnode.drivers.storage.registry import STREAM_FORMATS
 from lxdnode.node.errors import Invalid
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
-from lxdnode.node.migration.messages import MAX_SNAPSHOTS
+from lxdnode.node.migration_protocol.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.state import Node
 from lxdnode.node.storage import backup_db, snapshots_db, volume_backup_format, volumes_db

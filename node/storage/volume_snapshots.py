@@ -21,7 +21,7 @@ from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
 from lxdnode.node.errors import NodeError, NotFound, TooLarge
-from lxdnode.node.instances.availability.records import is_volume_handed_over
+from lxdnode.node.failover.records import is_volume_handed_over
 from lxdnode.node.local_state import LocalState, StateKind, log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.projects import trash

@@ -16,9 +16,9 @@ from lxdnode.drivers.storage.base import STATE, Driver, Kind, Volume
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.http.operation_websockets import CONTROL
-from lxdnode.node.migration.fs_channel import FilesystemChannel
-from lxdnode.node.migration.messages import Header, Snapshot, encode_header
-from lxdnode.node.migration.session import FS_SOCKET, Sink, VolumeToSend, send
+from lxdnode.node.migration_protocol.fs_channel import FilesystemChannel
+from lxdnode.node.migration_protocol.messages import Header, Snapshot, encode_header
+from lxdnode.node.migration_protocol.session import FS_SOCKET, Sink, VolumeToSend, send
 from lxdnode.node.storage import transfer
 from lxdnode.node.storage.import_checks import validate_volume
 from lxdnode.node.storage.instance_snapshots import container_volumes

@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio_websocket import ConnectionClosed
 
-from lxdnode.node.migration.messages import BLOCK, Header, Snapshot, encode_header
+from lxdnode.node.migration_protocol.messages import BLOCK, Header, Snapshot, encode_header
 from tests.harness.daemons import Daemon
 from tests.harness.fakes.migration_peer import operation_websockets
 

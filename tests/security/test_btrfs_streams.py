@@ -15,7 +15,7 @@ import trio
 from trio_websocket import ConnectionClosed
 
 from lxdnode.drivers.linux.idmap import Entry, IdMap
-from lxdnode.node.migration.messages import BTRFS, Header, Snapshot, decode_header, encode_header
+from lxdnode.node.migration_protocol.messages import BTRFS, Header, Snapshot, decode_header, encode_header
 from tests.harness.attacks.btrfs_streams import (
     HEADERS,
     LINK,

@@ -24,7 +24,7 @@ from lxdnode.node.instances.maas.devices import (
     sync_device,
 )
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand, find_qualified
-from lxdnode.node.offsite.records import is_paused
+from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.state import Node
 
 logger = structlog.get_logger(__name__)

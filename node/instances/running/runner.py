@@ -24,7 +24,6 @@ from lxdnode.node.auth.identity import current_requestor
 from lxdnode.node.errors import NodeError, Unavailable, error_message, first_exception, is_internal_error
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import ports, unsupported_keys, volatile
-from lxdnode.node.instances.availability.lease import LeaseHolder
 from lxdnode.node.instances.checkpoint_store import CheckpointStore
 from lxdnode.node.instances.driver.handle import DevlxdHandler, HealthState, InstanceHandle, InstancePaths
 from lxdnode.node.instances.driver.instance import RunningInstance
@@ -35,6 +34,7 @@ from lxdnode.node.instances.driver.interface import (
     MachineDescription,
     StartSpec,
 )
+from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.idmap_shift import VolumeShifter
 from lxdnode.node.instances.logs import LogBudget
 from lxdnode.node.instances.maas.registration import Registration

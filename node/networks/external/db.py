@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from lxdnode.drivers.network.overlay.layout import INTERNAL
 from lxdnode.node.errors import AlreadyExists, Invalid
-from lxdnode.node.instances.availability.records import LEASES
+from lxdnode.node.failover.records import LEASES
 from lxdnode.node.members.db import has_three_voters, members, name_of
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.networks.external.records import HOLDINGS, REACH, Holding, Reach, Service, find_service, holding_of

@@ -16,7 +16,7 @@ from lxdnode.drivers.network.external.announcement import Links
 from lxdnode.drivers.network.external.probe import Endpoint
 from lxdnode.drivers.network.netlink_monitor import watch_links
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.availability.records import LEASES
+from lxdnode.node.failover.records import LEASES
 from lxdnode.node.instances.records import HEALTH
 from lxdnode.node.members.db import find_member
 from lxdnode.node.members.records import MEMBER_SETTINGS, MEMBERS, is_witness, settings_of
@@ -25,7 +25,7 @@ from lxdnode.node.networks.external.host import HostAddresses
 from lxdnode.node.networks.external.records import HOLDINGS, LOAD_BALANCERS, REACH, find_service, holding_of, services
 from lxdnode.node.networks.external.status import UNCHECKED, Candidates, announcement_problem
 from lxdnode.node.networks.records import FORWARDS
-from lxdnode.node.offsite.records import is_paused
+from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View, in_batches

@@ -9,7 +9,7 @@ from lxdnode.node.members.members import Members
 from lxdnode.node.members.records import Member, settings_of
 from lxdnode.node.networks.external import db
 from lxdnode.node.networks.external.records import REACH, Reach, Service, holding_of
-from lxdnode.node.offsite.records import is_paused
+from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.store.tables import View
 
 UNCHECKED = "has not checked the address yet"

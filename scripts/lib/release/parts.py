@@ -9,7 +9,7 @@ from tests.harness.results import ROOT
 # These are Git pathspecs. tests/unit/project/test_release_check.py finds those that match nothing.
 PRODUCT = ("api", "node", "drivers", "raft", "constraints.txt", ":!api/web")
 """All of the daemon's code."""
-LEFT_TO_CI = ("node/metrics", "node/notifications", "node/health", "api/debug", "drivers/hardware")
+LEFT_TO_CI = ("node/metrics", "node/notifications", "node/diagnostics", "api/debug", "drivers/hardware")
 """Code that no part is about. A change to it repeats only the tests that cover the whole product."""
 
 _API = (":(glob)api/*.py", "api/routes", "api/server", "api/types")
@@ -52,8 +52,8 @@ _NETWORKS = (
     "node/networks",
     "node/instances/maas",
 )
-_MOVES = ("node/moves", "node/evacuation", "node/failover", "node/instances/availability")
-_MIGRATION = ("node/migration", "node/copies", "node/instances/migration_sink.py")
+_MOVES = ("node/moves", "node/evacuation", "node/failover", "node/instances/fencing")
+_MIGRATION = ("node/migration_protocol", "node/copies", "node/instances/migration_sink.py")
 _STORAGE = (
     ":(glob)drivers/storage/*.py",
     "node/storage",
@@ -196,7 +196,7 @@ PARTS = {
     ),
     "offsite": Part(
         "backups to S3, and with Debian 13's restic",
-        (*_STORAGE, "node/offsite", "drivers/restic", "node/cli/backup_recovery.py", "node/cli/backups.py"),
+        (*_STORAGE, "node/offsite_backups", "drivers/restic", "node/cli/backup_recovery.py", "node/cli/backups.py"),
         _LONG,
         "integration/offsite/",
     ),

@@ -5,7 +5,7 @@ import math
 import trio
 
 from lxdnode.drivers.storage.snapshot_keys import find_next_due
-from lxdnode.node.offsite import coverage, manager
+from lxdnode.node.offsite_backups import coverage, manager
 
 
 def due_at_times_in(file: str) -> None:

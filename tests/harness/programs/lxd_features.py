@@ -3,7 +3,7 @@
 from dataclasses import replace
 from unittest.mock import patch
 
-from lxdnode.node.migration import messages, session
+from lxdnode.node.migration_protocol import messages, session
 
 
 def offer_no_extensions() -> None:

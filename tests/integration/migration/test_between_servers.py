@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import trio
 
-from lxdnode.node.migration.messages import Header, encode_header
+from lxdnode.node.migration_protocol.messages import Header, encode_header
 from tests.harness.daemons import PASSWORD, ApiError, Daemon, within
 from tests.harness.fakes.migration_peer import operation_websockets
 from tests.harness.monitor import Monitor

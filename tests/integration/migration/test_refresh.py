@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from lxdnode.drivers.linux import cgroup
-from lxdnode.node.migration.messages import Header, Snapshot, decode_header, encode_header
+from lxdnode.node.migration_protocol.messages import Header, Snapshot, decode_header, encode_header
 from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.fakes.migration_peer import operation_websockets
 from tests.harness.refresh import check_rebuild, check_refresh, read, snapshots, write

@@ -10,10 +10,10 @@ from lxdnode.api.routes import offsite_backups
 from lxdnode.node.auth.entitlements import ENTITLEMENTS
 from lxdnode.node.auth.grants import Grants
 from lxdnode.node.auth.identity import Caller, Identity, Peer
+from lxdnode.node.diagnostics.backup_checks import check_backups
 from lxdnode.node.errors import NodeError
-from lxdnode.node.health.backup_checks import check_backups
-from lxdnode.node.offsite import restore_test
-from lxdnode.node.offsite.coverage import Coverage
+from lxdnode.node.offsite_backups import restore_test
+from lxdnode.node.offsite_backups.coverage import Coverage
 from lxdnode.node.operations.visibility import redact_operation
 from lxdnode.node.store.tables import View
 from lxdnode.raft.fsm.state import State

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from lxdnode.drivers.network.external import balancing
 from lxdnode.drivers.network.external.balancing import Backend, BalancedPort
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
-from lxdnode.node.instances.availability.records import LEASES, Lease
+from lxdnode.node.failover.records import LEASES, Lease
 from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.networks import forwards, load_balancers
 from lxdnode.node.networks.external import db

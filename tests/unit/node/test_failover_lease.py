@@ -17,11 +17,11 @@ from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.failover import db, status
 from lxdnode.node.failover.monitor import ColdStart
+from lxdnode.node.failover.records import HANDOVERS, LEASES, Handover, Lease
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.availability import lease as lease_module
-from lxdnode.node.instances.availability import lease_db
-from lxdnode.node.instances.availability.lease import LeaseHolder
-from lxdnode.node.instances.availability.records import HANDOVERS, LEASES, Handover, Lease
+from lxdnode.node.instances.fencing import lease as lease_module
+from lxdnode.node.instances.fencing import lease_db
+from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.records import CLUSTERS, Cluster
 from lxdnode.node.moves import db as move_db

@@ -3,8 +3,8 @@
 from datetime import datetime, timedelta
 
 from lxdnode.drivers.storage.snapshot_keys import local_zone
-from lxdnode.node.offsite.records import Backup, Target
-from lxdnode.node.offsite.retention import kept
+from lxdnode.node.offsite_backups.records import Backup, Target
+from lxdnode.node.offsite_backups.retention import kept
 
 SUNDAY = datetime(2026, 3, 15, 12, tzinfo=local_zone())
 

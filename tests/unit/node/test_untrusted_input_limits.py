@@ -17,8 +17,8 @@ from lxdnode.node.exports import importer
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.images.remotes import simplestreams
-from lxdnode.node.migration.messages import MAX_MESSAGE_SIZE, Header, Snapshot, encode_header
-from lxdnode.node.migration.session import Sink
+from lxdnode.node.migration_protocol.messages import MAX_MESSAGE_SIZE, Header, Snapshot, encode_header
+from lxdnode.node.migration_protocol.session import Sink
 from scripts.lib.busybox import Entry, archive
 from tests.harness.fakes.canned_http import answering
 from tests.harness.loop_lag import assert_loop_responsive

@@ -11,7 +11,7 @@ from wsproto.events import AcceptConnection
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.websocket_client import upgrade
-from lxdnode.node.migration.dial import ClientWebsocket, open_member_websocket
+from lxdnode.node.migration_protocol.dial import ClientWebsocket, open_member_websocket
 from tests.harness.fakes.websocket_frames import BEGIN, EMPTY, END, ONE_BYTE
 from tests.harness.task_steps import measure_steps
 

@@ -18,7 +18,7 @@ PACKAGES = (
     "node/instances",
     "node/images",
     "node/storage",
-    "node/migration",
+    "node/migration_protocol",
     "api",
 )
 _BY_PATH = re.compile(

@@ -1,0 +1,70 @@
+"""Health checks of off-site backups."""
+
+from collections import defaultdict
+from collections.abc import Iterator
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.restic.repository import program
+from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.offsite_backups import targets
+from lxdnode.node.offsite_backups.coverage import Coverage
+from lxdnode.node.offsite_backups.records import SCHEDULE, TARGETS, is_paused
+from lxdnode.node.operations.visibility import without_output
+from lxdnode.node.store.tables import View
+
+_STATUS = '"lxd-node backup status" shows the state of all objects'
+_MAX_NAMED = 10
+_PROBLEMS = {"Failed": "Backup has failed", "Overdue": "Backup is overdue"}
+
+
+async def check_backups(context: Context) -> list[Finding]:
+    """Check that scheduled backups succeed on time, and that their targets are sound."""
+    view = context.view
+    groups: dict[tuple[str, str], list[Coverage]] = defaultdict(list)
+    async for coverage in context.require_daemon().backups.scan(view):
+        if coverage.target is None and coverage.state != "Excluded" and coverage.subject.schedule:
+            groups["", ""].append(coverage)
+        elif coverage.target and coverage.state in _PROBLEMS:
+            groups[coverage.target.name, coverage.state].append(coverage)
+    findings = list(_targets(view))
+    for (target, state), group in groups.items():
+        # Each object is notified by itself, but a target that is down must not cause thousands of warnings.
+        separate = group[:_MAX_NAMED] if target else []
+        findings += [_finding(target, state, [one], f"{target}: {one.subject.label}") for one in separate]
+        if rest := group[len(separate) :]:
+            findings.append(_finding(target, state, rest, target))
+    return findings
+
+
+def _finding(target: str, state: str, group: list[Coverage], subject: str) -> Finding:
+    labels = [coverage.subject.label for coverage in group[:_MAX_NAMED]]
+    names = ", ".join(labels) + (f" and {len(group) - len(labels)} more" if len(group) > len(labels) else "")
+    if not target:
+        message = f"{SCHEDULE} is set for {names}, but there is no backup target"
+        return Finding("No backup target", "moderate", message, "Run: lxd-node backup target add", cluster_wide=True)
+    message = f'The backups of {names} on target "{target}" are not up to date. {without_output(group[0].message)}'
+    remedy = f'Fix that cause, and run "lxd-node backup run". {_STATUS}'
+    return Finding(_PROBLEMS[state], "high", message, remedy, subject, targets.target_url(target), cluster_wide=True)
+
+
+def _targets(view: View) -> Iterator[Finding]:
+    if view.raw_records(TARGETS.name, ""):
+        try:
+            program()
+        except DriverError as error:
+            yield Finding("restic is not installed", "high", "This member cannot make or restore backups", str(error))
+    if is_paused(view):
+        message = "This cluster was recovered from backups. Its backups, autostart and external addresses are paused"
+        remedy = "When the old cluster is gone, run: lxd-node backup recover --old-cluster-is-gone"
+        yield Finding("Disaster recovery is not confirmed", "moderate", message, remedy, cluster_wide=True)
+    for id, target in view.all(TARGETS):
+        state = targets.state_of(view, id)
+        about = (target.name, targets.target_url(target.name))
+        if state.damage:
+            message = f'Backup target "{target.name}": {state.damage}'
+            remedy = 'Back up to another target now, and see "A damaged repository" in the manual'
+            yield Finding("Backup repository is damaged", "high", message, remedy, *about, cluster_wide=True)
+        if failure := targets.maintenance_error(target, state):
+            message = f"The last verification or pruning has failed: {failure}"
+            remedy = f'Fix that cause, and run "lxd-node backup target verify {target.name}" or "prune {target.name}"'
+            yield Finding("Backup maintenance has failed", "moderate", message, remedy, *about, cluster_wide=True)

@@ -1,0 +1,145 @@
+"""The table of health checks, and the function that runs them. Checks only read: they never repair anything."""
+
+from collections.abc import Awaitable, Callable, Iterable
+from pathlib import Path
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.timeouts import scaled_timeout
+from lxdnode.node.diagnostics import (
+    access_checks,
+    acme_checks,
+    address_checks,
+    backup_checks,
+    cluster_checks,
+    failover_checks,
+    host_checks,
+    instance_checks,
+    notification_checks,
+    oci_checks,
+    oidc_checks,
+    overlay_checks,
+    project_checks,
+    resource_checks,
+    vm_checks,
+)
+from lxdnode.node.diagnostics.findings import Context, Finding, Report, Skip
+from lxdnode.node.errors import error_message, is_internal_error
+from lxdnode.node.members.records import is_witness
+from lxdnode.node.store.tables import View
+from lxdnode.raft import recovery
+from lxdnode.raft.fsm.state import State
+from lxdnode.raft.storage.framing import CorruptionError, NewerFormat
+
+logger = structlog.get_logger(__name__)
+
+Check = Callable[[Context], Awaitable[list[Finding]]]
+_TIMEOUT = 15.0
+"""Seconds for one check on an idle host. A file system or a Ceph cluster may hang."""
+_RETRY = "Fix that error, and run lxd-node doctor again"
+_FAILURE_REMEDIES = {"lxcfs": "lxcfs hangs. Run: systemctl restart lxcfs"}
+
+
+def _in_thread(check: Callable[[Context], Iterable[Finding]]) -> Check:
+    """Wrap a blocking check. If it hangs, later runs wait for its thread instead of leaking another one."""
+    limiter = trio.CapacityLimiter(1)
+
+    async def run(context: Context) -> list[Finding]:
+        return await trio.to_thread.run_sync(lambda: list(check(context)), abandon_on_cancel=True, limiter=limiter)
+
+    return run
+
+
+CHECKS: dict[str, Check] = {
+    "members": cluster_checks.check_members,
+    "clocks": cluster_checks.check_clocks,
+    "image-copies": cluster_checks.check_image_copies,
+    "certificates": _in_thread(cluster_checks.check_certificates),
+    "acme": _in_thread(acme_checks.check_acme),
+    "single-sign-on": oidc_checks.check_single_sign_on,
+    "access": _in_thread(access_checks.check_access),
+    "failover": failover_checks.check_failover,
+    "instances": instance_checks.check_instances,
+    "backups": backup_checks.check_backups,
+    "external-addresses": address_checks.check_external_addresses,
+    "disk-space": resource_checks.check_disk_space,
+    "storage-pools": resource_checks.check_pools,
+    "orphaned-volumes": resource_checks.check_orphans,
+    "trash": resource_checks.check_trash,
+    "project-limits": _in_thread(project_checks.check_limits),
+    "placement-groups": _in_thread(project_checks.check_placement_groups),
+    "project-budgets": _in_thread(project_checks.check_budgets),
+    "networks": resource_checks.check_networks,
+    "overlays": overlay_checks.check_overlays,
+    "notifications": notification_checks.check_notifications,
+    "background-tasks": resource_checks.check_tasks,
+    "lxcfs": _in_thread(host_checks.check_lxcfs),
+    "subordinate-ids": _in_thread(host_checks.check_subordinate_ids),
+    "programs": _in_thread(host_checks.check_programs),
+    "kernel-features": _in_thread(host_checks.check_kernel),
+    "kernel-limits": _in_thread(host_checks.check_limits),
+    "applications": _in_thread(oci_checks.check_applications),
+    "oci-images": _in_thread(oci_checks.check_oci_images),
+    "virtual-machines": _in_thread(vm_checks.check_virtual_machines),
+}
+"""All checks by name. Each has a section in doc/troubleshooting.md."""
+_FOR_CONTAINERS = frozenset({"lxcfs", "subordinate-ids", "programs", "kernel-features", "kernel-limits"})
+
+
+async def run_checks(context: Context) -> Report:
+    """Run all checks concurrently. A check that fails or hangs is skipped, and that is a finding itself."""
+    results: dict[str, list[Finding]] = {}
+    report = Report()
+
+    async def run(name: str) -> None:
+        try:
+            if name in _FOR_CONTAINERS and is_witness(context.view, context.member):
+                raise Skip("a witness runs no containers")
+            with trio.move_on_after(scaled_timeout(_TIMEOUT)):
+                results[name] = await CHECKS[name](context)
+                return
+            raise DriverError("the check timed out")
+        except Skip as skip:
+            report.skipped[name] = str(skip)
+        except Exception as error:  # The other checks matter most when something is badly broken.
+            if is_internal_error(error):
+                logger.exception("health check failed", check=name)
+            report.skipped[name] = error_message(error)
+            message, remedy = f"The {name} check failed: {error_message(error)}", _FAILURE_REMEDIES.get(name, _RETRY)
+            results[name] = [Finding("Health check failed", "moderate", message, remedy, name)]
+
+    async with trio.open_nursery() as nursery:
+        for name in CHECKS:
+            nursery.start_soon(run, name)
+    report.passed = [name for name in CHECKS if results.get(name) == []]
+    report.findings = [msgspec.structs.replace(one, check=name) for name in CHECKS for one in results.get(name, ())]
+    return report
+
+
+def check_without_daemon(directory: Path, error: str) -> Report:
+    """Run the checks in this process, on the database as it is on disk.
+
+    Args:
+        error: Why the daemon could not be asked.
+    """
+    remedy = "Fix the other findings and run: systemctl restart lxd-node. Its log is in: journalctl -u lxd-node"
+    findings = [Finding("Daemon is not responding", "high", error, remedy, check="daemon")]
+    state, member = State(), 0
+    if (directory / "raft").exists():
+        try:
+            contents = recovery.read(directory / "raft")
+            state, member = contents.state, contents.identity.member
+        except (CorruptionError, OSError) as failure:
+            remedy = (
+                "Install the newer lxd-node that wrote it"
+                if isinstance(failure, NewerFormat)
+                else "Start lxd-node: a cluster member fetches a new copy. Otherwise use: lxd-node cluster restore"
+            )
+            message = f"The database in {directory}/raft cannot be read: {failure}"
+            findings.append(Finding("Database is unreadable", "high", message, remedy, check="daemon"))
+    report = trio.run(run_checks, Context(directory, View(state), member))
+    report.findings[:0] = findings
+    return report

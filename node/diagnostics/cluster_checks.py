@@ -1,0 +1,119 @@
+"""Health checks of the cluster's members, clocks, image copies and certificates, as this member sees them."""
+
+from collections.abc import Iterator
+
+from lxdnode.node.certificates.records import TABLES
+from lxdnode.node.cluster.health import skewed_clocks
+from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.images import db as image_db
+from lxdnode.node.images.replication import Shortfall
+from lxdnode.node.members import db as member_db
+from lxdnode.node.members.members import BLOCKED, OFFLINE, daemon_version, member_status
+from lxdnode.node.notifications.records import NO_QUORUM
+from lxdnode.node.store.schema_version import UPGRADE_TOGETHER
+from lxdnode.node.tls import keypair
+
+_MEMBERS_URL = "/1.0/cluster/members"
+_OUTDATED = "Outdated cluster member"
+
+
+async def check_members(context: Context) -> list[Finding]:
+    """Check that all members are online and up to date, and that the cluster has quorum."""
+    node, view = context.require_daemon().node, context.view
+    if reason := node.store.exclusion_reason:
+        return [Finding("Excluded from the cluster", "high", reason, "See the manual's page on recovery")]
+    findings = []
+    if missing := [member_db.name_of(view, number) for number in node.log.status().missing]:
+        message = f"The cluster cannot commit changes without these voters: {', '.join(missing)}"
+        remedy = "Bring them back. If they are lost for good, run: lxd-node cluster recover"
+        findings.append(Finding(NO_QUORUM, "high", message, remedy))
+    ages, reports = node.log.liveness(), node.log.reports()
+    threshold = node.settings.number("cluster.offline_threshold")
+    for member in member_db.members(view):
+        name, status = member.name, member_status(view, member, daemon_version(member, reports), ages, threshold)
+        url = f"{_MEMBERS_URL}/{name}"
+        if member.number in node.store.unreleased_members and member.number not in node.members.reachable():
+            message = f"Member {name} is refused: it runs a development version from before release 0.1.0"
+            findings.append(Finding(_OUTDATED, "high", message, UPGRADE_TOGETHER, name, url, cluster_wide=True))
+            continue
+        if status.status == OFFLINE and member.number != context.member:
+            type = "Offline cluster member"
+            remedy = (
+                f"Start lxd-node on {name}, and check that {member.address} is reachable. If it is lost for good, run: "
+                f"lxd-node cluster remove {name} --force"
+            )
+        elif status.status == BLOCKED:
+            type, remedy = _OUTDATED, f"Upgrade lxd-node on {name} and restart it"
+        else:
+            continue
+        message = f"Member {name} is {status.status.lower()}: {status.message}"
+        findings.append(Finding(type, "moderate", message, remedy, name, url, cluster_wide=True))
+    return findings
+
+
+async def check_clocks(context: Context) -> list[Finding]:
+    """Check that the members' clocks agree with the leader's."""
+    return [
+        Finding(
+            "Time skew detected between leader and local",
+            "low",
+            f"The clock of member {name} is {skew} the leader's",
+            "Synchronize the clocks of all members, for example with: timedatectl set-ntp true",
+            name,
+            f"{_MEMBERS_URL}/{name}",
+            cluster_wide=True,
+        )
+        for number, skew in skewed_clocks(context.require_daemon().node.log.skews()).items()
+        for name in [member_db.name_of(context.view, number)]
+    ]
+
+
+async def check_image_copies(context: Context) -> list[Finding]:
+    """Check that no image has fewer copies than `cluster.images_minimal_replica` while members could take one."""
+    view, findings = context.view, []
+    shortfall = Shortfall(context.require_daemon().node, view)
+    for fingerprint in image_db.all_fingerprints(view):
+        if names := ", ".join(member_db.name_of(view, number) for number in shortfall.members(fingerprint)):
+            message = f"Image {fingerprint[:12]} has too few copies: it has not been copied to {names} yet"
+            remedy = f'If this persists, check the free disk space on {names}, and the log for "failed to replicate"'
+            url = f"/1.0/images/{fingerprint}"
+            findings.append(Finding("Image has too few copies", "low", message, remedy, fingerprint, url, True))
+    return findings
+
+
+def check_certificates(context: Context) -> Iterator[Finding]:
+    """Check that no certificate has expired or soon will. This blocks."""
+    for file, remedy, cluster_wide in (
+        ("server.crt", "Replace it with: lxd-node certificate CERTIFICATE KEY", False),
+        ("cluster.crt", "Replace it with: lxd-node cluster certificate CERTIFICATE KEY", True),
+        ("server.ca", "Install the CA's new certificate there, and restart lxd-node", False),
+    ):
+        path = context.directory / file
+        try:
+            state = keypair.validity(path.read_text())
+        except FileNotFoundError:
+            continue
+        except ValueError:
+            message = f"{path} does not contain a valid certificate"
+            yield Finding("Invalid certificate", "high", message, "Restore the file from a backup", file)
+            continue
+        if state != keypair.VALID:
+            message, is_expired = f"Certificate {path} {_describe(state)}", state == "expired"
+            yield Finding(
+                "Certificate expiry", "high" if is_expired else "moderate", message, remedy, file, "", cluster_wide
+            )
+    for fingerprint, trusted in (one for table in TABLES.values() for one in context.view.all(table)):
+        if (state := keypair.validity(trusted.certificate)) != keypair.VALID:
+            yield Finding(
+                "Certificate expiry",
+                "low",
+                f'The certificate of trusted client "{trusted.name}" {_describe(state)}',
+                f"Give the client a new certificate, and run: lxc config trust remove {fingerprint[:12]}",
+                fingerprint,
+                f"/1.0/certificates/{fingerprint}",
+                cluster_wide=True,
+            )
+
+
+def _describe(validity: str) -> str:
+    return "has expired" if validity == "expired" else validity

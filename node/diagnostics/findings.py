@@ -1,0 +1,82 @@
+"""The input and the results of health checks."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from lxdnode.drivers.linux.idmap import Range
+from lxdnode.node.failover.manager import Failover
+from lxdnode.node.networks.overlays import Overlays
+from lxdnode.node.notifications.notifier import Notifier
+from lxdnode.node.notifications.records import Severity
+from lxdnode.node.offsite_backups.coverage import Coverages
+from lxdnode.node.state import Node
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.store.tables import View
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """One problem that a check has found.
+
+    Attributes:
+        type: Fixed name of the kind of problem. It is LXD's name if LXD has such a warning.
+        remedy: How to fix the problem.
+        subject: What has the problem, if several things can. With `type`, it identifies the problem over time.
+        entity_url: API URL of the affected object.
+        cluster_wide: Every member finds this problem, so only the leader records a warning for it.
+        check: Name of the check. `run_checks` sets it.
+        is_event: It tells of something that has happened. It is notified once, whatever its severity, and its end is
+            not. Its `subject` must be unique in the cluster.
+    """
+
+    type: str
+    severity: Severity
+    message: str
+    remedy: str
+    subject: str = ""
+    entity_url: str = ""
+    cluster_wide: bool = False
+    check: str = ""
+    is_event: bool = False
+
+
+class Report(msgspec.Struct):
+    """The result of all checks on one member. `skipped` has the reason for each check that gave no result."""
+
+    findings: list[Finding] = []
+    passed: list[str] = []
+    skipped: dict[str, str] = {}
+
+
+class Skip(Exception):
+    """A check cannot give a result at the moment. The message says why."""
+
+
+@dataclass(frozen=True)
+class RunningDaemon:
+    """The state of a running daemon. `id_range` is the subordinate ID range that it read at startup."""
+
+    node: Node
+    storage: Storage
+    id_range: Range | None
+    failover: Failover
+    overlays: Overlays
+    notifier: Notifier
+    backups: Coverages
+
+
+@dataclass(frozen=True)
+class Context:
+    """The member to check. Without a daemon, `view` is the database as read from disk."""
+
+    directory: Path
+    view: View
+    member: int
+    daemon: RunningDaemon | None = None
+
+    def require_daemon(self) -> RunningDaemon:
+        """Return the running daemon, or raise `Skip` if there is none."""
+        if self.daemon is None:
+            raise Skip("the check requires a running daemon")
+        return self.daemon

@@ -1,0 +1,23 @@
+"""Health check of the notification channels."""
+
+from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.notifications import channels
+from lxdnode.node.notifications.records import CHANNELS
+
+
+async def check_notifications(context: Context) -> list[Finding]:
+    """Check that the latest message to each channel was accepted."""
+    notifier = context.require_daemon().notifier
+    return [
+        Finding(
+            "Notifications are not delivered",
+            "moderate",
+            f'Cannot send to notification channel "{channel.name}": {error}',
+            f"Fix the receiver or the channel's keys, and run: lxd-node notification test {channel.name}",
+            channel.name,
+            channels.url(channel.name),
+            cluster_wide=True,
+        )
+        for id, channel in context.view.all(CHANNELS)
+        if (error := notifier.delivery(id).error)
+    ]

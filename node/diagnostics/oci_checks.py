@@ -1,0 +1,34 @@
+"""Health checks of the programs that download and run OCI images. They block."""
+
+from collections.abc import Iterator
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.oci.config import is_application
+from lxdnode.drivers.oci.reference import REFERENCE_KEY
+from lxdnode.drivers.oci.runtime_files import find_busybox
+from lxdnode.drivers.oci.skopeo import missing_programs
+from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.images.db import all_images
+from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.projects.records import project_names
+
+
+def check_applications(context: Context) -> Iterator[Finding]:
+    """Check that this member can start applications if the cluster has any, since they may move here."""
+    try:
+        find_busybox()
+    except DriverError:
+        if any(is_application(instance.config) for _id, instance in context.view.all(CONTAINERS)):
+            message = "This member lacks a static BusyBox, so it cannot start application containers"
+            yield Finding("Cannot start applications", "high", message, "Run: apt install busybox-static")
+
+
+def check_oci_images(context: Context) -> Iterator[Finding]:
+    """Check that this member can pull images if the cluster uses registries. Any member can become the leader."""
+    if not (missing := missing_programs()):
+        return
+    view = context.view
+    has_images = any(image.pulled for project in project_names(view) for _id, image in all_images(view, project))
+    if has_images or any(REFERENCE_KEY in instance.config for _id, instance in view.all(CONTAINERS)):
+        message = f"This member lacks {' and '.join(missing)}, so it cannot pull or update OCI images"
+        yield Finding("Cannot pull OCI images", "moderate", message, f"Run: apt install {' '.join(missing)}")

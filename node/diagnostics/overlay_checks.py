@@ -1,0 +1,84 @@
+"""Health checks of the overlay networks on this member, and of its tunnels to the others."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.linux.timeouts import scaled_timeout
+from lxdnode.drivers.network import firewall
+from lxdnode.drivers.network.overlay import host_rules, probe
+from lxdnode.drivers.network.overlay.overlay import Overlay
+from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.diagnostics.resource_checks import blockers
+from lxdnode.node.members.db import name_of
+from lxdnode.node.networks.records import ENDPOINTS, NETWORKS, OVERLAY, Network
+from lxdnode.node.projects.records import with_project
+
+_PROBE_TIMEOUT = 4.0
+"""Seconds for which each packet size is tried."""
+_SMALL_PACKET = 64
+_LOG_SYSCTL = Path("/proc/sys/net/netfilter/nf_log_all_netns")
+
+
+async def check_overlays(context: Context) -> list[Finding]:
+    """Check that the overlays match the database, and that their largest packets reach every online member."""
+    records = {id: one for id, one in context.view.all(NETWORKS) if one.type == OVERLAY and one.phase == "created"}
+    if not records:
+        return []
+    daemon = context.require_daemon()
+    findings = [_not_applied(records[id], error) for id, error in daemon.overlays.errors.items() if id in records]
+    healthy = records.keys() - daemon.overlays.errors.keys()
+    running = [(records[id], overlay) for id, overlay in daemon.overlays.running.items() if id in healthy]
+    rules = await firewall.read() if running else []
+    findings += await trio.to_thread.run_sync(lambda: [one for pair in running for one in _on_host(*pair, rules)])
+
+    async def test(member: int) -> None:
+        shared = [pair for pair in running if pair[0].member_state(member).state == "created"]
+        # All overlays take the same path.
+        if shared and (finding := await _test_tunnel(context, member, *max(shared, key=lambda pair: pair[1].spec.mtu))):
+            findings.append(finding)
+
+    async with trio.open_nursery() as nursery:
+        for member in daemon.node.members.reachable() - {context.member}:
+            nursery.start_soon(test, member)
+    return sorted(findings, key=lambda finding: finding.subject)
+
+
+def _url(network: Network) -> str:
+    return with_project(f"/1.0/networks/{network.name}", network.project)
+
+
+def _not_applied(network: Network, error: str) -> Finding:
+    message = f'Overlay "{network.name}" does not work on this member: {error}'
+    remedy = "Remove the cause. The daemon keeps retrying"
+    return Finding("Network unavailable", "high", message, remedy, _url(network), _url(network))
+
+
+def _on_host(network: Network, overlay: Overlay, rules: firewall.Ruleset) -> Iterator[Finding]:
+    spec = overlay.spec
+    url = _url(network)
+    yield from blockers(network.name, url, spec.uplink.host_name, spec.config, host_rules.openings(spec), rules)
+    if overlay.has_logging and _LOG_SYSCTL.exists() and _LOG_SYSCTL.read_text().strip() == "0":
+        message = f'The kernel discards what the ACLs of overlay "{network.name}" log'
+        remedy = "Run: sysctl -w net.netfilter.nf_log_all_netns=1. Guests can then write to the kernel log too"
+        yield Finding("ACL logging is disabled", "low", message, remedy, url, url)
+
+
+async def _test_tunnel(context: Context, member: int, network: Network, overlay: Overlay) -> Finding | None:
+    name = name_of(context.view, member)
+    mesh = overlay.spec.mesh
+    mtu = overlay.spec.mtu
+    if await probe.answers(overlay.namespace, member, mtu, scaled_timeout(_PROBE_TIMEOUT)):
+        return None
+    if await probe.answers(overlay.namespace, member, _SMALL_PACKET, scaled_timeout(_PROBE_TIMEOUT)):
+        message = f'Packets of {mtu} bytes, the MTU of overlay "{network.name}", do not reach member {name}'
+        remedy = (
+            f"Let the path between the members carry {mtu + mesh.overhead} bytes, or lower the MTU of their interfaces "
+            "or the network's bridge.mtu"
+        )
+        return Finding("Overlay MTU is too large", "high", message, remedy, name, _url(network))
+    remedy = f"Allow UDP port {mesh.port} between the members in both directions, and run lxd-node doctor on {name}"
+    if member not in mesh.endpoints and context.view.get(ENDPOINTS, str(member)):
+        remedy = "Give all members cluster addresses of the same IP version"
+    return Finding("Overlay tunnel is blocked", "high", f"Overlay traffic does not reach member {name}", remedy, name)

@@ -1,0 +1,206 @@
+"""Keep the findings of the health checks as LXD warnings, which have a status and a history.
+
+Each member stores its own warnings in a local file instead of the replicated database, because they matter most when
+that cannot be written: without quorum or on a full disk. A list is collected from all reachable members.
+"""
+
+import math
+import uuid
+from datetime import UTC, datetime, timedelta
+from typing import Any, Literal
+
+import msgspec
+import structlog
+import trio
+from msgspec.structs import replace
+
+from lxdnode.node.diagnostics.checks import run_checks
+from lxdnode.node.diagnostics.findings import Context, Finding, Report, RunningDaemon
+from lxdnode.node.errors import NotFound
+from lxdnode.node.local_state import LocalState, StateKind
+from lxdnode.node.members.db import name_of
+from lxdnode.node.notifications.records import Problem
+
+logger = structlog.get_logger(__name__)
+
+Status = Literal["new", "acknowledged", "resolved"]
+_KEEP_RESOLVED = timedelta(days=1)
+_REQUEST_PAUSE = 2.0
+"""Seconds between runs of the checks that the daemon itself requests."""
+_MAX_TEXT = 1000
+"""Characters of each text of a finding that a notification has."""
+
+
+class Record(msgspec.Struct, frozen=True):
+    """A stored warning. `count` is how often it has appeared, and `finding` is its latest description."""
+
+    uuid: str
+    finding: Finding
+    first_seen_at: datetime
+    last_seen_at: datetime
+    status: Status = "new"
+    count: int = 1
+
+
+class _Saved(msgspec.Struct):
+    warnings: dict[str, Record]
+
+
+_KIND = StateKind("warnings", _Saved)
+_NAME = "all"
+
+
+def _identity(finding: Finding) -> tuple[str, str]:
+    return finding.type, finding.subject
+
+
+def _problem(finding: Finding, member: int) -> Problem:
+    return Problem(
+        type=finding.type,
+        subject=finding.subject[:_MAX_TEXT],
+        severity=finding.severity,
+        message=finding.message[:_MAX_TEXT],
+        remedy=finding.remedy[:_MAX_TEXT],
+        entity_url=finding.entity_url[:_MAX_TEXT],
+        check=finding.check,
+        is_event=finding.is_event,
+        member=0 if finding.cluster_wide else member,
+    )
+
+
+class Warnings:
+    """Runs the health checks in the daemon, and keeps this member's warnings."""
+
+    def __init__(self, daemon: RunningDaemon) -> None:
+        self._daemon = daemon
+        self._node = daemon.node
+        self._file = LocalState(self._node.directory / "health")
+        self._saved = self._load()
+        self._warnings = dict(self._saved)
+        self._deleted: set[tuple[str, str]] = set()
+        """Current problems whose warning was deleted. As in LXD, they return when they recur or the daemon restarts."""
+        self._checking, self._saving = trio.Lock(), trio.Lock()
+        self._checked_at, self._report = -math.inf, Report()
+
+    async def poll(self) -> None:
+        """Run the checks in the background, to record problems that are gone before anyone lists the warnings."""
+        await self.check()
+
+    async def check_on_request(self) -> None:
+        """Run the checks whenever `Node.health_checks` is set, until cancelled."""
+        requests = self._node.health_checks
+        while True:
+            await requests.event.wait()
+            requests.event = trio.Event()
+            await self.check()
+            await trio.sleep(_REQUEST_PAUSE)
+
+    async def check(self) -> Report:
+        """Run the checks, update the warnings, and return the report. Callers that have to wait share the next run."""
+        node, requested_at = self._node, trio.current_time()
+        async with self._checking:
+            if self._checked_at <= requested_at:
+                started_at = trio.current_time()
+                self._report = await run_checks(Context(node.directory, node.store.view(), node.member, self._daemon))
+                self._checked_at = started_at
+                self._update(self._report)
+                problems = (_problem(finding, node.member) for finding in self._report.findings)
+                self._daemon.notifier.observe(problems, self._report.skipped, started_at)
+                await self._save()
+            return self._report
+
+    def _update(self, report: Report) -> None:
+        now, is_follower = datetime.now(UTC), self._node.log.status().leader not in (None, self._node.member)
+        current = {_identity(one): one for one in report.findings if not (one.cluster_wide and is_follower)}
+        self._deleted &= current.keys()
+        for id, warning in list(self._warnings.items()):
+            if finding := current.pop(_identity(warning.finding), None):
+                if warning.status == "resolved":
+                    warning = replace(warning, status="new", count=warning.count + 1)
+                self._warnings[id] = replace(warning, finding=finding, last_seen_at=now)
+            elif warning.status != "resolved":
+                if warning.finding.check not in report.skipped:
+                    self._warnings[id] = replace(warning, status="resolved")
+            elif now - warning.last_seen_at > _KEEP_RESOLVED:
+                del self._warnings[id]
+        for finding in (finding for identity, finding in current.items() if identity not in self._deleted):
+            warning = Record(str(uuid.uuid4()), finding, now, now)
+            self._warnings[warning.uuid] = warning
+            logger.info("recorded a new warning", type=finding.type, message=finding.message)
+
+    def __contains__(self, id: str) -> bool:
+        return id in self._warnings
+
+    def render(self, id: str) -> dict[str, Any]:
+        """Return one of this member's warnings as an API object."""
+        warning = self._warnings[id]
+        return {
+            "uuid": id,
+            "status": warning.status,
+            "type": warning.finding.type,
+            "severity": warning.finding.severity,
+            "count": warning.count,
+            "first_seen_at": warning.first_seen_at,
+            "last_seen_at": warning.last_seen_at,
+            "last_message": f"{warning.finding.message}. {warning.finding.remedy}",
+            "entity_url": warning.finding.entity_url,
+            "location": name_of(self._node.store.view(), self._node.member),
+            "project": "",
+        }
+
+    async def set_status(self, id: str, status: Status) -> None:
+        """Set the status of one of this member's warnings."""
+        self._warnings[id] = replace(self._warnings[id], status=status)
+        await self._save()
+
+    async def delete(self, id: str) -> None:
+        """Delete one of this member's warnings."""
+        warning = self._warnings.pop(id)
+        if warning.status != "resolved":
+            self._deleted.add(_identity(warning.finding))
+        await self._save()
+
+    async def list_local(self) -> list[dict[str, Any]]:
+        """Run the checks, and return this member's warnings as API objects."""
+        await self.check()
+        return [self.render(id) for id in self._warnings]
+
+    async def list_all(self) -> list[dict[str, Any]]:
+        """Return the up-to-date warnings of all reachable members as API objects."""
+        by_member = await self._node.query_members("/1.0/warnings?recursion=1")
+        by_member[self._node.member] = await self.list_local()
+        return [warning for _member, warnings in sorted(by_member.items()) for warning in warnings]
+
+    async def find_owner(self, id: str) -> int:
+        """Return the ID of the other member that has a warning.
+
+        Raises:
+            NotFound: No reachable member has it.
+        """
+        try:
+            owners = await self._node.query_members(f"/1.0/warnings/{uuid.UUID(id)}")
+        except ValueError:
+            owners = {}
+        if not owners:
+            raise NotFound("Warning not found")
+        return min(owners)
+
+    def _load(self) -> dict[str, Record]:
+        try:
+            saved = self._file.get(_KIND, _NAME)
+        except (OSError, msgspec.DecodeError) as error:  # The next check finds the current problems again.
+            logger.warning("failed to read the saved warnings", error=str(error))
+            return {}
+        return saved.warnings if saved else {}
+
+    async def _save(self) -> None:
+        """Write the warnings if they have changed. On a full disk, they stay in memory until a later call succeeds."""
+        async with self._saving:
+            if (warnings := dict(self._warnings)) == self._saved:
+                return
+            try:
+                await self._file.put(_KIND, _NAME, _Saved(warnings))
+            except OSError as error:
+                logger.warning("failed to save the warnings", error=str(error))
+            else:
+                self._saved = warnings

@@ -1,1 +1,0 @@
-"""What every start and update must know about failover: the policy, its records and the lease."""

@@ -1,0 +1,353 @@
+"""Hold this member's lease while it has protected containers or external addresses, and keep the fence informed."""
+
+import math
+import uuid
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.fence.control import Fence
+from lxdnode.drivers.fence.process import now
+from lxdnode.drivers.linux.timeouts import scaled_timeout
+from lxdnode.node.errors import NodeError, Unavailable, error_message, is_internal_error
+from lxdnode.node.failover.records import LEASES, Lease, pending_handover
+from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.fencing import lease_db
+from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.networks.external.records import has_leased_addresses
+from lxdnode.node.settings.keys import MIN_HEALING_THRESHOLD, WATCHDOG_DEVICE
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import Tx
+from lxdnode.raft.errors import Stale
+
+logger = structlog.get_logger(__name__)
+SILENT_AFTER = 3.0
+"""Seconds without a heartbeat or a renewal after which the leader revokes a lease. The member can undo that."""
+_RENEW_INTERVAL, _RETRY_INTERVAL, _BARRIER_TIMEOUT = 1.0, 0.2, 2.0
+_KILL_GRACE = 2.0
+"""Seconds that the fence gets to kill the containers."""
+_START_TIMEOUT, _EXTEND_TIMEOUT = 3.0, 2.0
+
+
+class NoLease(Unavailable):
+    """A protected container cannot start, because its member has no lease, or is handing it over."""
+
+
+class LeaseHolder:
+    """Acquires, renews and releases this member's lease. A member that has nothing to protect has none.
+
+    Args:
+        cgroup_of: Returns the name of a container's cgroup, whether or not it is running.
+
+    Attributes:
+        fence: This member's fence.
+        on_fenced: Called while the lease is held, with the ID of each container that was killed or refused a
+            start for lack of it.
+        on_held: Called when the lease has become valid.
+        error: Why the lease was not renewed or the watchdog is not used, or "".
+    """
+
+    def __init__(self, node: Node, cgroup_of: Callable[[Expanded], str]) -> None:
+        self._node = node
+        self._cgroup_of = cgroup_of
+        self.fence = Fence(node.directory)
+        self.on_fenced: Callable[[str], None] = lambda id: None
+        self.on_held: Callable[[], None] = lambda: None
+        self._wants_addresses = False
+        self.error = self._watchdog_error = ""
+        self._eligible: frozenset[str] | None = None
+        self._starting: list[str] = []
+        self._refused: set[str] = set()
+        self._token = ""
+        self._watchdog: str | None = None
+        """The watchdog with which this daemon last tried to start the fence."""
+        self._min_duration: float = MIN_HEALING_THRESHOLD
+        self._awaited: tuple[str, ...] = ()
+        self._renewed_at = now()
+        self._is_stopped = False
+        self._wake, self._stepped = trio.Event(), trio.Event()
+
+    def update(self, eligible: frozenset[str]) -> None:
+        """Set the IDs of this member's containers that ask for failover, and notice changed settings."""
+        self._eligible = eligible
+        self._wake.set()
+
+    def want_for_addresses(self, is_wanted: bool) -> None:
+        """Have the lease acquired although no external address is held under it yet."""
+        if is_wanted != self._wants_addresses:
+            self._wants_addresses = is_wanted
+            self._wake.set()
+
+    def _covers_addresses(self) -> bool:
+        is_recorded = has_leased_addresses(self._node.store.view(), self._node.member)
+        return self._wants_addresses or is_recorded or bool(self.fence.addresses())
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this daemon has acquired the lease, and it has not run out."""
+        return bool(self._token) and now() < self.fence.deadline
+
+    @asynccontextmanager
+    async def permit(self, instance: Expanded, *, is_arriving: bool = False) -> AsyncIterator[Path | None]:
+        """Register a container with the fence for a start in the block, if it is protected.
+
+        Args:
+            is_arriving: The container belongs to another member until its live move is committed.
+
+        Yields:
+            A file that the start must find once it has created the first process, or None without protection.
+
+        Raises:
+            NoLease: This member has no lease. If the container is meant to run, it starts once there is one.
+            NodeError: The container has failed over.
+        """
+        id = instance.id
+        if not (
+            failover_policy.is_protected(self._node.store.view(), id)
+            or id in {*self.listed(), *self.fence.registered()}
+        ):
+            yield None
+            return
+        self._starting.append(id)
+        try:
+            with trio.move_on_after(scaled_timeout(_START_TIMEOUT)):
+                while not self.is_held:
+                    await self._next_step()
+            if self.is_handing_over(id):  # With a lease, this daemon knows every handover that it has confirmed.
+                self._refused.add(id)
+                raise NoLease(f'Cannot start container "{instance.name}": it is failing over. Try again afterwards')
+            file = self.fence.arm(id, self._cgroup_of(instance)) if self.is_held else None
+            if not self.is_held:  # Checked again, because the fence may have passed just before the registration.
+                self._refused.add(id)
+                raise NoLease(
+                    f'Cannot start container "{instance.name}": it has failover enabled, and this member has no lease '
+                    f"({self.error or 'the cluster has not responded'})"
+                )
+            if not is_arriving and not self._is_local(id):
+                raise NodeError(f'Container "{instance.name}" has failed over to another member. Repeat the command')
+            yield file
+        finally:
+            self._starting.remove(id)
+            self._wake.set()
+
+    def update_cgroup(self, instance: Expanded) -> None:
+        """Correct the registration of an adopted container, whose cgroup is known only once it is reattached."""
+        if instance.id in self.fence.registered() - self.fence.fenced():
+            self.fence.arm(instance.id, self._cgroup_of(instance))
+
+    def is_handing_over(self, id: str) -> bool:
+        """Return whether a handover of a container from this member is pending."""
+        handover = pending_handover(self._node.store.view(), id)
+        return handover is not None and handover.source == self._node.member
+
+    async def kill(self, instance: Expanded, live: InstanceHandle | None) -> None:
+        """Fence one container, and any start of it that is in progress. Raises DriverError or OSError."""
+        grace = _KILL_GRACE + await self._start_fence()
+        self.fence.kill(instance.id, self._cgroup_of(instance))
+        # Processes that wait for a failed disk cannot exit. As after a lease, they get the fence's time.
+        with trio.move_on_after(grace):
+            if instance.id in self._starting:
+                await trio.sleep_forever()
+            if live:
+                await live.ended.wait()
+
+    def start_later(self, id: str) -> None:
+        """Have `on_fenced` called for a container once the lease is held."""
+        self._refused.add(id)
+
+    def forget(self, id: str) -> None:
+        """Forget that a stopped container was fenced or refused a start, so that `on_fenced` is not called for it."""
+        self._refused.discard(id)
+        self.fence.disarm(id)
+
+    async def announce_stop(self, awaited: Collection[str], duration: float = 0) -> None:
+        """Record in the lease that this daemon is stopping on purpose.
+
+        Args:
+            awaited: IDs of the containers that would lose data in a failover. They wait for the next daemon process.
+            duration: Seconds for which the containers may keep running meanwhile, if that exceeds the threshold.
+        """
+        self._awaited = tuple(sorted(awaited))
+        self._min_duration = max(duration, self._min_duration)
+        with trio.move_on_after(scaled_timeout(_EXTEND_TIMEOUT)):
+            while record := self._record():
+                if self.is_held and record.awaited == self._awaited and record.duration >= duration:
+                    return
+                await self._next_step()
+
+    def stop(self) -> None:
+        """Stop renewing. Also stop the fence and its watchdog, unless a protected container is starting.
+
+        No protected container may be running.
+        """
+        self._is_stopped = True
+        if not self._starting:
+            self.fence.stop()
+
+    async def run(self, _raft: object) -> None:
+        """Maintain the lease until cancelled."""
+        self._token = ""
+        while not self._is_stopped:
+            self._wake, delay = trio.Event(), _RETRY_INTERVAL
+            try:
+                delay = await self._step()
+                self._set_error(self._watchdog_error)
+            except Stale:
+                self._set_error(self._node.store.exclusion_reason or "this member cannot reach a quorum")
+            except Exception as error:  # Never crash the daemon.
+                if is_internal_error(error) and error_message(error) != self.error:
+                    logger.error("failed to renew the lease", exc_info=error)
+                self._set_error(error_message(error))
+            self._node.members.lacks_lease = delay < math.inf and now() - self._renewed_at > SILENT_AFTER
+            stepped, self._stepped = self._stepped, trio.Event()
+            stepped.set()
+            await trio.sleep(min(delay, _RETRY_INTERVAL) if self.error else 0)
+            with trio.move_on_after(delay):
+                await self._wake.wait()
+
+    async def _next_step(self) -> None:
+        self._wake.set()
+        await self._stepped.wait()
+
+    def _set_error(self, error: str) -> None:
+        if error and error != self.error:
+            logger.warning("protected containers are at risk", reason=error)
+        self.error = error
+
+    async def _step(self) -> float:
+        """Renew, change or release the lease, and return the seconds until the next step."""
+        node, fence = self._node, self.fence
+        if not (
+            self._wanted() or self._starting or self._wants_addresses or self._record() or fence.directory.exists()
+        ):
+            return math.inf
+        grace = _KILL_GRACE + await self._start_fence()
+        started = now()
+        await node.log.barrier(_BARRIER_TIMEOUT)
+        if await self._renew(started):
+            for id in self._wanted() - fence.registered() if self._eligible is not None else ():
+                fence.arm(id, self._cgroup_of(expand(node.store.view(), id)))
+        record, terms = self._record(), self._terms(grace)
+        # New terms cannot be committed on a full disk, and the attempt would cost the lease that is held.
+        is_outdated = record and msgspec.structs.replace(record, token=terms.token) != terms
+        if not self._token or not record or (is_outdated and not node.log.status().disk_full):
+            await self._acquire(terms)
+            return 0.0 if self.listed() == terms.containers else _RENEW_INTERVAL
+        if self._eligible is None:
+            return _RENEW_INTERVAL
+        for id in fence.registered() - {*self.listed(), *self._wanted(), *self._starting}:
+            if id in fence.fenced() and self._is_local(id):
+                self.on_fenced(id)
+            else:
+                fence.disarm(id)
+        refused, self._refused = self._refused, set()
+        for id in refused | (fence.fenced() & self._wanted()):
+            self.on_fenced(id)
+        if not (self._wanted() or self._starting or fence.registered() or self._covers_addresses()):
+            await self._release()
+        return _RENEW_INTERVAL
+
+    def _terms(self, grace: float) -> Lease:
+        """Return the lease that this member should have, with a new token."""
+        view, listed = self._node.store.view(), set(self.listed())
+        # Switching failover off must not bring the deadline forward: the containers stay armed until the commit.
+        duration = failover_policy.threshold(view) or (record.duration if (record := self._record()) else 0)
+        known = self._wanted() & {*listed, *self.fence.registered()}
+        containers = tuple(sorted(id for id in known if id in listed or failover_policy.is_protected(view, id)))
+        return Lease(uuid.uuid4().hex, max(duration, self._min_duration), grace, containers, awaited=self._awaited)
+
+    async def _start_fence(self) -> int:
+        """Make sure that the fence runs, with the configured watchdog if possible. Return the watchdog's timeout."""
+        wanted, running = self._node.settings.get(WATCHDOG_DEVICE), self.fence.running()
+        if running is None or wanted not in (running.path, self._watchdog):
+            self._watchdog, self._watchdog_error = wanted, ""
+            try:
+                await self.fence.start(wanted)
+            except DriverError as error:
+                if not wanted:
+                    raise
+                # A fence without its watchdog is better than killing the containers now.
+                self._watchdog_error = f"{WATCHDOG_DEVICE} is not used: {error}"
+                await self.fence.start("")
+        if (running := self.fence.running()) is None:
+            raise DriverError("The fence process has exited")
+        return running.timeout
+
+    async def _renew(self, started: float) -> bool:
+        """Move the deadline if the database, confirmed since `started`, has this daemon's lease as active."""
+        deadline = lease_db.renewed_until(self._node.store.view(), self._node.member, self._token, started)
+        if deadline is None:
+            self._token = ""
+            return False
+        was_held = self.is_held
+        await self.fence.set_deadline(deadline)
+        self._renewed_at = started
+        if not was_held:
+            self.on_held()
+        return True
+
+    async def _acquire(self, lease: Lease) -> None:
+        """Acquire a lease. After a conflict, the containers that it would add are left for the next attempt.
+
+        Nothing is renewed meanwhile, and a guest or a restricted client can change its container's records at any rate.
+        """
+        member, may_add = self._node.member, True
+
+        def write(tx: Tx) -> None:
+            nonlocal may_add
+            listed = set(old.containers if (old := tx.get(LEASES, str(member))) else ())
+            # Should this commit late, a container that has since been started without protection must not be added.
+            kept = tuple(
+                id for id in lease.containers if id in listed or (may_add and failover_policy.is_protected(tx, id))
+            )
+            may_add = False
+            lease_db.acquire(tx, member, msgspec.structs.replace(lease, containers=kept))
+
+        started = now()
+        if self.fence.deadline > started + lease.duration:
+            await self.fence.set_deadline(started + lease.duration)
+        self._token = ""
+        await self._node.watermark.advance()
+        await self._transact(write, "acquire the lease for protected containers")
+        self._token = lease.token
+        await self._renew(started)
+        self.on_held()
+
+    async def _release(self) -> None:
+        self._token = ""
+        await self._transact(partial(_delete, member=self._node.member), "release the lease for protected containers")
+        self.fence.stop()
+
+    async def _transact(self, func: Callable[[Tx], None], request: str) -> None:
+        await self._node.store.transact(func, requestor=f"member:{self._node.member}", request=request)
+
+    def _record(self) -> Lease | None:
+        return self._node.store.view().get(LEASES, str(self._node.member))
+
+    def listed(self) -> tuple[str, ...]:
+        """Return the IDs of the containers in this member's lease record."""
+        return record.containers if (record := self._record()) else ()
+
+    def _is_local(self, id: str) -> bool:
+        container = self._node.store.view().get(CONTAINERS, id)
+        return container is not None and container.member == self._node.member
+
+    def _wanted(self) -> set[str]:
+        """Return the IDs of this member's protected containers. Until they are known, these are the listed ones."""
+        view = self._node.store.view()
+        if self._eligible is None:
+            return {id for id in self.listed() if self._is_local(id) and failover_policy.is_protected(view, id)}
+        return set(self._eligible) if failover_policy.threshold(view) else set()
+
+
+def _delete(tx: Tx, member: int) -> None:
+    if has_leased_addresses(tx, member):  # A claim whose outcome was unknown has committed.
+        raise NodeError("The lease is still needed for an external address")
+    tx.delete(LEASES, str(member))

@@ -1,0 +1,63 @@
+"""The lease protocol, without I/O, so that the Raft simulation runs it too (doc/failover.md, "Leases")."""
+
+import msgspec
+
+from lxdnode.node.failover.records import LEASES, Lease
+from lxdnode.node.store.tables import Tx, View
+
+
+def acquire(tx: Tx, member: int, lease: Lease) -> None:
+    """Replace a member's lease with a new, active one. This cancels a revocation, and any failover not yet committed.
+
+    The member's deadline must already be at most `lease.duration` seconds away.
+    """
+    tx.put(LEASES, str(member), lease)
+
+
+def renewed_until(view: View, member: int, token: str, started: float) -> float | None:
+    """Return the new deadline of a member's lease, or None if the member must acquire a new one.
+
+    Args:
+        view: The database after a read barrier or a commit.
+        token: Of the last acquisition that the member has proposed. An earlier one could be replaced at any time.
+        started: The member's clock before the barrier or the commit began.
+    """
+    lease = view.get(LEASES, str(member))
+    return started + lease.duration if lease and (lease.token, lease.state) == (token, "active") else None
+
+
+def revoke(tx: Tx, member: int, token: str) -> None:
+    """Prevent further renewals of a lease, unless its member has acquired a new one."""
+    lease = tx.get(LEASES, str(member))
+    if lease and (lease.token, lease.state) == (token, "active"):
+        tx.put(LEASES, str(member), msgspec.structs.replace(lease, state="revoked"))
+
+
+def expire(tx: Tx, member: int, token: str) -> bool:
+    """Mark a lease that `ExpiryTimer` has returned as expired. Return False if its member has acquired a new one."""
+    lease = tx.get(LEASES, str(member))
+    if lease is None or (lease.token, lease.state) != (token, "revoked"):
+        return False
+    tx.put(LEASES, str(member), msgspec.structs.replace(lease, state="expired"))
+    return True
+
+
+class ExpiryTimer:
+    """Finds the revoked leases that have certainly run out.
+
+    Every successful renewal began before the revocation was committed, and so before any member saw it. All members
+    keep this time, so that a new leader need not start waiting again.
+    """
+
+    def __init__(self) -> None:
+        self._seen_at: dict[str, float] = {}
+
+    def due(self, view: View, now: float) -> list[tuple[int, str]]:
+        """Return (member ID, token) for each such lease. `now` is from a monotonic clock, read after `view`."""
+        revoked = {int(member): lease for member, lease in view.all(LEASES) if lease.state == "revoked"}
+        self._seen_at = {lease.token: self._seen_at.get(lease.token, now) for lease in revoked.values()}
+        return [
+            (member, lease.token)
+            for member, lease in revoked.items()
+            if now - self._seen_at[lease.token] > lease.longest_remainder
+        ]

@@ -1,0 +1,245 @@
+"""Back up this member's instances, custom volumes and images, and the cluster's configuration."""
+
+import tempfile
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from pathlib import Path
+from urllib.parse import quote
+from weakref import WeakValueDictionary
+
+import msgspec
+import trio
+
+from lxdnode.drivers.config import format_size
+from lxdnode.drivers.restic import sparse_files
+from lxdnode.drivers.restic.repository import Summary
+from lxdnode.drivers.storage.base import BACKUP_YAML, STATE
+from lxdnode.drivers.storage.snapshot_keys import is_never
+from lxdnode.node.cluster.recovery import Recovery
+from lxdnode.node.cluster.restore_pools import is_in_state_directory
+from lxdnode.node.errors import Invalid, NodeError, error_message, first_exception
+from lxdnode.node.images import db as image_db
+from lxdnode.node.images.images import Images
+from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.members.db import members, name_of
+from lxdnode.node.offsite_backups import catalog, manifest
+from lxdnode.node.offsite_backups.capture import Captured, Capturer
+from lxdnode.node.offsite_backups.coverage import Subject, all_subjects, volume_subject
+from lxdnode.node.offsite_backups.jobs import PROGRESS, Jobs, Session
+from lxdnode.node.offsite_backups.manifest import (
+    DATABASE_TREE,
+    FILES_PART,
+    INSTANCE_TREE,
+    MANIFEST_PART,
+    Entry,
+    Manifest,
+    SavedCluster,
+    SavedImage,
+    SavedObject,
+    SavedPool,
+)
+from lxdnode.node.offsite_backups.records import Backup, Outcome, Series, VolumeRef
+from lxdnode.node.operations import cancellation
+from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
+from lxdnode.node.operations.operations import Operation
+from lxdnode.node.projects.limits import disk_limit_key
+from lxdnode.node.projects.records import find_project
+from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store.tables import Tx
+from lxdnode.node.trio_util import Sliced
+
+CONCURRENCY = "backups.concurrency"
+_ARGUMENT_BYTES = 1 << 20
+"""The room on restic's command line for the names of sparse files."""
+
+
+class Backups:
+    """Makes the backups of the subjects that this member is responsible for."""
+
+    def __init__(self, node: Node, jobs: Jobs, capturer: Capturer, images: Images, recovery: Recovery) -> None:
+        self._node = node
+        self._jobs = jobs
+        self._capturer = capturer
+        self._images = images
+        self._recovery = recovery
+        self._limiter = trio.CapacityLimiter(1)
+        self._restricted_limiter = trio.CapacityLimiter(1)
+        self._project_slots: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
+
+    @asynccontextmanager
+    async def slot(self, project: str) -> AsyncIterator[None]:
+        """Hold one of this member's `backups.concurrency` slots during the block.
+
+        A restricted project gets one at a time, and all of them together leave one free if there are several, so that
+        they cannot keep the others from their backups.
+        """
+        record = find_project(self._node.store.view(), project)
+        is_restricted = record is not None and record.has("restricted")
+        total = self._node.settings.number(CONCURRENCY)
+        self._limiter.total_tokens = total
+        self._restricted_limiter.total_tokens = max(total - 1, 1)
+        async with AsyncExitStack() as stack:
+            with interruptible():
+                if is_restricted:
+                    await stack.enter_async_context(self._project_slots.setdefault(project, trio.Semaphore(1)))
+                    await stack.enter_async_context(self._restricted_limiter)
+                await stack.enter_async_context(self._limiter)
+            yield
+
+    async def run(self, subject: Subject, targets: Iterable[str], operation: Operation) -> None:
+        """Back up a subject to the targets with these IDs. The caller holds a `slot`.
+
+        The operation's metadata gets the IDs of the new backups as `backups`.
+
+        Raises:
+            NodeError: The backup to a target has failed, which is recorded. The other targets have been tried.
+        """
+        errors = []
+        for target in targets:
+            series = subject.series(self._node.store.view(), target)
+            catalog.check_room(self._node.store.view(), series)
+            failed = partial(_record_failure, series=series)
+            try:
+                async with catalog.recording(self._node, failed, "record failed backup"):
+                    with cancellation.step():
+                        id = await self._back_up(subject, series, operation)
+            except OperationCancelled:
+                raise
+            except Exception as error:
+                errors.append(first_exception(error))
+            else:
+                metadata = operation.metadata or {}
+                operation.update(metadata={**metadata, "backups": [*metadata.get("backups", ()), id], PROGRESS: "Done"})
+        if len(errors) > 1:
+            raise NodeError(". ".join(map(error_message, errors)))
+        if errors:
+            raise errors[0]
+
+    async def _back_up(self, subject: Subject, series: Series, operation: Operation) -> str:
+        async with self._jobs.session(series.target, "backup", operation, series.key) as session:
+            async with AsyncExitStack() as stack:
+                session.progress("Capturing")
+                captured = await self._capture(stack, subject)
+                with interruptible():
+                    summaries = await self._upload(session, subject, captured)
+            backup = Backup(
+                id=session.id,
+                created_at=captured.at,
+                location=name_of(self._node.store.view(), self._node.member),
+                size=sum(summary.total_bytes_processed for summary in summaries.values()),
+                added=sum(summary.data_added for summary in summaries.values()),
+                volumes=[
+                    VolumeRef(id=one.id, project=one.record.project, pool=one.pool, name=one.record.name)
+                    for one in captured.manifest.volumes
+                ],
+                was_running=captured.was_running,
+            )
+            point_of_no_return()
+            listed = msgspec.structs.replace(series, backup=Outcome(), test=Outcome())
+            await self._complete(
+                session, subject, captured.manifest, Entry(self._jobs.cluster, listed, backup, [*summaries])
+            )
+            await self._node.store.transact_until_committed(
+                partial(catalog.add, series=series, backup=backup),
+                requestor=operation.author,
+                request=f"back up {subject.label}",
+            )
+            return backup.id
+
+    async def _capture(self, stack: AsyncExitStack, subject: Subject) -> Captured:
+        if subject.kind == "configuration":
+            return await self._capture_configuration(stack)
+        if subject.kind != "image":
+            return await self._capturer.capture(stack, subject)
+        with interruptible():
+            files = await self._images.ensure_local(subject.id)
+        view = self._node.store.view()
+        aliases = [(alias.name, alias.description) for alias in image_db.aliases(view, subject.project, subject.id)]
+        saved = SavedImage(subject.id, image_db.find(view, subject.project, subject.id)[1], aliases)
+        trees = {"metadata": files.image} | ({"rootfs": files.rootfs} if files.rootfs else {})
+        return Captured(Manifest(image=saved), trees)
+
+    async def _capture_configuration(self, stack: AsyncExitStack) -> Captured:
+        node = self._node
+        await node.store.confirm()
+        captured = Captured(Manifest())
+        frames = await self._recovery.back_up()
+        view = node.store.view()
+        file = stack.enter_context(tempfile.NamedTemporaryFile(buffering=0))  # noqa: SIM115 - the stack closes it
+        async with await trio.open_file(file.name, "wb") as output:
+            for frame in frames:
+                await output.write(frame)
+        subjects = [one async for one in Sliced(all_subjects(view, node)) if one and one.kind in ("instance", "image")]
+        objects = [SavedObject(one.kind, one.id, one.project, one.name) for one in subjects]
+        used = {(one.project, one.pool) async for _id, one in Sliced(view.all(CONTAINERS))}
+        pools = []
+        for id, pool in view.all(POOLS):
+            async for volume_id, volume in Sliced(volumes_db.all_volumes(view, id)):
+                if volume.kind == "custom" and not volume.reserved_by:
+                    excluded = volume if is_never(volume_subject(view, volume_id, pool.name, volume).schedule) else None
+                    location = name_of(view, volume.member)
+                    used.add((volume.project, pool.name))
+                    objects.append(
+                        SavedObject("volume", volume_id, volume.project, volume.name, pool.name, location, excluded)
+                    )
+            sources = sorted({part.config.get("source", "") for part in pool.parts.values()} - {""})
+            limited = [project for project, name in used if name == pool.name and disk_limit_key(view, project, name)]
+            pools.append(SavedPool(pool.name, pool.driver, sources, is_in_state_directory(pool), sorted(limited)))
+        captured.manifest.cluster = SavedCluster([member.name for member in members(view)], pools, objects)
+        captured.trees[DATABASE_TREE] = Path(file.name)
+        return captured
+
+    async def _upload(self, session: Session, subject: Subject, captured: Captured) -> dict[str, Summary]:
+        """Save the trees, and return the summaries by part."""
+        repository = session.repository
+        host = _host(subject)
+        sparse = {}
+        if subject.kind in ("instance", "volume"):
+            for tree, path in captured.trees.items():
+                if names := await sparse_files.find(path, _ARGUMENT_BYTES // len(captured.trees)):
+                    sparse[tree] = names
+        captured.manifest.sparse = {tree: manifest.encode_names(names) for tree, names in sparse.items()}
+        excluded = [f"/{tree}/{name}" for tree, names in sparse.items() for name in names]
+        excluded += [f"/{INSTANCE_TREE}/{STATE}", f"/{INSTANCE_TREE}/{BACKUP_YAML}"]
+
+        def show(done: int, total: int) -> None:
+            session.progress(f"{min(100 * done // (total or 1), 100)}% of {format_size(total)}")
+
+        files = partial(repository.back_up, captured.trees, host, self._tags(session, FILES_PART), excluded, show)
+        summaries = {FILES_PART: await self._jobs.unlocking(session, files)}
+        for tree, names in sparse.items():
+            session.progress("Sparse files")
+            part = manifest.sparse_part(tree)
+            tags = self._tags(session, part)
+            summaries[part] = await sparse_files.back_up(repository, captured.trees[tree], names, host, tags)
+        return summaries
+
+    async def _complete(self, session: Session, subject: Subject, saved: Manifest, entry: Entry) -> None:
+        """Save the manifest, which makes the backup count."""
+        if len(tag := manifest.entry_tag(entry)) > 100_000:
+            raise Invalid(f"Cannot back up {subject.label}: it has too many volumes. Detach some")
+        with tempfile.TemporaryFile() as file:  # Unlike a pipe, it stays complete if the daemon dies.
+            file.write(msgspec.json.encode(saved))
+            file.seek(0)
+            tags = [*self._tags(session, MANIFEST_PART), tag]
+            await session.repository.back_up_stream(file.fileno(), manifest.FILE, _host(subject), tags)
+
+    def _tags(self, session: Session, part: str) -> list[str]:
+        return [*manifest.tags(session.id, part), f"cluster={self._jobs.cluster}"]
+
+
+def _host(subject: Subject) -> str:
+    """Return the name under which restic lists a subject's snapshots. It does not depend on the member."""
+    if subject.kind == "configuration":
+        return subject.kind
+    return "/".join(
+        quote(part, safe="") for part in (subject.kind, subject.project, subject.pool, subject.name) if part
+    )
+
+
+def _record_failure(tx: Tx, series: Series, error: str) -> None:
+    if error:  # A success is recorded together with its backup.
+        catalog.record_outcome(tx, series, "backup", error)

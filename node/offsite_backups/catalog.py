@@ -1,0 +1,272 @@
+"""The database's catalogue of the backups in the repositories: queries, new entries, and its comparison with them."""
+
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from lxdnode.drivers.cpu_work import compute
+from lxdnode.drivers.restic.repository import Snapshot
+from lxdnode.node.errors import Forbidden, NotFound, Unavailable, error_message, first_exception
+from lxdnode.node.images.records import IMAGES, image_group
+from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.offsite_backups import manifest, retention
+from lxdnode.node.offsite_backups.jobs import Session
+from lxdnode.node.offsite_backups.manifest import Entry
+from lxdnode.node.offsite_backups.records import (
+    BACKUPS,
+    JOBS,
+    SERIES,
+    TARGETS,
+    Backup,
+    Outcome,
+    Series,
+    VolumeRef,
+    is_paused,
+)
+from lxdnode.node.offsite_backups.targets import all_series, delete_series, state_of
+from lxdnode.node.operations.cancellation import OperationCancelled, interruptible
+from lxdnode.node.projects.records import find_project, names_of_ids, project_id
+from lxdnode.node.state import Node
+from lxdnode.node.storage.records import POOLS, VOLUMES, Volume
+from lxdnode.node.store.lifecycle_events import url
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View, in_batches
+from lxdnode.node.trio_util import Sliced
+
+Condition = Literal["Good", "Suspect", "Missing"]
+MAX_SERIES_IF_RESTRICTED = 5000
+"""The last backup of a deleted object stays, so a restricted client could otherwise add records without end."""
+_MAX_ERROR = 1000
+
+
+class Found(NamedTuple):
+    """A backup with its series."""
+
+    series: Series
+    backup: Backup
+
+
+def backups_of(view: View, series: Series) -> list[Backup]:
+    """Return the backups of a series, newest first."""
+    backups = (backup for _id, backup in view.all(BACKUPS, series.key))
+    return sorted(backups, key=lambda backup: backup.created_at, reverse=True)
+
+
+def newest(view: View, series: Series) -> Backup | None:
+    """Return the newest backup of a series that is not missing."""
+    return next((backup for backup in backups_of(view, series) if not backup.is_missing), None)
+
+
+def condition(view: View, found: Found) -> Condition:
+    """Return whether a backup can be trusted. Damaged data may belong to any backup, because they share it."""
+    if found.backup.is_missing:
+        return "Missing"
+    return "Suspect" if state_of(view, found.series.target).damage else "Good"
+
+
+def project_of(view: View, series: Series) -> str:
+    """Return the present name of a series' project, or its last one if it has been deleted."""
+    return next(iter(names_of_ids(view, [series.project_id])), series.project)
+
+
+def name_of(view: View, series: Series) -> str:
+    """Return the present name of a series' object, or its last one if it is no longer in that project."""
+    record = view.get(CONTAINERS, series.subject) or _volume(view, series.subject)
+    return record.name if record and record.project == project_of(view, series) else series.name
+
+
+def present_volume(view: View, volume: VolumeRef) -> Volume | None:
+    """Return the record of a backup's volume if that is still in its pool and project, perhaps under another name."""
+    record = view.get(VOLUMES, volume.id, view.find(POOLS.kind, volume.pool) or "")
+    return record if record and record.project == volume.project else None
+
+
+def volume_name(view: View, volume: VolumeRef) -> str:
+    """Return the present name of a backup's volume, or else its saved one."""
+    return (present_volume(view, volume) or volume).name
+
+
+def _volume(view: View, id: str) -> Volume | None:
+    return next(filter(None, (view.get(VOLUMES, id, pool) for pool in view.raw_records(POOLS.name, ""))), None)
+
+
+def visible_series(view: View, projects: Collection[str] | None) -> Iterator[Series]:
+    """Yield the series of the projects that have these names now, or all if `projects` is None."""
+    ids = filter(None, (project_id(view, name) for name in sorted(projects or ())))
+    own = (series for id in ids for _key, series in view.all(SERIES, id))
+    return (series for series in (all_series(view) if projects is None else own) if view.get(TARGETS, series.target))
+
+
+async def find(view: View, id: str, projects: Collection[str] | None) -> Found:
+    """Return a backup in one of the projects, as in `visible_series`, or raise NotFound."""
+    async for series in Sliced(visible_series(view, projects)):
+        if backup := view.get(BACKUPS, id, series.key):
+            return Found(series, backup)
+    raise NotFound('Backup not found. "lxd-node backup list" shows the backups and their IDs')
+
+
+def backup_url(view: View, found: Found) -> str:
+    """Return the API URL of a backup."""
+    project = project_of(view, found.series) or DEFAULT_PROJECT
+    return url("offsite-backups", found.backup.id, project=project)
+
+
+def stored(view: View, series: Series) -> Series:
+    """Return a series with the outcomes that the database has for it."""
+    old = view.get(SERIES, series.key, series.project_id) or series
+    return msgspec.structs.replace(series, backup=old.backup, test=old.test)
+
+
+def outcome_after(old: Outcome, error: str) -> Outcome:
+    """Return the outcome after an attempt that has just ended with `error`, or "" for success."""
+    if error:
+        return Outcome(succeeded_at=old.succeeded_at, failed_at=time.time(), error=error[:_MAX_ERROR])
+    return Outcome(succeeded_at=time.time())
+
+
+@asynccontextmanager
+async def recording(node: Node, record: Callable[..., None] | None, request: str) -> AsyncIterator[None]:
+    """Commit the outcome of the block with the transaction function `record`, whose `error` is "" after a success."""
+
+    async def commit(error: str) -> None:
+        if record:
+            with suppress(Unavailable):  # The work stays due.
+                await node.store.transact(
+                    partial(record, error=error), requestor=f"member:{node.member}", request=request
+                )
+
+    try:
+        yield
+    except OperationCancelled:  # It says nothing about the target, and must not become a warning.
+        raise
+    except Exception as error:
+        await commit(error_message(first_exception(error)))
+        raise
+    await commit("")
+
+
+def check_room(view: View, series: Series) -> None:
+    """Raise Forbidden if a restricted project may not start another series."""
+    project = find_project(view, series.project)
+    existing = view.raw_records(SERIES.name, series.project_id)
+    is_full = series.key not in existing and len(existing) >= MAX_SERIES_IF_RESTRICTED
+    if is_full and project and project.has("restricted"):
+        raise Forbidden(
+            f'Project "{series.project}" has backups of {MAX_SERIES_IF_RESTRICTED} objects, including deleted ones. '
+            "Ask an administrator to delete some"
+        )
+
+
+def record_outcome(tx: Tx, series: Series, work: Literal["backup", "test"], error: str) -> None:
+    """Record the result of a backup or a restore test, unless the target has been removed."""
+    if tx.get(TARGETS, series.target):
+        series = stored(tx, series)
+        changed = msgspec.structs.replace(series, **{work: outcome_after(getattr(series, work), error)})
+        tx.put(SERIES, series.key, changed, series.project_id)
+
+
+def add(tx: Tx, series: Series, backup: Backup) -> None:
+    """Record a complete backup, and drop the records of those that expire with it. Pruning deletes their data."""
+    if tx.get(TARGETS, series.target) is None:
+        raise NotFound("The backup target has been removed")
+    record_outcome(tx, series, "backup", "")
+    tx.put(BACKUPS, backup.id, backup, series.key)
+    tx.event("offsite-backup-created", backup_url(tx.peek, Found(series, backup)), kind=series.kind, name=series.name)
+    backups = backups_of(tx, series)
+    # With a clock that is behind, the new backup could be the one to expire.
+    for id in {one.id for one in backups} - _kept(tx, series, backups) - {backup.id}:
+        tx.delete(BACKUPS, id, series.key)
+
+
+def _kept(view: View, series: Series, backups: Sequence[Backup]) -> set[str]:
+    target = view.get(TARGETS, series.target)
+    if target is None or series.is_foreign or state_of(view, series.target).damage or is_paused(view):
+        return {backup.id for backup in backups}
+    return retention.kept(target, backups, deleted_as_of=0 if _subject_exists(view, series) else time.time())
+
+
+def _subject_exists(view: View, series: Series) -> bool:
+    match series.kind:
+        case "instance":
+            return view.get(CONTAINERS, series.subject) is not None
+        case "volume":
+            return _volume(view, series.subject) is not None
+        case "image":
+            return view.get(IMAGES, series.subject, image_group(series.project)) is not None
+    return True
+
+
+def as_local(entry: Entry, target: str, cluster: str) -> Series:
+    """Return the series to which an entry of the target with an ID belongs in the cluster with an ID."""
+    if entry.cluster == cluster:
+        return msgspec.structs.replace(entry.series, target=target)
+    subject = f"{entry.cluster}-{entry.series.project_id}-{entry.series.subject}"
+    return msgspec.structs.replace(entry.series, target=target, subject=subject, project_id="", is_foreign=True)
+
+
+async def synchronize(
+    node: Node, session: Session, deleted: Collection[str] = (), *, strict: bool = False
+) -> list[Snapshot]:
+    """Make a target's catalogue match its repository and its retention.
+
+    Args:
+        deleted: IDs of backups to drop although the retention would keep them.
+        strict: Fail if a snapshot cannot be read.
+
+    Returns:
+        The snapshots that nothing needs any more: those of expired, deleted and incomplete backups.
+    """
+    await node.store.confirm()
+    before = node.store.view()
+    with interruptible():
+        snapshots = await session.repository.snapshots(strict=strict)
+    await node.store.confirm()
+    view = node.store.view()
+    cluster = node.log.identity.cluster
+    series_by_key = {one.key: one async for one in Sliced(all_series(view)) if one.target == session.target_id}
+    listed: dict[str, dict[str, Backup]] = defaultdict(dict)
+    async for entry in Sliced(await compute(manifest.entries, snapshots)):
+        series = as_local(entry, session.target_id, cluster)
+        if not view.get(SERIES, series.key, series.project_id):
+            series_by_key[series.key] = series
+        listed[series.key][entry.backup.id] = entry.backup
+    needed = set(view.raw_records(JOBS.name, session.target_id)) | set(before.raw_records(JOBS.name, session.target_id))
+    transact = partial(node.store.transact, requestor=f"member:{node.member}", request="update the list of backups")
+    async for key, series in Sliced(series_by_key.items()):
+        recorded = dict(view.all(BACKUPS, key))
+        # A backup that was recorded after the listing began is not missing.
+        lost = {id: one for id, one in recorded.items() if id not in listed[key] and before.get(BACKUPS, id, key)}
+        backups = recorded | {id: msgspec.structs.replace(one, is_missing=True) for id, one in lost.items()}
+        backups = {id: one for id, one in (backups | listed[key]).items() if id not in deleted}
+        wanted = {id: backups[id] for id in _kept(view, series, list(backups.values()))}
+        needed |= wanted.keys()
+        changed = [id for id in recorded.keys() | wanted.keys() if recorded.get(id) != wanted.get(id)]
+        for batch in in_batches(changed):
+            await transact(partial(_write, series=series, backups={id: wanted.get(id) for id in batch}))
+        if not wanted and not _subject_exists(view, series):
+            await transact(partial(_delete_if_empty, series=series))
+    return await compute(_unneeded, snapshots, needed, cluster, deleted)
+
+
+def _unneeded(snapshots: list[Snapshot], needed: set[str], cluster: str, deleted: Collection[str]) -> list[Snapshot]:
+    owners = ((one, manifest.tag_of(one, "cluster"), manifest.tag_of(one, "backup")) for one in snapshots)
+    return [one for one, owner, id in owners if id in deleted or (owner == cluster and id not in needed)]
+
+
+def _write(tx: Tx, series: Series, backups: dict[str, Backup | None]) -> None:
+    if tx.get(SERIES, series.key, series.project_id) is None:
+        tx.put(SERIES, series.key, series, series.project_id)
+    for id, backup in backups.items():
+        if backup is None:
+            tx.delete(BACKUPS, id, series.key)
+        else:
+            tx.put(BACKUPS, id, backup, series.key)
+
+
+def _delete_if_empty(tx: Tx, series: Series) -> None:
+    if tx.get(SERIES, series.key, series.project_id) and not tx.raw_records(BACKUPS.name, series.key):
+        delete_series(tx, series)

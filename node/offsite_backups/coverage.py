@@ -1,0 +1,290 @@
+"""What is to be backed up, when, and whether that has happened."""
+
+import math
+import time
+from collections.abc import AsyncIterator, Collection, Iterator
+from dataclasses import dataclass
+from typing import Literal
+
+from lxdnode.drivers.devices.disk import volume_name
+from lxdnode.drivers.storage.snapshot_keys import find_next_due, is_never
+from lxdnode.node.images import db as image_db
+from lxdnode.node.instances.records import CONTAINERS, Devices, Instance, devices_of, expanded_value, local_containers
+from lxdnode.node.offsite_backups import catalog
+from lxdnode.node.offsite_backups.jobs import running_jobs
+from lxdnode.node.offsite_backups.records import (
+    SCHEDULE,
+    TARGETS,
+    Backup,
+    Job,
+    Kind,
+    Outcome,
+    Series,
+    Target,
+    is_paused,
+)
+from lxdnode.node.offsite_backups.targets import all_series, state_of
+from lxdnode.node.projects.records import (
+    VOLUMES_FEATURE,
+    effective_project,
+    project_id,
+    project_names,
+    project_setting,
+)
+from lxdnode.node.reconcile.schedules import CLOCK_ERROR
+from lxdnode.node.settings.settings import value_of
+from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import POOLS, Volume
+from lxdnode.node.store.lifecycle_events import url
+from lxdnode.node.store.tables import DEFAULT_PROJECT, View
+from lxdnode.node.trio_util import Sliced
+
+State = Literal["OK", "Pending", "Overdue", "Failed", "Suspect", "Unscheduled", "Excluded"]
+CONFIGURATION = "configuration"
+"""The ID and the name of the subject that is the cluster's database."""
+RETRY_INTERVAL = 900.0
+"""Seconds after which failed work is tried again, unless its schedule is due earlier."""
+_FIRST_BACKUP_WITHIN = 3600.0
+"""Seconds. A new object is not backed up at once, because many are deleted again before they have any data."""
+_CONFIGURATION_INTERVAL = 900.0
+"""Least seconds between the backups of the configuration that follow other backups."""
+_MAX_LATENESS = 12 * 3600.0
+"""Seconds after which a backup is overdue, unless the next one is due earlier."""
+
+
+@dataclass(frozen=True)
+class Subject:
+    """An object that has backups of its own.
+
+    Attributes:
+        id: The ID of an instance or volume, or the fingerprint of an image.
+        project: "" for the configuration.
+        member: ID of the member that backs it up, or 0 if none can.
+        schedule: Its own schedule, or else that of its project or of the server. "" if there is none.
+    """
+
+    kind: Kind
+    id: str
+    project: str
+    name: str
+    member: int
+    schedule: str
+    pool: str = ""
+
+    @property
+    def label(self) -> str:
+        """Names the object in messages."""
+        return "the configuration" if self.kind == "configuration" else f"{self.kind} {self.project}/{self.name}"
+
+    @property
+    def url(self) -> str:
+        """The API URL of the object."""
+        paths = {
+            "instance": ("instances", self.name),
+            "volume": ("storage-pools", self.pool, "volumes", "custom", self.name),
+            "image": ("images", self.id),
+            "configuration": ("cluster",),
+        }
+        return url(*paths[self.kind], project=self.project or DEFAULT_PROJECT)
+
+    def series(self, view: View, target: str) -> Series:
+        """Return its series on the target with an ID."""
+        owner = project_id(view, self.project) or ""
+        series = Series(
+            target=target,
+            subject=self.id,
+            kind=self.kind,
+            project_id=owner,
+            project=self.project,
+            name=self.name,
+            pool=self.pool,
+        )
+        return catalog.stored(view, series)
+
+
+@dataclass(frozen=True)
+class Coverage:
+    """The state of a subject's backups on one target.
+
+    Attributes:
+        target: None if the cluster has no target.
+        due: Unix time of the next attempt, or infinity.
+        job: The backup that is running.
+    """
+
+    subject: Subject
+    target: Target | None
+    series: Series
+    last: Backup | None
+    state: State
+    message: str
+    due: float
+    job: Job | None = None
+
+
+def inherited_schedule(view: View, project: str) -> str:
+    """Return the schedule for the objects of a project that have none of their own."""
+    return project_setting(view, project, SCHEDULE) or value_of(view, 0, SCHEDULE)
+
+
+def instance_subject(view: View, id: str, instance: Instance) -> Subject:
+    """Return an instance as a subject. An ephemeral one inherits no schedule."""
+    inherited = "@never" if instance.ephemeral else inherited_schedule(view, instance.project)
+    schedule = expanded_value(view, instance, SCHEDULE) or inherited
+    return Subject("instance", id, instance.project, instance.name, instance.member, schedule)
+
+
+def volume_subject(view: View, id: str, pool: str, volume: Volume) -> Subject:
+    """Return a custom volume as a subject."""
+    schedule = volume.config.get(SCHEDULE) or inherited_schedule(view, volume.project)
+    return Subject("volume", id, volume.project, volume.name, volume.member, schedule, pool)
+
+
+def image_subject(view: View, node: Node, project: str, fingerprint: str) -> Subject:
+    """Return an image as a subject."""
+    available = node.members.reachable() | {node.member}
+    member = min((number for number in image_db.member_ids(view, fingerprint) if number in available), default=0)
+    return Subject("image", fingerprint, project, fingerprint[:12], member, inherited_schedule(view, project))
+
+
+def configuration_subject(view: View, node: Node) -> Subject:
+    """Return the cluster's database as a subject."""
+    leader = node.log.status().leader or 0
+    return Subject("configuration", CONFIGURATION, "", CONFIGURATION, leader, value_of(view, 0, SCHEDULE))
+
+
+def attached_volumes(devices: Devices) -> dict[str, tuple[str, str]]:
+    """Return the (pool, volume name) of each disk device that is a custom volume, by device name."""
+    disks = ((name, one) for name, one in devices.items() if one.get("type") == "disk" and one.get("pool"))
+    return {name: (disk["pool"], volume_name(disk)) for name, disk in disks if disk.get("source")}
+
+
+def all_subjects(view: View, node: Node, *, only_local: bool = False) -> Iterator[Subject | None]:
+    """Yield the subjects, with None for each object that is skipped, so that the loop can be sliced.
+
+    A volume without a schedule of its own is skipped if it is backed up with an instance.
+    """
+    covered = set()
+    instances = local_containers(node.log).items() if only_local else view.all(CONTAINERS)
+    for id, instance in instances:
+        subject = instance_subject(view, id, instance)
+        if not is_never(subject.schedule):
+            owner = effective_project(view, instance.project, VOLUMES_FEATURE)
+            disks = attached_volumes(devices_of(view, instance)).values()
+            if subject.schedule or not inherited_schedule(view, owner):
+                covered |= {(instance.member, owner, pool, name) for pool, name in disks}
+        yield subject if instance.phase in ("created", "moving") else None
+    for pool_id, pool in view.all(POOLS):
+        for id, volume in volumes_db.all_volumes(view, pool_id):
+            is_covered = (volume.member, volume.project, pool.name, volume.name) in covered
+            is_skipped = volume.kind != "custom" or volume.reserved_by or (is_covered and SCHEDULE not in volume.config)
+            yield None if is_skipped else volume_subject(view, id, pool.name, volume)
+    for project in project_names(view):
+        for fingerprint, image in image_db.all_images(view, project):
+            can_download = image.cached or image.update_source is not None
+            yield None if can_download else image_subject(view, node, project, fingerprint)
+    yield configuration_subject(view, node)
+
+
+async def next_attempt(schedule: str, seed: str, after: float, outcome: Outcome) -> float:
+    """Return the Unix time at which work is due that was last done at `after`. A missed time is in the past."""
+    now = time.time()
+    if after > now + CLOCK_ERROR:
+        return now
+    return await _after_failure(await find_next_due(schedule, seed, after), schedule, seed, outcome)
+
+
+async def _after_failure(due: float, schedule: str, seed: str, outcome: Outcome) -> float:
+    if not outcome.error or due == math.inf or outcome.failed_at > time.time() + CLOCK_ERROR:
+        return due
+    return min(outcome.failed_at + RETRY_INTERVAL, await find_next_due(schedule, seed, outcome.failed_at))
+
+
+class Coverages:
+    """Computes the state of all subjects. It remembers since when it has known those without a backup."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._waiting_since: dict[str, float] = {}
+
+    async def scan(
+        self, view: View, projects: Collection[str] | None = None, *, only_local: bool = False
+    ) -> AsyncIterator[Coverage]:
+        """Yield the state of each subject on each target.
+
+        Args:
+            projects: Select only the subjects in these projects.
+            only_local: Select only those that this member backs up.
+        """
+        node = self._node
+        targets = dict(view.all(TARGETS))
+        online = {member.number for member in node.members.online()}
+        jobs = {job.series: job for target in targets for _id, job in running_jobs(view, target, online)}
+        seen = set()
+        async for subject in Sliced(all_subjects(view, node, only_local=only_local)):
+            if subject is None or (only_local and subject.member != node.member):
+                continue
+            if projects is not None and subject.project not in projects:
+                continue
+            if not targets:
+                state: State = "Excluded" if is_never(subject.schedule) else "Unscheduled"
+                message = 'There is no backup target. Run "lxd-node backup target add"'
+                yield Coverage(subject, None, Series(), None, state, message, math.inf)
+            for id, target in targets.items():
+                series = subject.series(view, id)
+                seen.add(series.key)
+                yield await self._coverage(view, subject, target, series, jobs.get(series.key))
+        if not only_local and projects is None:
+            self._waiting_since = {key: since for key, since in self._waiting_since.items() if key in seen}
+
+    async def _coverage(
+        self, view: View, subject: Subject, target: Target, series: Series, job: Job | None
+    ) -> Coverage:
+        last = catalog.newest(view, series)
+        now = time.time()
+        if last is None and subject.schedule and not is_never(subject.schedule):
+            since = self._waiting_since.setdefault(series.key, now)
+            first = await find_next_due(subject.schedule, subject.id, since)
+            slot = first if first == math.inf else min(first, since + _FIRST_BACKUP_WITHIN)
+        else:
+            self._waiting_since.pop(series.key, None)
+            slot = await next_attempt(subject.schedule, subject.id, last.created_at if last else now, Outcome())
+        if subject.kind == "configuration" and not is_never(subject.schedule):
+            slot = min(slot, await _after_other_backups(view, series.target, last))
+        due = await _after_failure(slot, subject.schedule, subject.id, series.backup)
+        is_late = slot < now and now > min(
+            slot + _MAX_LATENESS, await find_next_due(subject.schedule, subject.id, slot) + RETRY_INTERVAL
+        )
+        state, message = _state(view, subject, series, last, is_late and job is None)
+        return Coverage(subject, target, series, last, state, message, math.inf if is_paused(view) else due, job)
+
+
+async def _after_other_backups(view: View, target: str, last: Backup | None) -> float:
+    """Return when to back up the configuration so that it has the projects, networks and profiles of other backups."""
+    saved_at = last.created_at if last else 0.0
+    async for series in Sliced(all_series(view)):
+        if series.target == target and series.kind != "configuration" and series.backup.succeeded_at > saved_at:
+            return max(saved_at + _CONFIGURATION_INTERVAL, series.backup.succeeded_at)
+    return math.inf
+
+
+def _state(view: View, subject: Subject, series: Series, last: Backup | None, is_late: bool) -> tuple[State, str]:
+    if is_never(subject.schedule):
+        return "Excluded", ""
+    if series.backup.error:
+        return "Failed", series.backup.error
+    if series.test.error:
+        return "Failed", f"The restore test has failed: {series.test.error}"
+    backups = catalog.backups_of(view, series)
+    if backups and backups[0].is_missing:
+        return "Failed", f"Backup {backups[0].id} has disappeared from the repository"
+    if last and state_of(view, series.target).damage:
+        return "Suspect", "The repository is damaged"
+    if not subject.schedule:
+        return "Unscheduled", f'There is no schedule. Run "lxc config set {SCHEDULE} @daily"'
+    if is_paused(view):
+        return "Pending", "Backups are paused until the disaster recovery is confirmed"
+    if is_late:
+        return "Overdue", "The scheduled backup has not run. Check that the object's member is online"
+    return ("OK", "") if last else ("Pending", "The first backup has not finished yet")

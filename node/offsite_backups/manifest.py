@@ -1,0 +1,197 @@
+"""How a backup is stored in a repository. This format must stay readable, and doc/offsite-backups.md describes it.
+
+A backup consists of restic snapshots with the tag `backup=ID`: one of the files, one for each tree that has sparse
+files, and last one with the manifest. Only the manifest makes a backup complete, because restic can leave an incomplete
+snapshot, which an append-only target cannot delete. Its tag has the catalogue's entry, so one listing finds them all.
+"""
+
+import base64
+import os
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import quote, unquote_to_bytes
+
+import msgspec
+
+from lxdnode.drivers.restic import sparse_files
+from lxdnode.drivers.restic.repository import Repository, Snapshot
+from lxdnode.node.errors import NodeError
+from lxdnode.node.exports.format import BackupInstance
+from lxdnode.node.images.records import Image
+from lxdnode.node.instances.records import Config, Devices
+from lxdnode.node.offsite_backups.records import Backup, Kind, Series
+from lxdnode.node.profiles.records import Profile
+from lxdnode.node.storage.records import Volume
+
+FILE = "manifest.json"
+INSTANCE_TREE = "instance"
+DATABASE_TREE = "database"
+FILES_PART = "files"
+MANIFEST_PART = "manifest"
+_VERSION = 1
+
+
+class SavedInstance(msgspec.Struct):
+    """An instance's configuration. `profiles` stand in for those that are missing at a restore."""
+
+    own: BackupInstance
+    type: str
+    pool: str
+    volume: Config
+    volume_description: str
+    expanded_config: Config
+    expanded_devices: Devices
+    profiles: list[Profile]
+
+
+class SavedVolume(msgspec.Struct):
+    """A custom volume's configuration, and the name of the tree with its files."""
+
+    id: str
+    tree: str
+    pool: str
+    record: Volume
+
+
+class SavedImage(msgspec.Struct):
+    """An image's record, and its (name, description) aliases. The trees are named after its parts."""
+
+    fingerprint: str
+    record: Image
+    aliases: list[tuple[str, str]]
+
+
+class SavedObject(msgspec.Struct):
+    """An object that the cluster had when its configuration was saved.
+
+    Attributes:
+        pool: That of a volume. Likewise `location`, the name of its member.
+        excluded: The record of a volume that has opted out, from which a recovery creates an empty one.
+    """
+
+    kind: Kind
+    id: str
+    project: str
+    name: str
+    pool: str = ""
+    location: str = ""
+    excluded: Volume | None = None
+
+
+class SavedPool(msgspec.Struct):
+    """A storage pool that the cluster had, with the distinct sources on its members.
+
+    Attributes:
+        can_recreate: It was in the state directory, where a restore creates it again.
+        limited_projects: The projects that have data in it and a disk limit, which the new pool must enforce.
+    """
+
+    name: str
+    driver: str
+    sources: list[str]
+    can_recreate: bool
+    limited_projects: list[str] = []
+
+
+class SavedCluster(msgspec.Struct):
+    """What the plan of a disaster recovery needs to know about a saved database."""
+
+    members: list[str]
+    pools: list[SavedPool]
+    objects: list[SavedObject]
+
+
+class Manifest(msgspec.Struct):
+    """The description of a backup's trees.
+
+    Attributes:
+        sparse: By tree, the percent-encoded relative paths of the files that are in its archive of sparse files.
+    """
+
+    instance: SavedInstance | None = None
+    volumes: list[SavedVolume] = []
+    image: SavedImage | None = None
+    cluster: SavedCluster | None = None
+    sparse: dict[str, list[str]] = {}
+    version: int = _VERSION
+
+
+class Entry(msgspec.Struct):
+    """A complete backup as the repository lists it.
+
+    Attributes:
+        cluster: ID of the cluster that has written it.
+        parts: The parts besides the manifest, all of which must exist.
+    """
+
+    cluster: str
+    series: Series
+    backup: Backup
+    parts: list[str]
+
+
+def tags(backup: str, part: str) -> list[str]:
+    """Return the tags that select one snapshot of a backup."""
+    return [f"backup={backup}", f"part={part}"]
+
+
+def sparse_part(tree: str) -> str:
+    """Return the part that has the sparse files of a tree."""
+    return f"sparse-{tree}"
+
+
+def entry_tag(entry: Entry) -> str:
+    """Return the tag that a manifest's snapshot has."""
+    return "entry=" + base64.urlsafe_b64encode(msgspec.json.encode(entry)).decode()
+
+
+def tag_of(snapshot: Snapshot, name: str) -> str:
+    """Return the value of a snapshot's tag `name=VALUE`, or ""."""
+    return next((tag.partition("=")[2] for tag in snapshot.tags if tag.startswith(f"{name}=")), "")
+
+
+def entries(snapshots: Sequence[Snapshot]) -> list[Entry]:
+    """Return the complete backups among a repository's snapshots, oldest first. Other snapshots are ignored."""
+    present = {(tag_of(snapshot, "backup"), tag_of(snapshot, "part")) for snapshot in snapshots}
+    found = {}
+    for snapshot in snapshots:
+        with suppress(ValueError):
+            entry = msgspec.json.decode(base64.urlsafe_b64decode(tag_of(snapshot, "entry")), type=Entry)
+            if all((entry.backup.id, part) in present for part in entry.parts):
+                found[entry.backup.id] = entry
+    return sorted(found.values(), key=lambda entry: entry.backup.created_at)
+
+
+def encode_names(names: Iterable[str]) -> list[str]:
+    """Encode file names, which need not be UTF-8, for `Manifest.sparse`."""
+    return [quote(os.fsencode(name)) for name in names]
+
+
+class SavedBackup:
+    """One backup in a repository, opened for restoring. Methods raise DriverError."""
+
+    def __init__(self, repository: Repository, id: str, manifest: Manifest) -> None:
+        self.repository = repository
+        self.id = id
+        self.manifest = manifest
+
+    @classmethod
+    async def open(cls, repository: Repository, id: str) -> "SavedBackup":
+        """Read a backup's manifest.
+
+        Raises:
+            NodeError: A newer version has written it.
+        """
+        text = await repository.read(tags(id, MANIFEST_PART), f"/{FILE}")
+        with suppress(msgspec.DecodeError):
+            if (manifest := msgspec.json.decode(text, type=Manifest)).version <= _VERSION:
+                return cls(repository, id, manifest)
+        raise NodeError(f"Backup {id} is in a format that this version cannot read. Upgrade lxd-node")
+
+    async def restore_tree(self, tree: str, target: Path, path: str = "") -> None:
+        """Restore a tree, or only the relative `path` in it, into an empty directory."""
+        names = [os.fsdecode(unquote_to_bytes(name)) for name in self.manifest.sparse.get(tree, ())]
+        if names := [name for name in names if not path or f"{name}/".startswith(f"{path}/")]:
+            await sparse_files.restore(self.repository, tags(self.id, sparse_part(tree)), target, names)
+        await self.repository.restore(tags(self.id, FILES_PART), tree, target, path)
