@@ -8,8 +8,9 @@ from lxdnode.node.cluster import health, resync, upgrade, voters
 from lxdnode.node.diagnostics import instance_checks
 from lxdnode.node.failover import monitor as failover_monitor
 from lxdnode.node.failover.records import FAILOVERS
-from lxdnode.node.instances import logs, ports
-from lxdnode.node.instances.quota_repair import repair_quotas
+from lxdnode.node.instances import logs
+from lxdnode.node.instances.addresses import ports
+from lxdnode.node.instances.volumes.quota_repair import repair_quotas
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.metrics.usage_history import UsageRecorder
 from lxdnode.node.networks.external import holder as address_holder

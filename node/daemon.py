@@ -48,10 +48,12 @@ from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.replication import ImageReplicator
 from lxdnode.node.instance_manager import InstanceManager
-from lxdnode.node.instances import failover_policy, logs, placement_groups, ports
+from lxdnode.node.instances import failover_policy, logs
+from lxdnode.node.instances.addresses import ports
+from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
 from lxdnode.node.instances.driver.interface import Drivers
-from lxdnode.node.instances.idmap_shift import VolumeShifter
 from lxdnode.node.instances.lxc.driver import LxcDriver
+from lxdnode.node.instances.placement import placement_groups
 from lxdnode.node.instances.qemu.driver import QemuDriver
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.members import db as member_db

@@ -20,25 +20,25 @@ from lxdnode.node.healthchecks.monitor import HealthMonitor
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db
-from lxdnode.node.instances.autostart import Autostart
+from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.driver.handle import DevlxdHandler
+from lxdnode.node.instances.driver.idmap_shift import RootfsShifter
 from lxdnode.node.instances.fencing.lease import LeaseHolder
-from lxdnode.node.instances.idmap_shift import RootfsShifter
 from lxdnode.node.instances.intents import (
     containers_with_intents,
     departures,
     drop_orphaned_intents,
     drop_taken_over_intents,
 )
-from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.maas.registration import Registration
-from lxdnode.node.instances.placement import Launches
-from lxdnode.node.instances.profile_changes import ProfileChanges
-from lxdnode.node.instances.reconcile import InstanceReconciler
+from lxdnode.node.instances.lifecycle.autostart import Autostart
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
+from lxdnode.node.instances.lifecycle.profile_changes import ProfileChanges
+from lxdnode.node.instances.lifecycle.reconcile import InstanceReconciler
+from lxdnode.node.instances.lifecycle.undelete import Undelete
+from lxdnode.node.instances.placement.placement import Launches
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.instances.running.runner import NewDrivers, Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.instances.undelete import Undelete
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.moves.source import MoveSource
 from lxdnode.node.moves.target import MoveTarget

@@ -36,7 +36,7 @@ from lxdnode.node.images.remotes import url as remote_url
 from lxdnode.node.images.remotes.base import is_fingerprint
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.publish import PublishSource, publish
+from lxdnode.node.instances.volumes.publish import PublishSource, publish
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE

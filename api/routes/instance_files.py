@@ -31,7 +31,8 @@ from lxdnode.drivers.linux.files import RAMFS, TMPFS, Attributes, Root, Status, 
 from lxdnode.drivers.storage.tar_transfer import prepend
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.files import (
+from lxdnode.node.instances.records import Expanded
+from lxdnode.node.instances.sessions.files import (
     check_write_persists,
     has_memory_limit,
     open_root,
@@ -39,8 +40,7 @@ from lxdnode.node.instances.files import (
     serve_sftp,
     write_to_memory,
 )
-from lxdnode.node.instances.guest_files import GuestFile
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.instances.sessions.guest_files import GuestFile
 from lxdnode.node.timeutil import to_datetime
 
 blueprint = ApiBlueprint("instance_files", __name__)

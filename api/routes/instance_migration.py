@@ -22,7 +22,7 @@ from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.client import pin
 from lxdnode.node.http.operation_websockets import OperationWebsockets
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.creation import new_id
+from lxdnode.node.instances.lifecycle.creation import new_id
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.db import find_member, is_clustered
 from lxdnode.node.migration_protocol.dial import connect_member_operation, connect_operation

@@ -21,7 +21,7 @@ from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.failover import status as failover_status
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy, states
-from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Instance, Status, update_error
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.operations import Operation

@@ -38,19 +38,14 @@ from lxdnode.node.evacuation.manager import Job
 from lxdnode.node.evacuation.policy import LIVE_MIGRATE, live_obstacle, moves_saved_state, needs_restart
 from lxdnode.node.exports import importer
 from lxdnode.node.images.records import is_remote
-from lxdnode.node.instances import (
-    creation,
-    name_reservations,
-    placement,
-    snapshot_db,
-    source,
-    states,
-    validation,
-    volatile,
-)
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.overrides import MoveOverrides
+from lxdnode.node.instances import name_reservations, snapshot_db, states
+from lxdnode.node.instances.config import validation, volatile
+from lxdnode.node.instances.lifecycle import creation
+from lxdnode.node.instances.lifecycle.overrides import MoveOverrides
+from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.instances.volumes import source
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves import volumes as move_volumes

@@ -23,7 +23,8 @@ from lxdnode.node.auth.grants import Entitlement, Grants
 from lxdnode.node.errors import Invalid, NotFound, not_found
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import placement
+from lxdnode.node.instances.config.instance_keys import PLACEMENT_GROUP
+from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import CONTAINERS, expand, expanded_value
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.offsite_backups import catalog, coverage, restore_test
@@ -35,7 +36,6 @@ from lxdnode.node.offsite_backups.restore import RestoreOptions
 from lxdnode.node.offsite_backups.restore_files import normalized
 from lxdnode.node.operations.operations import Operation, Run
 from lxdnode.node.operations.visibility import visible_error
-from lxdnode.node.profiles.instance_keys import PLACEMENT_GROUP
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, project_names
 from lxdnode.node.storage import volumes_db

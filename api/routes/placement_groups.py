@@ -13,8 +13,9 @@ from lxdnode.api.types.placement_groups import (
     PlacementGroupPut,
     PlacementGroupsPost,
 )
-from lxdnode.node.instances import placement_groups, records
-from lxdnode.node.instances.placement_groups import EXTENSION
+from lxdnode.node.instances import records
+from lxdnode.node.instances.placement import placement_groups
+from lxdnode.node.instances.placement.placement_groups import EXTENSION
 from lxdnode.node.instances.records import PLACEMENT_GROUPS
 from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import Tx, View

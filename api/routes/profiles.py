@@ -14,7 +14,7 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.profiles import Profile, ProfilePost, ProfilePut, ProfilesPost
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import NotFound, error_context
-from lxdnode.node.instances import cloud_init
+from lxdnode.node.instances.config import cloud_init
 from lxdnode.node.networks.records import is_on_overlay
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import PROFILES

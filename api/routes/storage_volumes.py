@@ -33,9 +33,10 @@ from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, NotImplementedHere, not_found
 from lxdnode.node.exports import importer
 from lxdnode.node.images import db as image_db
-from lxdnode.node.instances import placement, vm_disks
+from lxdnode.node.instances.config import vm_disks
+from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import CONTAINERS, expand
-from lxdnode.node.instances.volume_layout import root_size
+from lxdnode.node.instances.volumes.volume_layout import root_size
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import Operation

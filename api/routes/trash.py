@@ -13,7 +13,7 @@ from lxdnode.api.responses import empty, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.trash import TrashEntry, TrashEntryFull, TrashEntryPost
 from lxdnode.node.auth.grants import Entitlement
-from lxdnode.node.instances import undelete
+from lxdnode.node.instances.lifecycle import undelete
 from lxdnode.node.instances.records import Status
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.records import settings_of

@@ -24,14 +24,15 @@ from lxdnode.node.copies.refresh import Refreshes
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_message, first_exception
 from lxdnode.node.healthchecks.monitor import HealthMonitor
 from lxdnode.node.images.downloads import Downloads
-from lxdnode.node.instances import creation, intents
-from lxdnode.node.instances.autostart import shutdown_timeout
+from lxdnode.node.instances import intents
 from lxdnode.node.instances.failover_policy import attached_volume, volume_disks, volume_users
 from lxdnode.node.instances.intents import IMAGE_UPDATES, UpdateIntent
-from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.lifecycle import creation
+from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, UNHEALTHY, UPDATES, Expanded, UpdateState, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.instances.source import ImageSource
+from lxdnode.node.instances.volumes.source import ImageSource
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.operations import cancellation

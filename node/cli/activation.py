@@ -44,7 +44,7 @@ def _reason_to_start(directory: Path) -> str:
 
 def _pending_work(view: View, member: int) -> str:
     # Slow to import, and no other command needs them.
-    from lxdnode.node.instances.autostart import should_autostart
+    from lxdnode.node.instances.lifecycle.autostart import should_autostart
     from lxdnode.node.instances.records import CONTAINERS, expand
     from lxdnode.node.members.db import is_clustered
     from lxdnode.node.settings.keys import ADDRESS, METRICS_ADDRESS

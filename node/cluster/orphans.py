@@ -29,12 +29,12 @@ from lxdnode.node.failover.db import DIVERGED
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import name_reservations as container_name_reservations
 from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances.config.instance_keys import FAILOVER
+from lxdnode.node.instances.config.validation import find_profiles_for_create, profile_ids
+from lxdnode.node.instances.config.volatile import UUID
 from lxdnode.node.instances.intents import is_receiving
 from lxdnode.node.instances.records import CONTAINERS, KIND, Devices, apply_profiles, find_qualified
-from lxdnode.node.instances.validation import find_profiles_for_create, profile_ids
-from lxdnode.node.instances.volatile import UUID
 from lxdnode.node.members.db import name_of
-from lxdnode.node.profiles.instance_keys import FAILOVER
 from lxdnode.node.projects import trash
 from lxdnode.node.projects.records import find_project, project_names, split_qualified
 from lxdnode.node.state import Node

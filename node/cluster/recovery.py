@@ -21,7 +21,7 @@ from lxdnode.node.cluster.restore import RestoredDatabase
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed
 from lxdnode.node.exports import signing
 from lxdnode.node.images import db as image_db
-from lxdnode.node.instances import ports
+from lxdnode.node.instances.addresses import ports
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action

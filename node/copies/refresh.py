@@ -27,14 +27,15 @@ from lxdnode.drivers.storage.keys import format_keys
 from lxdnode.drivers.storage.refresh import Stage, delete_replaced_files, stage_for
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import intents, snapshot_db, vm_disks
+from lxdnode.node.instances import intents, snapshot_db
+from lxdnode.node.instances.config import vm_disks
 from lxdnode.node.instances.intents import REFRESHES, RefreshIntent
-from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Instance, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.instances.source import CopySource, ImageSource, InstanceSource, SnapshotSource
-from lxdnode.node.instances.volume_layout import root_quota, root_size, root_volume
+from lxdnode.node.instances.volumes.source import CopySource, ImageSource, InstanceSource, SnapshotSource
+from lxdnode.node.instances.volumes.volume_layout import root_quota, root_size, root_volume
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return

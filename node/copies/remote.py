@@ -22,15 +22,15 @@ from lxdnode.node.copies.refresh import Refreshes
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances.config.validation import find_profiles_for_create
 from lxdnode.node.instances.intents import check_no_pending_shift
-from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.migration_sink import FINAL, InstanceSink
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import STOPPED, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.instances.source import MigrationSource
-from lxdnode.node.instances.validation import find_profiles_for_create
-from lxdnode.node.instances.volume_layout import layout_of, root_volume
+from lxdnode.node.instances.volumes.migration_sink import FINAL, InstanceSink
+from lxdnode.node.instances.volumes.source import MigrationSource
+from lxdnode.node.instances.volumes.volume_layout import layout_of, root_volume
 from lxdnode.node.locks import Action
 from lxdnode.node.migration_protocol import messages
 from lxdnode.node.migration_protocol.messages import LIVE, STATELESS, Header

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 
 from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.instances.config.healthcheck_keys import check_of
 from lxdnode.node.instances.records import CONTAINERS, HEALTH, UNHEALTHY, UPDATES, Instance, expand, update_error
-from lxdnode.node.profiles.healthcheck_keys import check_of
 from lxdnode.node.state import Node
 from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import View

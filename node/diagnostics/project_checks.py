@@ -10,7 +10,8 @@ from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.node import budgets
 from lxdnode.node.diagnostics.findings import Context, Finding
-from lxdnode.node.instances import logs, placement_groups
+from lxdnode.node.instances import logs
+from lxdnode.node.instances.placement import placement_groups
 from lxdnode.node.instances.records import CONTAINERS, PLACEMENT_GROUPS, Expanded, expand
 from lxdnode.node.projects import limits, record_budget
 from lxdnode.node.projects.records import HELD_ALLOCATIONS, PROJECTS, container_url, project_names

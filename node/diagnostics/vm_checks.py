@@ -8,7 +8,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.qemu import firmware, host
 from lxdnode.node.diagnostics.findings import Context, Finding
-from lxdnode.node.instances.placement import lacks_hypervisor
+from lxdnode.node.instances.placement.placement import lacks_hypervisor
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.settings.keys import VM_VSOCK_BACKEND
 from lxdnode.node.settings.settings import value_of

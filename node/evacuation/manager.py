@@ -18,8 +18,8 @@ from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.evacuation import db, plan, policy
 from lxdnode.node.evacuation.steps import EvacuationSteps, Relocation, Resumption
 from lxdnode.node.http.connection import ConnectionBroken
-from lxdnode.node.instances import placement
 from lxdnode.node.instances.failover_policy import is_protected
+from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import CONTAINERS, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import members, name_of

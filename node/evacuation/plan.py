@@ -8,8 +8,8 @@ import msgspec
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.evacuation import policy
 from lxdnode.node.failover.records import REPLICAS
-from lxdnode.node.instances import placement
-from lxdnode.node.instances.autostart import int_config
+from lxdnode.node.instances.lifecycle.autostart import int_config
+from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import volumes

@@ -9,7 +9,8 @@ from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.storage import registry
-from lxdnode.node.instances import failover_policy, vm_state_policy
+from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances.config import vm_state_policy
 from lxdnode.node.instances.records import FROZEN, Expanded
 from lxdnode.node.moves import volumes
 from lxdnode.node.networks import used_by

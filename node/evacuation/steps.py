@@ -11,9 +11,9 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.evacuation import db, policy
 from lxdnode.node.instances import intents
-from lxdnode.node.instances.autostart import shutdown_timeout
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action

@@ -16,8 +16,8 @@ from lxdnode.drivers.storage.registry import needs_trust
 from lxdnode.drivers.storage.snapshot_keys import is_never, max_per_hour
 from lxdnode.node.errors import NodeError
 from lxdnode.node.exports.format import BackupInstance, Index
+from lxdnode.node.instances.config.validation import default_profile
 from lxdnode.node.instances.records import Devices, Expanded
-from lxdnode.node.instances.validation import default_profile
 from lxdnode.node.networks.records import NETWORKS, OVERLAY, is_on_overlay, network_project
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project

@@ -30,13 +30,13 @@ from lxdnode.node.exports import import_policy, signing
 from lxdnode.node.exports.format import BackupConfig, BackupInstance, Index
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.overrides import with_device_keys
+from lxdnode.node.instances.config.validation import default_profile, find_profiles_for_create, profile_ids
+from lxdnode.node.instances.config.volatile import UUID
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
+from lxdnode.node.instances.lifecycle.overrides import with_device_keys
 from lxdnode.node.instances.records import Devices, Snapshot, apply_profiles
-from lxdnode.node.instances.source import BackupSource, DiskSource
-from lxdnode.node.instances.validation import default_profile, find_profiles_for_create, profile_ids
-from lxdnode.node.instances.volatile import UUID
-from lxdnode.node.instances.volume_layout import layout_of
+from lxdnode.node.instances.volumes.source import BackupSource, DiskSource
+from lxdnode.node.instances.volumes.volume_layout import layout_of
 from lxdnode.node.migration_protocol.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects.uploads import Decompression, Upload

@@ -21,12 +21,12 @@ from lxdnode.node.errors import NodeError, instance_busy
 from lxdnode.node.exports import format as backup_format
 from lxdnode.node.exports import signing
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.backup_paths import backup_path
 from lxdnode.node.instances.intents import readable
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Backup, Expanded, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.volume_layout import layout_of, root_volume
+from lxdnode.node.instances.volumes.backup_paths import backup_path
+from lxdnode.node.instances.volumes.volume_layout import layout_of, root_volume
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of

@@ -28,9 +28,10 @@ from lxdnode.node.failover.records import (
     replicas_of,
 )
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import failover_policy, placement, snapshot_db
+from lxdnode.node.instances import failover_policy, snapshot_db
+from lxdnode.node.instances.config.volatile import split
+from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
-from lxdnode.node.instances.volatile import split
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.members.records import Member

@@ -15,9 +15,10 @@ from lxdnode.node.failover import db
 from lxdnode.node.failover.records import DIVERGENCES, FAILING_OVER, FAILOVERS, Divergence, VolumeRef
 from lxdnode.node.failover.replication import Replication, host_volume
 from lxdnode.node.http.operation_websockets import Socket
-from lxdnode.node.instances import backup_paths, intents, states
+from lxdnode.node.instances import intents, states
 from lxdnode.node.instances.records import CONTAINERS
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.volumes import backup_paths
 from lxdnode.node.locks import Action
 from lxdnode.node.migration_protocol.dial import open_member_websocket
 from lxdnode.node.migration_protocol.fs_channel import FilesystemChannel

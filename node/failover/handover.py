@@ -18,9 +18,9 @@ from lxdnode.node.failover.records import HANDOVERS, Handover, pending_handover
 from lxdnode.node.failover.replication import Replication, host_volume
 from lxdnode.node.failover.targets import choose_target
 from lxdnode.node.instances import failover_policy
-from lxdnode.node.instances.autostart import shutdown_timeout
 from lxdnode.node.instances.fencing.lease import LeaseHolder
-from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, Expanded, check_created, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action

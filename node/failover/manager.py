@@ -18,11 +18,12 @@ from lxdnode.node.failover.replication import Interrupted, ReplicaRequest, Repli
 from lxdnode.node.failover.standby import Standby
 from lxdnode.node.failover.takeover import Takeovers
 from lxdnode.node.instances import failover_policy
-from lxdnode.node.instances.autostart import int_config
+from lxdnode.node.instances.addresses.maas.registration import Registration
+from lxdnode.node.instances.config.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.intents import has_replicated_move
-from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.maas.registration import Registration
+from lxdnode.node.instances.lifecycle.autostart import int_config
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import (
     CONTAINERS,
     SNAPSHOTS,
@@ -36,7 +37,6 @@ from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.members.members import Members
 from lxdnode.node.members.records import CLUSTERS, MEMBER_SETTINGS, MEMBERS
 from lxdnode.node.moves.recovery import MoveRecovery
-from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.settings.keys import HEALING_RESTART_GRACE
 from lxdnode.node.settings.records import SETTINGS

@@ -23,7 +23,9 @@ from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.failover import db
 from lxdnode.node.failover.records import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
 from lxdnode.node.http.connection import ConnectionBroken
-from lxdnode.node.instances import failover_policy, intents, placement, placement_groups
+from lxdnode.node.instances import failover_policy, intents
+from lxdnode.node.instances.config.instance_keys import FAILOVER_STANDBY, PLACEMENT_GROUP
+from lxdnode.node.instances.placement import placement, placement_groups
 from lxdnode.node.instances.records import CONTAINERS, Expanded, check_created, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
@@ -31,7 +33,6 @@ from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import settings_of
-from lxdnode.node.profiles.instance_keys import FAILOVER_STANDBY, PLACEMENT_GROUP
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View

@@ -16,9 +16,9 @@ from lxdnode.node.failover.records import Divergence, Handover, pending_handover
 from lxdnode.node.failover.replication import host_volume
 from lxdnode.node.failover.standby import Standby
 from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.fencing.lease import LeaseHolder
-from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.maas.registration import Registration
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action

@@ -5,7 +5,8 @@ from collections.abc import Collection, Mapping
 from lxdnode.node.errors import NodeError
 from lxdnode.node.failover import db
 from lxdnode.node.failover.records import replicas_of
-from lxdnode.node.instances import failover_policy, placement
+from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node

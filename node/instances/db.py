@@ -24,18 +24,10 @@ from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.keys import check_volume, default_size, known_volume_keys
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, error_context, instance_busy
 from lxdnode.node.failover.records import FAILOVERS, HANDOVERS, REPLICAS, replicas_of
-from lxdnode.node.instances import (
-    applicability,
-    cloud_init,
-    failover_policy,
-    ip_allocations,
-    name_reservations,
-    ports,
-    snapshot_db,
-    unsupported_keys,
-    validation,
-    volatile,
-)
+from lxdnode.node.instances import failover_policy, name_reservations, snapshot_db
+from lxdnode.node.instances.addresses import ip_allocations, ports
+from lxdnode.node.instances.config import applicability, cloud_init, unsupported_keys, validation, volatile
+from lxdnode.node.instances.config.instance_keys import CONTAINER_KEYS
 from lxdnode.node.instances.records import (
     CONTAINERS,
     FROZEN,
@@ -59,7 +51,6 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import nic_acls
 from lxdnode.node.networks.records import NETWORKS, find_network_id, ports_of
 from lxdnode.node.profiles import bounds
-from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import limits, trash
 from lxdnode.node.projects.records import HELD_ALLOCATIONS, HeldAllocation, get_project, qualify, with_project

@@ -9,12 +9,12 @@ from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances import placement
+from lxdnode.node.instances.config.instance_keys import FAILOVER, FAILOVER_STANDBY
+from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import CONTAINERS, Expanded, Instance, expand, expanded_value
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import Members
 from lxdnode.node.networks.records import find_nic_network
-from lxdnode.node.profiles.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.settings.settings import value_of

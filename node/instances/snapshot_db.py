@@ -12,6 +12,7 @@ import msgspec
 
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.node.errors import AlreadyExists, NodeError, NotFound
+from lxdnode.node.instances.config.volatile import split
 from lxdnode.node.instances.records import (
     CONTAINERS,
     SNAPSHOTS,
@@ -24,7 +25,6 @@ from lxdnode.node.instances.records import (
     apply_profiles,
     check_created,
 )
-from lxdnode.node.instances.volatile import split
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import restrictions, trash

@@ -21,7 +21,8 @@ from lxdnode.drivers.linux.blocking_io import run_blocking, run_until_blocked
 from lxdnode.drivers.linux.netlink import Interface, interface_names
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.instances import vm_disks
+from lxdnode.node.instances.config import vm_disks
+from lxdnode.node.instances.config.volatile import EXIT_STATUS
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.records import (
     STATUS_CODES,
@@ -33,7 +34,6 @@ from lxdnode.node.instances.records import (
     local_containers,
 )
 from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.volatile import EXIT_STATUS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime

@@ -10,8 +10,9 @@ from lxdnode.drivers.config import without_empty
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, error_message
-from lxdnode.node.instances import cloud_init, db, snapshot_db
-from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances import db, snapshot_db
+from lxdnode.node.instances.config import cloud_init
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import STATUS, Devices, Expanded, expand
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.moves.source import MoveSource

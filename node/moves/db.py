@@ -10,8 +10,9 @@ from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.keys import known_volume_keys
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.failover.records import LEASES
-from lxdnode.node.instances import cloud_init, name_reservations, snapshot_db, validation, volatile
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import name_reservations, snapshot_db
+from lxdnode.node.instances.config import cloud_init, validation, volatile
 from lxdnode.node.instances.records import CONTAINERS, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import settings_of

@@ -9,10 +9,10 @@ from lxdnode.drivers.storage.base import Volume
 from lxdnode.node.errors import NotFound, Unavailable
 from lxdnode.node.failover.records import has_diverged
 from lxdnode.node.instances import name_reservations
-from lxdnode.node.instances.backup_paths import remove as remove_backups
 from lxdnode.node.instances.intents import MOVES, MoveIntent
-from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, Instance
+from lxdnode.node.instances.volumes.backup_paths import remove as remove_backups
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import members

@@ -20,7 +20,7 @@ from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.interface import LiveMigrationDriver
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_no_pending_shift
-from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Instance, expand
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of

@@ -18,13 +18,13 @@ from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.failover.records import VolumeRef
 from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.interface import LiveMigrationDriver, MachineDescription
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_name_unused
-from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.maas.registration import Registration
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import Expanded, expand
-from lxdnode.node.instances.volume_layout import layout_of, root_size
+from lxdnode.node.instances.volumes.volume_layout import layout_of, root_size
 from lxdnode.node.locks import Action
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.moves import db as move_db

@@ -7,7 +7,8 @@ from lxdnode.drivers.storage import registry
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import Invalid
 from lxdnode.node.failover.records import VolumeRef
-from lxdnode.node.instances import failover_policy, placement
+from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.storage import snapshots_db, volumes_db

@@ -23,11 +23,12 @@ from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.drivers.storage.snapshot_keys import is_never
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.exports.format import to_backup_instance
-from lxdnode.node.instances import intents, volatile
+from lxdnode.node.instances import intents
+from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.records import Expanded, check_created, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.volume_layout import root_volume
+from lxdnode.node.instances.volumes.volume_layout import root_volume
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.offsite_backups.coverage import Subject, attached_volumes
 from lxdnode.node.offsite_backups.manifest import INSTANCE_TREE, Manifest, SavedInstance, SavedVolume

@@ -31,12 +31,12 @@ from lxdnode.node.exports import importer
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images, UploadOptions
 from lxdnode.node.instance_manager import InstanceManager
-from lxdnode.node.instances import applicability, volatile
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.config import applicability, volatile
+from lxdnode.node.instances.config.validation import find_profiles_for_create
 from lxdnode.node.instances.db import InstanceSpec
 from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, apply_profiles, expand
-from lxdnode.node.instances.source import FilesSource
-from lxdnode.node.instances.validation import find_profiles_for_create
+from lxdnode.node.instances.volumes.source import FilesSource
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.offsite_backups import manifest

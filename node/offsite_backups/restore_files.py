@@ -20,7 +20,7 @@ from lxdnode.node.errors import Invalid, NodeError, NotFound, not_found
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.records import Devices, expand
-from lxdnode.node.instances.volume_layout import root_quota, root_volume
+from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.offsite_backups.coverage import attached_volumes
 from lxdnode.node.offsite_backups.manifest import INSTANCE_TREE, SavedBackup

@@ -12,11 +12,11 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instance_manager import InstanceManager
-from lxdnode.node.instances import applicability
+from lxdnode.node.instances.config import applicability
+from lxdnode.node.instances.config.validation import find_profiles_for_create
 from lxdnode.node.instances.db import InstanceSpec
 from lxdnode.node.instances.records import CONTAINERS, apply_profiles, expand
 from lxdnode.node.instances.sessions.execution import CommandRequest, ExecSession
-from lxdnode.node.instances.validation import find_profiles_for_create
 from lxdnode.node.local_state import StateKind, log_recovery_errors
 from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.catalog import Found

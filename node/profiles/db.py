@@ -13,10 +13,10 @@ from lxdnode.drivers.devices.registry import root_disk, validate_devices, withou
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import acl
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
+from lxdnode.node.instances.config.instance_keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.instances.records import CONTAINERS, Instance, expand, profile_users
 from lxdnode.node.networks.records import find_nic_network, get_acl
 from lxdnode.node.profiles import bounds
-from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import DEFAULT, KIND, PROFILES, Profile
 from lxdnode.node.projects.records import PROFILES_FEATURE, check_has_feature
 from lxdnode.node.store.tables import Tx, View

@@ -272,7 +272,7 @@ class _Admission:
     def _allocate_container(
         self, project: Project, id: str, old: list[limits.Allocation], new: list[limits.Allocation]
     ) -> None:
-        """Allocate for a container, and hold what it gives up until `instances/held_allocations.py` releases that."""
+        """Allocate for a container, and hold what it gives up until `instances/lifecycle/held_allocations.py` releases that."""
         if old == new:
             return
         held = (self._tx.get(HELD_ALLOCATIONS, id) or HeldAllocation()).amounts

@@ -15,7 +15,7 @@ import trio
 from lxdnode.api.routes import operations
 from lxdnode.drivers import command
 from lxdnode.drivers.storage.btrfs import nesting
-from lxdnode.node.instances import lifecycle
+from lxdnode.node.instances.lifecycle import lifecycle
 
 BTRFS_SNAPSHOT = "btrfs-snapshot"
 """The one step that is an ioctl in a thread instead of a command."""

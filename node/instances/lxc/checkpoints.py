@@ -30,7 +30,7 @@ from lxdnode.drivers.lxc.interception import supervisor as interception
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.checkpoint_store import CheckpointStore
+from lxdnode.node.instances.driver.checkpoint_store import CheckpointStore
 from lxdnode.node.instances.intents import CHECKPOINTS, CheckpointIntent
 from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
 from lxdnode.node.instances.records import expand

@@ -32,13 +32,18 @@ from lxdnode.drivers.lxc.containers import Runtime
 from lxdnode.drivers.lxc.interception import supervisor as interception
 from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.errors import NotFound
-from lxdnode.node.instances import applicability
-from lxdnode.node.instances.device_setup import as_device_error, device_context, log_detach_failure, remove_from_host
+from lxdnode.node.instances.config import applicability
+from lxdnode.node.instances.config.instance_keys import allows_guest_api
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
-from lxdnode.node.instances.idmap_shift import VolumeShifter
+from lxdnode.node.instances.driver.device_setup import (
+    as_device_error,
+    device_context,
+    log_detach_failure,
+    remove_from_host,
+)
+from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
 from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.profiles.instance_keys import allows_guest_api
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 

@@ -30,12 +30,12 @@ from lxdnode.node.errors import (
 )
 from lxdnode.node.instances.driver.attached_devices import load_attached_devices, save_attached_devices
 from lxdnode.node.instances.driver.handle import DevlxdHandler
+from lxdnode.node.instances.driver.idmap_shift import RootfsShifter, VolumeShifter, rootfs_idmap
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import (
     StartSpec,
     Supervise,
 )
-from lxdnode.node.instances.idmap_shift import RootfsShifter, VolumeShifter, rootfs_idmap
 from lxdnode.node.instances.lxc import application, start_settings
 from lxdnode.node.instances.lxc.checkpoints import Checkpoints
 from lxdnode.node.instances.lxc.config import build_lxc_config

@@ -10,7 +10,7 @@ from lxdnode.drivers.linux.apparmor import Confinement
 from lxdnode.drivers.linux.cgroup import detect
 from lxdnode.drivers.linux.files import Root
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances import templates
+from lxdnode.node.instances.config import templates
 from lxdnode.node.instances.records import Expanded
 
 

@@ -21,8 +21,8 @@ from lxdnode.drivers.qemu.layout import Layout
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.instances import vm_disks, vm_state_policy
-from lxdnode.node.instances.checkpoint_store import CheckpointStore
+from lxdnode.node.instances.config import vm_disks, vm_state_policy
+from lxdnode.node.instances.driver.checkpoint_store import CheckpointStore
 from lxdnode.node.instances.driver.interface import MachineDescription, StartSpec
 from lxdnode.node.instances.intents import CHECKPOINTS, CheckpointIntent
 from lxdnode.node.instances.qemu import settings

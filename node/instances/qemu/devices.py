@@ -21,10 +21,10 @@ from lxdnode.drivers.linux.limits import parse_rates
 from lxdnode.drivers.qemu import hardware, helpers
 from lxdnode.drivers.qemu.machine import Launcher
 from lxdnode.drivers.storage.block_volume_files import FILE
-from lxdnode.node.instances import applicability
-from lxdnode.node.instances.device_setup import as_device_error, device_context
+from lxdnode.node.instances.config import applicability
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
-from lxdnode.node.instances.idmap_shift import VolumeShifter
+from lxdnode.node.instances.driver.device_setup import as_device_error, device_context
+from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
 from lxdnode.node.instances.qemu.guest import share
 from lxdnode.node.instances.qemu.handle import VmHandle
 from lxdnode.node.instances.records import Expanded

@@ -21,13 +21,14 @@ from lxdnode.drivers.qemu.confinement import MachineCgroup, user_of
 from lxdnode.drivers.qemu.machine import Launcher, Machine
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances import applicability, placement, volatile
-from lxdnode.node.instances.device_setup import remove_from_host
+from lxdnode.node.instances.config import applicability, volatile
 from lxdnode.node.instances.driver.attached_devices import load_attached_devices
+from lxdnode.node.instances.driver.device_setup import remove_from_host
 from lxdnode.node.instances.driver.handle import DevlxdHandler
+from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import StartSpec, Supervise
-from lxdnode.node.instances.idmap_shift import VolumeShifter
+from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.qemu import settings
 from lxdnode.node.instances.qemu.checkpoints import Checkpoints
 from lxdnode.node.instances.qemu.devices import VmDevices

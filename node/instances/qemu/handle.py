@@ -20,7 +20,7 @@ from lxdnode.drivers.qemu import console, hardware
 from lxdnode.drivers.qemu.machine import Machine
 from lxdnode.drivers.qemu.usage import read_disks, read_stats, read_usage
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances import vm_disks
+from lxdnode.node.instances.config import vm_disks
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths, ProbeAddresses
 from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec

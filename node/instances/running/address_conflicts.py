@@ -14,7 +14,8 @@ from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import fan, keys
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import ip_allocations, validation
+from lxdnode.node.instances.addresses import ip_allocations
+from lxdnode.node.instances.config import validation
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.records import CONTAINERS, RUNNING, STATUS, Expanded, expand

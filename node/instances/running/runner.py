@@ -23,9 +23,12 @@ from lxdnode.drivers.storage.base import POOLS, STATE
 from lxdnode.node.auth.identity import current_requestor
 from lxdnode.node.errors import NodeError, Unavailable, error_message, first_exception, is_internal_error
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import ports, unsupported_keys, volatile
-from lxdnode.node.instances.checkpoint_store import CheckpointStore
+from lxdnode.node.instances.addresses import ports
+from lxdnode.node.instances.addresses.maas.registration import Registration
+from lxdnode.node.instances.config import unsupported_keys, volatile
+from lxdnode.node.instances.driver.checkpoint_store import CheckpointStore
 from lxdnode.node.instances.driver.handle import DevlxdHandler, HealthState, InstanceHandle, InstancePaths
+from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import (
     CheckpointDriver,
@@ -35,9 +38,7 @@ from lxdnode.node.instances.driver.interface import (
     StartSpec,
 )
 from lxdnode.node.instances.fencing.lease import LeaseHolder
-from lxdnode.node.instances.idmap_shift import VolumeShifter
 from lxdnode.node.instances.logs import LogBudget
-from lxdnode.node.instances.maas.registration import Registration
 from lxdnode.node.instances.records import FROZEN, HEALTH, RUNNING, STOPPED, Expanded, expand
 from lxdnode.node.instances.running.address_conflicts import AddressGuard
 from lxdnode.node.instances.running.reattach import Reattacher

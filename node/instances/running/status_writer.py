@@ -17,7 +17,7 @@ from lxdnode.drivers.linux.idmap import IdMap, encode
 from lxdnode.node.auth.identity import current_requestor
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import volatile
+from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.driver.handle import InstancePaths
 from lxdnode.node.instances.records import CONTAINERS, READY_KEY, STOPPED, Expanded, expand
 from lxdnode.node.local_state import StateKind

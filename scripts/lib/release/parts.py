@@ -50,17 +50,17 @@ _NETWORKS = (
     "drivers/devices/nic",
     "drivers/devices/nftables.py",
     "node/networks",
-    "node/instances/maas",
+    "node/instances/addresses/maas",
 )
 _MOVES = ("node/moves", "node/evacuation", "node/failover", "node/instances/fencing")
-_MIGRATION = ("node/migration_protocol", "node/copies", "node/instances/migration_sink.py")
+_MIGRATION = ("node/migration_protocol", "node/copies", "node/instances/volumes/migration_sink.py")
 _STORAGE = (
     ":(glob)drivers/storage/*.py",
     "node/storage",
-    "node/instances/root_volume.py",
-    "node/instances/vm_disks.py",
+    "node/instances/volumes/root_volume.py",
+    "node/instances/config/vm_disks.py",
     "node/copies/refresh.py",
-    "node/instances/quota_repair.py",
+    "node/instances/volumes/quota_repair.py",
 )
 """The code between the features and any storage driver."""
 _REPLICATION = (
@@ -179,13 +179,13 @@ PARTS = {
     # Pre-copy needs a kernel that tracks dirty pages, so it is left to the lab.
     "criu": Part(
         "checkpoints and live migration",
-        (*_CONTAINERS, *_MIGRATION, "node/moves", "node/instances/checkpoint_store.py"),
+        (*_CONTAINERS, *_MIGRATION, "node/moves", "node/instances/driver/checkpoint_store.py"),
         "lab",
         r"(checkpoint|test_live_)\w*\.py::(?!test_pre_copy)",
     ),
     "lab": Part(
         "AppArmor, cgroup v2 and devices",
-        (*_CONTAINERS, "drivers/devices", "drivers/fence", "drivers/sftp", "node/instances/files.py"),
+        (*_CONTAINERS, "drivers/devices", "drivers/fence", "drivers/sftp", "node/instances/sessions/files.py"),
         "lab",
         runner=_LAB,
         short_set="instances/test_stock_kernel",

@@ -37,7 +37,7 @@ FILES = (
     )),
     "node/images/files.py",
     "node/images/images.py",
-    "node/instances/publish.py",
+    "node/instances/volumes/publish.py",
     "node/cluster_resources/reconciler.py",
     "node/local_state.py",
     "node/storage/pools.py",

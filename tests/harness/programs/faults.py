@@ -26,12 +26,13 @@ from lxdnode.node.exports.manager import Backups
 from lxdnode.node.failover.planned_moves import PlannedMoves
 from lxdnode.node.images import auto_update
 from lxdnode.node.images.images import Images
-from lxdnode.node.instances import idmap_shift, snapshot_db
-from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances.driver import idmap_shift
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import STOPPED, expand
-from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight, status_writer
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
+from lxdnode.node.instances.volumes.root_volume import RootVolumes
 from lxdnode.node.moves.combined import CombinedMove
 from lxdnode.node.moves.target import MoveTarget
 from lxdnode.node.projects import trash

@@ -18,9 +18,9 @@ from lxdnode.drivers.linux.usage import Usage
 from lxdnode.drivers.storage import block_volume_files
 from lxdnode.node import daemon
 from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle, InstancePaths
+from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import Drivers, StartSpec, Supervise
-from lxdnode.node.instances.idmap_shift import VolumeShifter
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage

@@ -28,7 +28,11 @@ def test_device_hotplug_is_atomic_under_crash() -> None:
 def test_volume_change_is_consistent_after_crash() -> None:
     """Exactly one volume remains, and its quota matches the record."""
     works = ["volume change", "volume change of the pool", "resize"]
-    files = ["node/storage/volumes.py", "node/instances/lifecycle.py", "node/instances/root_volume.py"]
+    files = [
+        "node/storage/volumes.py",
+        "node/instances/lifecycle/lifecycle.py",
+        "node/instances/volumes/root_volume.py",
+    ]
     report = sweep_crash_points(
         partial(containers.open_fixture, works, "btrfs"), first=3, step=9, tries=1, folders=files
     )
@@ -48,7 +52,7 @@ def test_running_container_and_its_volume_survive_a_crash_in_a_move() -> None:
 @pytest.mark.timeout(900)
 def test_trash_loses_nothing_in_a_crash() -> None:
     works = [name for name in containers.SCENARIOS if name.endswith(("the trash", "purge"))]
-    files = ["node/storage/trash_volumes.py", "node/instances/undelete.py"]
+    files = ["node/storage/trash_volumes.py", "node/instances/lifecycle/undelete.py"]
     report = sweep_crash_points(partial(containers.open_fixture, works), first=5, step=47, tries=1, folders=files)
     assert list(report.failed.values()) == []
     assert len(report.reached) >= 4, f"crash points not reached: {report.missed}"

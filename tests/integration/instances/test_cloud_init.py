@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from lxdnode.node.instances.cloud_init import BATCH, INSTANCE_ID
+from lxdnode.node.instances.config.cloud_init import BATCH, INSTANCE_ID
 from tests.harness.daemons import Cluster, Daemon, scaled_timeout, within
 from tests.harness.debian import debian_with_cloud_init
 from tests.harness.namespaces import run

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from lxdnode.node.instances.intents import MOVES, MoveIntent
-from lxdnode.node.instances.reconcile import InstanceReconciler
+from lxdnode.node.instances.lifecycle.reconcile import InstanceReconciler
 from lxdnode.node.instances.records import CONTAINERS, KIND, Instance
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.locks import Locks

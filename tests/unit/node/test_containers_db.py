@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 
 from lxdnode.drivers.linux.idmap import Range, decode
 from lxdnode.node.errors import Invalid, NodeError, NotFound
-from lxdnode.node.instances import creation, instance_types, validation, volatile
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.config import instance_types, validation, volatile
+from lxdnode.node.instances.lifecycle import creation
 from lxdnode.node.instances.records import CONTAINERS, RUNNING, STATUS, STOPPED, expand
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.networks.used_by import nics_of

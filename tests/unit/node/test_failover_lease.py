@@ -19,6 +19,7 @@ from lxdnode.node.failover import db, status
 from lxdnode.node.failover.monitor import ColdStart
 from lxdnode.node.failover.records import HANDOVERS, LEASES, Handover, Lease
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.config.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER, FAILOVER_INTERVAL
 from lxdnode.node.instances.fencing import lease as lease_module
 from lxdnode.node.instances.fencing import lease_db
 from lxdnode.node.instances.fencing.lease import LeaseHolder
@@ -26,7 +27,6 @@ from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
 from lxdnode.node.members.records import CLUSTERS, Cluster
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER, FAILOVER_INTERVAL
 from lxdnode.node.profiles.records import Profile
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting

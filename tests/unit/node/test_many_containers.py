@@ -19,7 +19,8 @@ from lxdnode.node import trio_util
 from lxdnode.node.auth.grants import ADMIN
 from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.exports.recovery_writer import RecoveryWriter
-from lxdnode.node.instances import cloud_init, placement
+from lxdnode.node.instances.config import cloud_init
+from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import (
     CONTAINERS,
     KIND,

@@ -9,8 +9,8 @@ import trio.testing
 from lxdnode.api.instance_json import render_snapshot
 from lxdnode.node.auth.grants import ADMIN
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.migration_sink import _snapshot_record
 from lxdnode.node.instances.records import CONTAINERS, Instance
+from lxdnode.node.instances.volumes.migration_sink import _snapshot_record
 from lxdnode.node.migration_protocol.messages import Header, Snapshot, decode_subvolumes
 from lxdnode.node.migration_protocol.session import VolumeToSend, send
 from lxdnode.node.store.tables import Tx

@@ -15,7 +15,7 @@ from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import ports
+from lxdnode.node.instances.addresses import ports
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.networks import acls, used_by
 from lxdnode.node.networks import db as network_db

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import trio
 
-from lxdnode.node.instances.profile_changes import _SIZES, ProfileChanges
+from lxdnode.node.instances.lifecycle.profile_changes import _SIZES, ProfileChanges
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.locks import Locks
 from lxdnode.node.profiles.records import PROFILES, Profile

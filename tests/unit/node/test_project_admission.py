@@ -15,10 +15,10 @@ from lxdnode.drivers.storage import archive
 from lxdnode.node.errors import Forbidden, Invalid, TooLarge
 from lxdnode.node.exports import importer
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.config.instance_keys import CONTAINER_KEYS
 from lxdnode.node.instances.records import CONTAINERS, expand
 from lxdnode.node.networks.records import FORWARDS, NETWORKS, Forward, Network
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS
 from lxdnode.node.profiles.records import Profile
 from lxdnode.node.projects import addresses, admission, record_budget, restrictions
 from lxdnode.node.projects import db as project_db
@@ -78,7 +78,7 @@ def test_every_container_key_is_declared() -> None:
 
 
 def test_no_volatile_key_needs_a_restriction() -> None:
-    """The admission check skips `volatile.*`. A dangerous key must be protected in `instances/volatile.py`."""
+    """The admission check skips `volatile.*`. A dangerous key must be protected in `instances/config/volatile.py`."""
     assert not any(rule.restriction for key, rule in restrictions.KEY_RULES.items() if key.startswith("volatile."))
 
 

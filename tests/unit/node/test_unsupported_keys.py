@@ -7,10 +7,10 @@ from lxdnode.drivers.devices.registry import validate_devices
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.lxc import seccomp
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.instances import unsupported_keys
+from lxdnode.node.instances.config import unsupported_keys
+from lxdnode.node.instances.config.instance_keys import validate_config
 from lxdnode.node.instances.records import expand
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.instance_keys import validate_config
 from lxdnode.node.profiles.records import PROFILES, Profile
 from tests.harness.fakes.container_db import ContainerDatabase
 

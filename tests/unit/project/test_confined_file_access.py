@@ -109,7 +109,7 @@ ALLOWED_CALLS = {
     "node/instances/lxc/application.py: self._command.write_bytes": _TOOLS,
     "node/instances/lxc/application.py: shutil.rmtree": _TOOLS,
     "node/instances/lxc/devices.py: shutil.rmtree": _TOOLS,
-    "node/instances/guest_files.py: client.open": "an SFTP request to the guest",
+    "node/instances/sessions/guest_files.py: client.open": "an SFTP request to the guest",
     "node/instances/qemu/checkpoints.py: open": "a descriptor of Root's",
     "node/instances/qemu/checkpoints.py: trio.open_file": "a file in a directory that the daemon has just created",
     "node/instances/qemu/checkpoints.py: trio.Path(state / _LAYOUT).write_bytes": "the same",
@@ -131,10 +131,10 @@ ALLOWED_CALLS = {
     "node/instances/driver/attached_devices.py: temporary.write_bytes": _OWN,
     "node/instances/driver/attached_devices.py: file.read_bytes": _OWN,
     "node/instances/lxc/handle.py: Process.open": "a pidfd of the daemon's own child",
-    "node/instances/files.py: command.running": "cat gets no path, only a descriptor that Root has opened",
+    "node/instances/sessions/files.py: command.running": "cat gets no path, only a descriptor that Root has opened",
     "node/instances/logs.py: shutil.rmtree": _OWN,
-    "node/instances/instance_types.py: "
-    "(files('lxdnode.node.instances') / 'instance-types.yaml').read_text": "our own package",
+    "node/instances/config/instance_types.py: "
+    "(files('lxdnode.node.instances.config') / 'instance-types.yaml').read_text": "our own package",
     "node/instances/lxc/config.py: file.write_text": _OWN,
     "node/instances/driver/handle.py: shutil.rmtree": _OWN,
     "node/exports/importer.py: trio.open_file": _TARBALL,

@@ -19,7 +19,7 @@ from lxdnode.drivers.images import metadata
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.qemu.host import find_agent
 from lxdnode.drivers.qemu.vsock import HOST_CID
-from lxdnode.node.instances import cloud_init, templates, volatile
+from lxdnode.node.instances.config import cloud_init, templates, volatile
 from lxdnode.node.instances.qemu.guest.credentials import Credentials
 from lxdnode.node.instances.records import Expanded
 

@@ -11,7 +11,7 @@ import msgspec
 
 from lxdnode.drivers.network import acl
 from lxdnode.node.errors import AlreadyExists, Invalid, error_context
-from lxdnode.node.instances import volatile
+from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.records import CONTAINERS, STATUS, Devices, Expanded, Status, expand, profile_users
 from lxdnode.node.networks import acls, port_addresses, used_by
 from lxdnode.node.networks.records import (

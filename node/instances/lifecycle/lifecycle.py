@@ -18,29 +18,30 @@ from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import NodeError, instance_busy
 from lxdnode.node.images.images import Images
-from lxdnode.node.instances import db, unsupported_keys, vm_disks
-from lxdnode.node.instances.autorestart import AutoRestarts
+from lxdnode.node.instances import db
+from lxdnode.node.instances.addresses.maas.registration import Registration
+from lxdnode.node.instances.config import unsupported_keys, vm_disks
+from lxdnode.node.instances.config.instance_keys import START_PROTECTION
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.failover_policy import pools_of
 from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
-from lxdnode.node.instances.held_allocations import HeldAllocations
-from lxdnode.node.instances.inflight import Transfers
 from lxdnode.node.instances.intents import check_no_pending_intent, current
-from lxdnode.node.instances.maas.registration import Registration
+from lxdnode.node.instances.lifecycle.held_allocations import HeldAllocations
+from lxdnode.node.instances.lifecycle.inflight import Transfers
+from lxdnode.node.instances.lifecycle.renames import Renames
 from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Expanded, Instance, expand
-from lxdnode.node.instances.renames import Renames
-from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight
+from lxdnode.node.instances.running.autorestart import AutoRestarts
 from lxdnode.node.instances.running.runner import NewDrivers, Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.snapshot_db import add_all, batched_deletions, batches_to_add
-from lxdnode.node.instances.source import ImageSource, InstanceSource, MigrationSource
-from lxdnode.node.instances.volume_layout import layout_of, root_size
+from lxdnode.node.instances.volumes.root_volume import RootVolumes
+from lxdnode.node.instances.volumes.source import ImageSource, InstanceSource, MigrationSource
+from lxdnode.node.instances.volumes.volume_layout import layout_of, root_size
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import point_of_no_return
-from lxdnode.node.profiles.instance_keys import START_PROTECTION
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.projects.trash import TRASH
 from lxdnode.node.state import Node

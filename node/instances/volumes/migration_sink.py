@@ -16,11 +16,11 @@ from lxdnode.drivers.storage.base import STATE
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances.config.validation import profile_ids
 from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths
 from lxdnode.node.instances.driver.interface import CheckpointDriver
 from lxdnode.node.instances.records import Snapshot, expand
-from lxdnode.node.instances.validation import profile_ids
-from lxdnode.node.instances.volume_layout import layout_of
+from lxdnode.node.instances.volumes.volume_layout import layout_of
 from lxdnode.node.migration_protocol import messages
 from lxdnode.node.migration_protocol.messages import LIVE
 from lxdnode.node.migration_protocol.session import CRIU_SOCKET, MigrationSockets, ProgressCallback, Sink

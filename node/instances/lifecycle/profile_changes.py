@@ -14,12 +14,12 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db
-from lxdnode.node.instances.held_allocations import HeldAllocations
-from lxdnode.node.instances.maas.registration import Registration
+from lxdnode.node.instances.addresses.maas.registration import Registration
+from lxdnode.node.instances.lifecycle.held_allocations import HeldAllocations
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand, local_containers, profile_users
-from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.runner import LiveUpdate, Runner
+from lxdnode.node.instances.volumes.root_volume import RootVolumes
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.reconcile.loop import Reconciler

@@ -15,7 +15,8 @@ from lxdnode.drivers.images.architectures import runnable_on
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, not_found
-from lxdnode.node.instances import placement_groups
+from lxdnode.node.instances.config.instance_keys import DEFAULT_VM_MEMORY
+from lxdnode.node.instances.placement import placement_groups
 from lxdnode.node.instances.records import (
     CONTAINERS,
     KIND,
@@ -31,7 +32,6 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.members.keys import MEMBER_KEYS, SCHEDULER
 from lxdnode.node.members.members import Memory
 from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP, Member, settings_of
-from lxdnode.node.profiles.instance_keys import DEFAULT_VM_MEMORY
 from lxdnode.node.projects import restrictions
 from lxdnode.node.settings.keys import VM_EMULATION
 from lxdnode.node.settings.settings import value_of

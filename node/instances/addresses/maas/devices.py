@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.maas.client import Client
+from lxdnode.node.instances.addresses.maas.client import Client
 
 
 class Interface(msgspec.Struct, frozen=True):

@@ -14,15 +14,15 @@ import trio
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.http.proxies import Proxies
-from lxdnode.node.instances import volatile
-from lxdnode.node.instances.maas.client import Client
-from lxdnode.node.instances.maas.devices import (
+from lxdnode.node.instances.addresses.maas.client import Client
+from lxdnode.node.instances.addresses.maas.devices import (
     DeviceIdentifiers,
     DeviceSpec,
     Interface,
     check_not_registered,
     sync_device,
 )
+from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.records import CONTAINERS, Expanded, expand, find_qualified
 from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.state import Node

@@ -13,7 +13,7 @@ from lxdnode.drivers.storage import archive, block_volume_files, vm_archive
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances import vm_disks
+from lxdnode.node.instances.config import vm_disks
 from lxdnode.node.instances.records import Expanded, Instance
 from lxdnode.node.storage.manager import Storage
 

@@ -19,10 +19,14 @@ from lxdnode.node.images import db as image_db
 from lxdnode.node.images import profiles as image_profiles
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.records import Remote, is_remote, secret_of
-from lxdnode.node.instances import db, instance_types, placement, snapshot_db, validation, vm_disks, volatile
-from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances import db, snapshot_db
+from lxdnode.node.instances.config import instance_types, validation, vm_disks, volatile
+from lxdnode.node.instances.config.instance_keys import CONTAINER_KEYS, PLACEMENT_GROUP
+from lxdnode.node.instances.config.vm_state_policy import STATEFUL
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
+from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import KIND, Expanded, apply_profiles, expand
-from lxdnode.node.instances.source import (
+from lxdnode.node.instances.volumes.source import (
     CopySource,
     ImageSource,
     InstanceSource,
@@ -30,11 +34,9 @@ from lxdnode.node.instances.source import (
     RemoteImageSource,
     SnapshotSource,
 )
-from lxdnode.node.instances.vm_state_policy import STATEFUL
 from lxdnode.node.members import db as member_db
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import Operation
-from lxdnode.node.profiles.instance_keys import CONTAINER_KEYS, PLACEMENT_GROUP
 from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import admission, restrictions

@@ -8,6 +8,7 @@ import msgspec
 
 from lxdnode.drivers.config import InvalidKey, Key, Table, hostname, one_of, without_empty
 from lxdnode.node.errors import Invalid
+from lxdnode.node.instances.config.instance_keys import PLACEMENT_GROUP
 from lxdnode.node.instances.records import (
     CONTAINERS,
     PLACEMENT_GROUPS,
@@ -16,7 +17,6 @@ from lxdnode.node.instances.records import (
     profile_users,
 )
 from lxdnode.node.members.db import is_clustered, name_of
-from lxdnode.node.profiles.instance_keys import PLACEMENT_GROUP
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import get_project
 from lxdnode.node.store.lifecycle_events import url

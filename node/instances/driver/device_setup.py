@@ -14,10 +14,10 @@ from lxdnode.drivers.devices.registry import check_not_nat_target
 from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.errors import error_message
+from lxdnode.node.instances.config.volatile import device_keys
 from lxdnode.node.instances.driver.attached_devices import load_attached_devices
 from lxdnode.node.instances.driver.handle import InstancePaths
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.instances.volatile import device_keys
 from lxdnode.node.networks.records import OVERLAY, find_bridge, is_on_overlay
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import get_project

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
+from lxdnode.node.instances.config import ssh_keys
 from lxdnode.node.instances.records import STATUS, Expanded, Instance, Status, apply_profiles, expand
-from lxdnode.node.profiles import ssh_keys
 from lxdnode.node.profiles.db import containers_using
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.store.tables import Tx, View

@@ -25,10 +25,10 @@ from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.oci.config import application_of, is_application
 from lxdnode.node.errors import Invalid, NotFound, error_context, not_found
+from lxdnode.node.instances.config.instance_keys import APPLICATION_KEYS, CONTAINER_KEYS, validate_config
 from lxdnode.node.instances.records import Config, Devices, Expanded, Instance, apply_profiles
 from lxdnode.node.networks import nic_acls
 from lxdnode.node.networks.records import find_bridge, find_network, is_on_overlay, network_project
-from lxdnode.node.profiles.instance_keys import APPLICATION_KEYS, CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project
 from lxdnode.node.storage import volumes_db

@@ -12,8 +12,8 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, expand
-from lxdnode.node.instances.root_volume import RootVolumes
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.volumes.root_volume import RootVolumes
 from lxdnode.node.projects import limits
 from lxdnode.node.projects.records import HELD_ALLOCATIONS, HeldAllocation
 from lxdnode.node.reconcile.loop import Reconciler

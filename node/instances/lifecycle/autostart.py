@@ -10,14 +10,14 @@ import trio
 
 from lxdnode.drivers.config import is_false, is_true, parse_integer
 from lxdnode.drivers.errors import DriverError
+from lxdnode.node.instances.config.instance_keys import START_PROTECTION
 from lxdnode.node.instances.driver.instance import RunningInstance
-from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.offsite_backups.records import is_paused
-from lxdnode.node.profiles.instance_keys import START_PROTECTION
 from lxdnode.node.state import Node
 
 logger = structlog.get_logger(__name__)

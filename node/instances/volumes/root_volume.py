@@ -19,14 +19,15 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances import db, intents, name_reservations, snapshot_db, source
-from lxdnode.node.instances.backup_paths import remove as remove_backups
+from lxdnode.node.instances import db, intents, name_reservations, snapshot_db
 from lxdnode.node.instances.intents import VOLUMES, VolumeIntent
 from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Expanded, Instance, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.source import InstanceSource
-from lxdnode.node.instances.volume_layout import layout_of, root_size, root_volume
+from lxdnode.node.instances.volumes import source
+from lxdnode.node.instances.volumes.backup_paths import remove as remove_backups
+from lxdnode.node.instances.volumes.source import InstanceSource
+from lxdnode.node.instances.volumes.volume_layout import layout_of, root_size, root_volume
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import interruptible

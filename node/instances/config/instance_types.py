@@ -61,6 +61,6 @@ def _find(instance_type: str) -> dict[str, Any]:
 @cache
 def _table() -> dict[str, dict[str, dict[str, Any]]]:
     """Load the packaged instance type table, which maps cloud and type name to `cpu` and `mem` in GB."""
-    text = (files("lxdnode.node.instances") / "instance-types.yaml").read_text()
+    text = (files("lxdnode.node.instances.config") / "instance-types.yaml").read_text()
     table: dict[str, dict[str, dict[str, Any]]] = yaml.safe_load(text)
     return table

@@ -8,7 +8,7 @@ import structlog
 
 from lxdnode.node.instances import name_reservations
 from lxdnode.node.instances.intents import MOVES
-from lxdnode.node.instances.lifecycle import Lifecycle
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import CONTAINERS, Instance
 from lxdnode.node.locks import Action
 from lxdnode.node.projects import trash

@@ -9,10 +9,11 @@ import msgspec
 from lxdnode.drivers.devices.disk import renamed_source, volume_name
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NotFound
-from lxdnode.node.instances import db, snapshot_db, validation
+from lxdnode.node.instances import db, snapshot_db
+from lxdnode.node.instances.addresses.maas.registration import Registration
+from lxdnode.node.instances.config import validation
 from lxdnode.node.instances.intents import check_name_unused
-from lxdnode.node.instances.lifecycle import Lifecycle
-from lxdnode.node.instances.maas.registration import Registration
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import KIND, READY_KEY, SNAPSHOTS, STATUS, Devices, Status, apply_profiles, expand
 from lxdnode.node.locks import Action
 from lxdnode.node.profiles.records import PROFILES

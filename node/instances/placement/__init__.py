@@ -1,0 +1,1 @@
+"""Choose the cluster member for an instance (doc/clustering.md, "Placement")."""
