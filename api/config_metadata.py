@@ -11,7 +11,7 @@ from lxdnode.drivers.network.keys import MACVLAN, NETWORK, OVERLAY, PHYSICAL
 from lxdnode.drivers.storage.keys import POOL, VOLUME, is_pool_key_of, is_volume_key_of
 from lxdnode.drivers.storage.registry import DRIVER_NAMES
 from lxdnode.node.auth.entitlements import ENTITLEMENTS, INSTANCE
-from lxdnode.node.instances.config.instance_keys import CONTAINER_KEYS
+from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
 from lxdnode.node.instances.placement.placement_groups import PLACEMENT_GROUP_KEYS
 from lxdnode.node.members.keys import MEMBER_KEYS
 from lxdnode.node.notifications import channels
@@ -39,7 +39,7 @@ ENTITIES = (
     Entity("cluster", "Cluster members", MEMBER_KEYS, "cluster"),
     Entity("placement-group", "Placement groups", PLACEMENT_GROUP_KEYS, "placement-group"),
     Entity("project", "Projects", PROJECT_KEYS),
-    Entity("instance", "Instances and profiles", CONTAINER_KEYS),
+    Entity("instance", "Instances and profiles", INSTANCE_KEYS),
     *(Entity(f"device-{name}", f"Device: {name}", kind.table, "device-conf") for name, kind in DEVICE_TYPES.items()),
     Entity("network-bridge", "Networks", NETWORK, "network-conf"),
     Entity("network-macvlan", "Macvlan networks", MACVLAN, "network-conf"),
@@ -68,7 +68,7 @@ def describe_key(entity: Entity, key: Key) -> dict[str, str]:
         if entity.keys in (SERVER_KEYS, NETWORK, MACVLAN, OVERLAY, PHYSICAL, POOL)
         else "",
         # Other objects do not restart, and a device is removed and added again if it cannot be updated in place.
-        "liveupdate": ("yes" if key.live else "no") if entity.keys is CONTAINER_KEYS else "",
+        "liveupdate": ("yes" if key.live else "no") if entity.keys is INSTANCE_KEYS else "",
     }
     return {name: value for name, value in fields.items() if value}
 

@@ -146,7 +146,7 @@ class _Connection:
         except _DISCONNECT_ERRORS:
             return
         except Exception as error:
-            logger.error("devlxd request failed", container=self._live.running.name, exc_info=error)
+            logger.error("devlxd request failed", instance=self._live.running.name, exc_info=error)
 
     async def _handle_requests(self) -> None:
         try:
@@ -181,10 +181,10 @@ class _Connection:
     def _check(self) -> None:
         if not self._is_root:
             raise _HttpError(401, "Access denied for non-root user")
-        if not allows_guest_api(self._container().config):
+        if not allows_guest_api(self._instance().config):
             raise _HttpError(403, "not authorized")
 
-    def _container(self) -> Expanded:
+    def _instance(self) -> Expanded:
         try:
             return expand(self._node.store.view(), self._id)
         except NodeError:
@@ -209,36 +209,36 @@ class _Connection:
 
     async def _route(self, path: str) -> Response:
         """Return the response for a devlxd path. Every HTTP method is treated as GET."""
-        container = self._container()
-        config = container.config
+        instance = self._instance()
+        config = instance.config
         if path == "/":
             return _json(["/1.0"])
         if path == "/1.0":
             view = self._node.store.view()
             location = name_of(view, self._node.member) if is_clustered(view) else STANDALONE
             state = READY if self._reports.is_ready(self._id) else _STARTED
-            return _json({"state": state, "api_version": "1.0", "instance_type": container.type, "location": location})
+            return _json({"state": state, "api_version": "1.0", "instance_type": instance.type, "location": location})
         if path == "/1.0/devices":
-            return _json(_devices(container))
+            return _json(_devices(instance))
         if path.startswith("/1.0/config") and ssh_keys.configured(config):
             with suppress(DriverError):  # The next start reports it. The other keys must stay readable.
-                config = await compute(ssh_keys.merge, config, queue=f"cloud-init data of {container.project}")
+                config = await compute(ssh_keys.merge, config, queue=f"cloud-init data of {instance.project}")
         if path == "/1.0/config":
             return _json([f"/1.0/config/{key}" for key in sorted(config) if key.startswith(_READABLE)])
         if path.startswith("/1.0/config/"):
             return Response(_value(config, path.removeprefix("/1.0/config/")).encode(), 200, content_type=_RAW)
         if path == "/1.0/meta-data":
-            return Response(cloud_init.meta_data(container).encode(), 200, content_type=_RAW)
+            return Response(cloud_init.meta_data(instance).encode(), 200, content_type=_RAW)
         if path.startswith("/1.0/images/") and path.endswith("/export"):
-            return await self._export(container, path.removeprefix("/1.0/images/").removesuffix("/export"))
+            return await self._export(instance, path.removeprefix("/1.0/images/").removesuffix("/export"))
         raise _HttpError(404, "not found")
 
-    async def _export(self, container: Expanded, fingerprint: str) -> Response:
+    async def _export(self, instance: Expanded, fingerprint: str) -> Response:
         """Export a public or cached image, identified by its full fingerprint (API extension `devlxd_images`)."""
-        if not allows_guest_images(container.config):
+        if not allows_guest_images(instance.config):
             raise _HttpError(403, "not authorized")
         view = self._node.store.view()
-        image = view.get(IMAGES, fingerprint, image_group(effective_project(view, container.project, IMAGES_FEATURE)))
+        image = view.get(IMAGES, fingerprint, image_group(effective_project(view, instance.project, IMAGES_FEATURE)))
         if image is None or image.phase != "created" or not (image.public or image.cached):
             raise _HttpError(404, "not found")
         try:
@@ -328,7 +328,7 @@ class _Connection:
 class _AgentConnection(_Connection):
     """A connection on which a virtual machine's agent relays requests. It expects the envelope of the main API."""
 
-    async def _export(self, container: Expanded, fingerprint: str) -> Response:
+    async def _export(self, instance: Expanded, fingerprint: str) -> Response:
         raise _HttpError(403, "not authorized")
 
     async def _send(self, response: Response) -> None:
@@ -349,11 +349,11 @@ def _value(config: Mapping[str, str], key: str) -> str:
     return config[key]
 
 
-def _devices(container: Expanded) -> Devices:
+def _devices(instance: Expanded) -> Devices:
     """Return the expanded devices. NICs include their generated MAC address, by which cloud-init identifies them."""
-    devices = {name: dict(device) for name, device in container.devices.items()}
+    devices = {name: dict(device) for name, device in instance.devices.items()}
     for name, device in devices.items():
-        if device.get("type") == "nic" and (hwaddr := container.config.get(f"volatile.{name}.hwaddr")):
+        if device.get("type") == "nic" and (hwaddr := instance.config.get(f"volatile.{name}.hwaddr")):
             device.setdefault("hwaddr", hwaddr)
     return devices
 

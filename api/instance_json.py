@@ -12,8 +12,8 @@ from lxdnode.api.types.instances import Instance, Snapshot
 from lxdnode.node.auth.grants import Grants
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import (
-    CONTAINERS,
     ERROR,
+    INSTANCES,
     STATUS,
     STATUS_CODES,
     Expanded,
@@ -50,8 +50,8 @@ class LiveState:
 
     def state(self, view: View, id: str) -> str:
         """Return a container's power state, or Error if its member is offline."""
-        container = view.get(CONTAINERS, id)
-        if container is None or container.member not in self.members:
+        instance = view.get(INSTANCES, id)
+        if instance is None or instance.member not in self.members:
             return ERROR
         return self.states.get(id) or (view.get(STATUS, id) or Status()).state
 
@@ -65,16 +65,16 @@ class InstanceJsonCache:
 
     def render(self, view: View, id: str, live_state: LiveState, grants: Grants) -> bytes:
         """Return a container's API object as JSON, from the cache if it is current."""
-        container = view.get(CONTAINERS, id)
-        assert container is not None
-        key = _key(view, id, container, live_state)
-        cache = self._complete if config_secrets.may_read(grants, container.project, id) else self._redacted
+        instance = view.get(INSTANCES, id)
+        assert instance is not None
+        key = _key(view, id, instance, live_state)
+        cache = self._complete if config_secrets.may_read(grants, instance.project, id) else self._redacted
         known = cache.get(id)
         if known is not None and known[0] == key:
             return known[1]
-        text = _encoder.encode(render_container(view, expand(view, id), live_state, grants))
+        text = _encoder.encode(render_instance(view, expand(view, id), live_state, grants))
         cache[id] = (key, text)
-        existing = view.raw_records(CONTAINERS.name, "")
+        existing = view.raw_records(INSTANCES.name, "")
         if len(cache) > 2 * len(existing):  # Amortized O(1), because at least half of the entries go.
             for deleted in [one for one in cache if one not in existing]:
                 del cache[deleted]
@@ -94,37 +94,37 @@ class InstanceJsonCache:
             yield msgspec.Raw(text if more is None else text[:-1] + b"," + _encoder.encode(more(id))[1:])
 
 
-def _key(view: View, id: str, container: InstanceRecord, live_state: LiveState) -> _Key:
-    profiles = (view.revision(PROFILES, profile) for profile in container.profiles)
-    member = view.revision(MEMBERS, str(container.member))
-    own = (view.revision(CONTAINERS, id), view.revision(STATUS, id), member)
+def _key(view: View, id: str, instance: InstanceRecord, live_state: LiveState) -> _Key:
+    profiles = (view.revision(PROFILES, profile) for profile in instance.profiles)
+    member = view.revision(MEMBERS, str(instance.member))
+    own = (view.revision(INSTANCES, id), view.revision(STATUS, id), member)
     return (*own, STATUS_CODES[live_state.state(view, id)], live_state.stored.get(id, -1), *profiles)
 
 
-def render_container(view: View, instance: Expanded, live_state: LiveState, grants: Grants) -> Instance:
+def render_instance(view: View, instance: Expanded, live_state: LiveState, grants: Grants) -> Instance:
     """Build the API object of a container, as a client with `grants` may see it."""
-    container, status = instance.container, instance.status
+    record, status = instance.record, instance.status
     state = displayed_state(instance, live_state.state(view, instance.id))
     rendered = Instance(
         type=instance.type,
-        architecture=container.architecture,
+        architecture=record.architecture,
         config=instance.local,
-        devices=container.devices,
-        ephemeral=container.ephemeral,
+        devices=record.devices,
+        ephemeral=record.ephemeral,
         profiles=instance.profiles,
         stateful=live_state.stored.get(instance.id, status.stateful),
-        description=container.description,
-        created_at=to_datetime(container.created_at),
+        description=record.description,
+        created_at=to_datetime(record.created_at),
         expanded_config=instance.config,
         expanded_devices=instance.devices,
-        name=container.name,
+        name=record.name,
         status=state,
         status_code=STATUS_CODES[state],
         last_used_at=to_datetime(status.last_used_at),
-        location=name_of(view, container.member),
-        project=container.project,
+        location=name_of(view, record.member),
+        project=record.project,
     )
-    is_complete = config_secrets.may_read(grants, container.project, instance.id)
+    is_complete = config_secrets.may_read(grants, record.project, instance.id)
     return rendered if is_complete else config_secrets.hide_in(rendered)
 
 
@@ -132,7 +132,7 @@ def render_snapshot(
     view: View, id: str, snapshot: SnapshotRecord, grants: Grants, *, size: int = -1, legacy: bool = False
 ) -> Snapshot:
     """Build the API object of a snapshot of the container `id`. With `legacy`, its name is CONTAINER/SNAPSHOT."""
-    as_instance = snapshot_db.as_container(view, id, snapshot)
+    as_instance = snapshot_db.as_instance(view, id, snapshot)
     rendered = Snapshot(
         architecture=snapshot.architecture,
         config=snapshot.config,
@@ -151,9 +151,9 @@ def render_snapshot(
     return rendered if config_secrets.may_read(grants, as_instance.project, id) else config_secrets.hide_in(rendered)
 
 
-def render_backup(container: str, backup: BackupRecord, *, legacy: bool = False) -> Backup | LegacyBackup:
-    """Build the API object of a backup of the container named `container`."""
+def render_backup(instance: str, backup: BackupRecord, *, legacy: bool = False) -> Backup | LegacyBackup:
+    """Build the API object of a backup of the container named `instance`."""
     dates = to_datetime(backup.created_at), to_datetime(backup.expires_at)
     if legacy:
-        return LegacyBackup(f"{container}/{backup.name}", *dates, backup.container_only, backup.optimized_storage)
+        return LegacyBackup(f"{instance}/{backup.name}", *dates, backup.container_only, backup.optimized_storage)
     return Backup(backup.name, *dates, backup.container_only, backup.container_only, backup.optimized_storage)

@@ -256,11 +256,11 @@ def limit_upload(request: ApiRequest) -> Upload | None:
     """Return the bound on the size of a restricted client's backup, or None for an administrator."""
     if request.caller.is_admin:
         return None
-    return Upload(request.node.store.view(), request.project, request.services.containers.backups.directory)
+    return Upload(request.node.store.view(), request.project, request.services.instances.backups.directory)
 
 
 def limit_decompression(request: ApiRequest) -> Decompression | None:
     """Return the bound on the decompressed size of a restricted client's backup, or None for an administrator."""
     if request.caller.is_admin:
         return None
-    return Decompression(request.node.store.view(), request.project, request.services.containers.backups.directory)
+    return Decompression(request.node.store.view(), request.project, request.services.instances.backups.directory)

@@ -14,7 +14,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, Unavailable, error_context
-from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects import trash
@@ -66,7 +66,7 @@ async def _plan(request: ApiRequest, view: View, project: str) -> list[tuple[str
             steps.append(("PUT", url, {}))
     await _check_unprotected(view, project)
     stops: list[tuple[str, str, object]] = []
-    for _id, instance in view.in_project(CONTAINERS, project):
+    for _id, instance in view.in_project(INSTANCES, project):
         url = with_project(f"/1.0/instances/{instance.name}/state", project)
         state = await _call(request, "GET", url)  # This also fails if the instance's member is offline.
         if state and state["status"] != "Stopped":
@@ -77,7 +77,7 @@ async def _plan(request: ApiRequest, view: View, project: str) -> list[tuple[str
 
 async def _check_unprotected(view: View, project: str) -> None:
     members = {volume.member for _pool, volume in custom_volumes(view, project)}
-    async for id, instance in Sliced(view.in_project(CONTAINERS, project)):
+    async for id, instance in Sliced(view.in_project(INSTANCES, project)):
         members.add(instance.member)
         if is_true(expand(view, id).config.get("security.protection.delete")):
             raise Invalid(f'Instance "{instance.name}" is protected. Unset security.protection.delete first')

@@ -281,8 +281,8 @@ def headers_of(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
     return {_INCUS_HEADERS.get(name, name): value for name, value in lowercase}
 
 
-INSTANCES, CONTAINERS = "/1.0/instances", "/1.0/containers"
-VIRTUAL_MACHINES = "/1.0/virtual-machines"
+INSTANCES_URL, CONTAINERS_URL = "/1.0/instances", "/1.0/containers"
+VIRTUAL_MACHINES_URL = "/1.0/virtual-machines"
 """The URL prefix of instances, and its alias. Responses use the same prefix as the request."""
 SCOPE_KEY = "lxdnode.request"
 """Key of the `ApiRequest` in the ASGI scope.
@@ -348,17 +348,17 @@ class ApiRequest:
     @property
     def instances_url(self) -> str:
         """The URL prefix that this request uses for instances: /1.0/instances or one of its aliases."""
-        return next((url for url in (INSTANCES, VIRTUAL_MACHINES) if self.path.startswith(url)), CONTAINERS)
+        return next((url for url in (INSTANCES_URL, VIRTUAL_MACHINES_URL) if self.path.startswith(url)), CONTAINERS_URL)
 
     @property
     def instance_type(self) -> str:
         """The instance type that the request's path stands for, or "" for any."""
-        return CONTAINER if self.is_legacy else VIRTUAL_MACHINE if self.path.startswith(VIRTUAL_MACHINES) else ""
+        return CONTAINER if self.is_legacy else VIRTUAL_MACHINE if self.path.startswith(VIRTUAL_MACHINES_URL) else ""
 
     @property
     def is_legacy(self) -> bool:
         """Whether the request is for /1.0/containers, which keeps the shapes and defaults of LXD 3."""
-        return self.path.startswith(CONTAINERS)
+        return self.path.startswith(CONTAINERS_URL)
 
     @property
     def description(self) -> str:

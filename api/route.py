@@ -10,7 +10,7 @@ from quart.wrappers import Response
 
 from lxdnode.api import audit, request_events, responses
 from lxdnode.api.permissions import Permission, is_list_hidden
-from lxdnode.api.request import CONTAINERS, INSTANCES, VIRTUAL_MACHINES, ApiRequest, current_request
+from lxdnode.api.request import CONTAINERS_URL, INSTANCES_URL, VIRTUAL_MACHINES_URL, ApiRequest, current_request
 from lxdnode.node.store.lifecycle_events import attribute_to
 from lxdnode.node.store.store import reverting
 from lxdnode.node.trio_util import unwrap_exception_groups
@@ -104,8 +104,8 @@ class ApiBlueprint(Blueprint):
 
         def declare(handler: H) -> H:
             self._add(Route(method, path, handler, **options), path)
-            for alias in (CONTAINERS, VIRTUAL_MACHINES) if path.startswith(INSTANCES) else ():
-                self._add(Route(method, alias + path.removeprefix(INSTANCES), handler, **options), path)
+            for alias in (CONTAINERS_URL, VIRTUAL_MACHINES_URL) if path.startswith(INSTANCES_URL) else ():
+                self._add(Route(method, alias + path.removeprefix(INSTANCES_URL), handler, **options), path)
             return handler
 
         return declare

@@ -35,8 +35,8 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
     node = parts.node
     storage = parts.storage
     networks = parts.networks
-    containers = parts.containers
-    reconcilers = [one for owner in (storage, networks, parts.images, containers) for one in owner.reconcilers()]
+    instances = parts.instances
+    reconcilers = [one for owner in (storage, networks, parts.images, instances) for one in owner.reconcilers()]
     on_host = partial(Task, after=host_may_change)
     when_ready = partial(Task, after=node.ready)
     return (
@@ -59,7 +59,7 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         when_ready("requested-checks", parts.warnings.check_on_request),
         *parts.notifier.tasks(raft, FAILOVERS.name),
         Task("port-backlog", partial(ports.work_off_backlog, node.store, raft), tables=[PORT_BACKLOG.name]),
-        Task("launches", partial(containers.launches.run, raft)),
+        Task("launches", partial(instances.launches.run, raft)),
         Task("listeners", partial(ReconcileLoop(parts.endpoints.reconcilers()).run, raft)),
         node.deletion_retries.task,
         on_host("reconcilers", partial(ReconcileLoop(reconcilers).run, raft)),
@@ -70,7 +70,7 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         on_host(address_holder.TASK, partial(parts.external_addresses.run, raft)),
         on_host("fan-names", partial(networks.fan_names.run, raft)),
         *networks.overlays.tasks(host_may_change),
-        on_host("network-repairs", partial(networks.repairs.run, containers.runner)),
+        on_host("network-repairs", partial(networks.repairs.run, instances.runner)),
         # No event says that a pool fills up, or that the kernel has made it read-only.
         when_ready("pool-usage", storage.usage_monitor.check, interval=_MINUTE),
         when_ready("pool-health", storage.health.poll, interval=5.0),
@@ -81,14 +81,14 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         ),
         when_ready("trash", storage.volumes.trash.delete_due, tables=trash_volumes.TABLES, pause=lambda: 0.2),
         when_ready("image-replication", partial(parts.image_replicator.run, raft)),
-        when_ready("failover", partial(containers.failover.run, raft)),
-        when_ready("recovery-files", partial(containers.recovery_writer.run, raft)),
+        when_ready("failover", partial(instances.failover.run, raft)),
+        when_ready("recovery-files", partial(instances.recovery_writer.run, raft)),
         when_ready("log-expiry", partial(logs.remove_expired, node), interval=_DAY),
-        storage.scheduler.jobs.task(containers.runner.start_task),
-        containers.scheduler.jobs.task(containers.runner.start_task),
-        containers.update_scheduler.jobs.task(containers.runner.start_task),
+        storage.scheduler.jobs.task(instances.runner.start_task),
+        instances.scheduler.jobs.task(instances.runner.start_task),
+        instances.update_scheduler.jobs.task(instances.runner.start_task),
         instance_checks.task(node),
-        UsageRecorder(node, containers.runner).task,
+        UsageRecorder(node, instances.runner).task,
         *parts.offsite.tasks(),
-        containers.refreshes.cleanup,
+        instances.refreshes.cleanup,
     )

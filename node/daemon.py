@@ -161,7 +161,7 @@ class _Daemon:
                 )
                 parts = self._build_services(node, sessions, network)
                 server = Server(create_app(parts), http11.serve)
-                sessions.tasks = (parts.containers.lease.run, partial(self._run_tasks, parts, server))
+                sessions.tasks = (parts.instances.lease.run, partial(self._run_tasks, parts, server))
                 await nursery.start(network.run, server, parts.cluster.serve_raft)
                 await nursery.start(serve_unix, server, listening)
                 nursery.start_soon(self._start_host, parts, sessions)
@@ -175,7 +175,7 @@ class _Daemon:
                     with trio.move_on_after(DRAIN_TIMEOUT):
                         for operation in node.operations.tasks():
                             await operation.wait()
-                if not (node.shutdown.is_set() and parts.containers.failover.has_replicated_containers):
+                if not (node.shutdown.is_set() and parts.instances.failover.has_replicated_instances):
                     network.close(network.addresses)
                 await self._shut_down(parts, server)
                 nursery.cancel_scope.cancel()
@@ -224,19 +224,19 @@ class _Daemon:
         """Construct all services with their dependencies, without changing anything on the host."""
         images, networks = Images(node), Networks(node)
         downloads, storage = Downloads(node, images), Storage(node, images)
-        containers = InstanceManager(node, storage, networks, images, downloads, instance_drivers)
-        resources = ResourceManagers(containers, images, storage, networks)
+        instances = InstanceManager(node, storage, networks, images, downloads, instance_drivers)
+        resources = ResourceManagers(instances, images, storage, networks)
         configuration, endpoints = Configuration(node, listener, storage.daemon_storage), Endpoints(node, listener)
         notifier = Notifier(node)
         recovery = Recovery(node, sessions, resources)
-        offsite = Offsite(node, storage, containers, images, recovery)
+        offsite = Offsite(node, storage, instances, images, recovery)
         return Services(
             node=node,
             host_info=HostInfo(),
             events=self._events,
             event_forwarder=EventForwarder(node.store, node.peers, self._events),
             history=History(node.store, node.peers),
-            metrics=Metrics(node, containers.runner, storage, notifier, offsite.coverages),
+            metrics=Metrics(node, instances.runner, storage, notifier, offsite.coverages),
             configuration=configuration,
             endpoints=endpoints,
             acme=Acme(node),
@@ -246,8 +246,8 @@ class _Daemon:
             image_replicator=ImageReplicator(node, images),
             storage=storage,
             networks=networks,
-            external_addresses=ExternalAddresses(node, containers.lease),
-            containers=containers,
+            external_addresses=ExternalAddresses(node, instances.lease),
+            instances=instances,
             cluster=Membership(node, sessions, configuration, endpoints, resources),
             cluster_leave=ClusterLeave(node, sessions, endpoints, resources),
             recovery=recovery,
@@ -255,8 +255,8 @@ class _Daemon:
                 RunningDaemon(
                     node,
                     storage,
-                    containers.runner.range,
-                    containers.failover,
+                    instances.runner.range,
+                    instances.failover,
                     networks.overlays,
                     notifier,
                     offsite.coverages,
@@ -290,11 +290,11 @@ class _Daemon:
             for resource in (parts.storage, parts.networks):
                 await resource.start()
             garbage_collector.freeze_startup_objects()
-            serve_guest = partial(devlxd.serve, parts.node, parts.images, parts.containers.reports)
-            await nursery.start(parts.containers.run, recorded, serve_guest)
+            serve_guest = partial(devlxd.serve, parts.node, parts.images, parts.instances.reports)
+            await nursery.start(parts.instances.run, recorded, serve_guest)
             await parts.images.recover()
             parts.node.ready.set()
-            await parts.containers.boot.done.wait()
+            await parts.instances.boot.done.wait()
             self._notifier.send("STATUS=Running")
 
     async def _run_tasks(self, parts: Services, server: Server, raft: RaftNode) -> None:
@@ -357,12 +357,12 @@ class _Daemon:
         SIGPWR and `shutdown` stop the containers first; SIGTERM and SIGINT leave them running.
         """
         if parts.node.shutdown.is_set():
-            await parts.containers.boot.stop_all()
-            await parts.containers.failover.shut_down()
+            await parts.instances.boot.stop_all()
+            await parts.instances.failover.shut_down()
             await parts.networks.shut_down()
             await parts.storage.shut_down()
         else:
-            await parts.containers.failover.prepare_restart()
+            await parts.instances.failover.prepare_restart()
         await parts.node.log.transfer_leadership()
         # `lxc` learns an outcome only from its event stream, which the drain closes.
         for operation in parts.node.operations.tasks():

@@ -25,10 +25,10 @@ from lxdnode.node.instances.driver.handle import DevlxdHandler
 from lxdnode.node.instances.driver.idmap_shift import RootfsShifter
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.intents import (
-    containers_with_intents,
     departures,
     drop_orphaned_intents,
     drop_taken_over_intents,
+    instances_with_intents,
 )
 from lxdnode.node.instances.lifecycle.autostart import Autostart
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
@@ -36,7 +36,7 @@ from lxdnode.node.instances.lifecycle.profile_changes import ProfileChanges
 from lxdnode.node.instances.lifecycle.reconcile import InstanceReconciler
 from lxdnode.node.instances.lifecycle.undelete import Undelete
 from lxdnode.node.instances.placement.placement import Launches
-from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.instances.running.runner import NewDrivers, Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.local_state import log_recovery_errors
@@ -116,11 +116,11 @@ class InstanceManager:
         takeover, began_alone = self.runner.reattacher, not recorded.is_set()
         async with trio.open_nursery() as nursery:
             await nursery.start(self.runner.run, serve_guest)
-            held = None if recorded.is_set() else containers_with_intents(self._node.local_state)
+            held = None if recorded.is_set() else instances_with_intents(self._node.local_state)
             if held is not None:
                 self.boot.may_start.set()
                 if not self._node.log.is_removed:  # The containers of a removed member may be running elsewhere by now.
-                    nursery.start_soon(self.boot.start_containers, lambda id: id not in held)
+                    nursery.start_soon(self.boot.start_instances, lambda id: id not in held)
                 await recorded.wait()
             if began_alone:
                 await takeover.report_stopped()
@@ -129,7 +129,7 @@ class InstanceManager:
             interrupted = self.evacuations.interrupted_moves(leaving)  # Before new moves can begin.
             task_status.started()
             self.boot.may_start.set()
-            await self.boot.start_containers(
+            await self.boot.start_instances(
                 lambda id: held is None or id in held or id not in takeover.ran_before_ready
             )
             self.boot.done.set()
@@ -157,7 +157,7 @@ class InstanceManager:
 
     async def _recover_volumes(self) -> None:
         for id in await self.lifecycle.root_volumes.recover():
-            with log_recovery_errors(container=id):
+            with log_recovery_errors(instance=id):
                 instance = expand(self._node.store.view(), id)
                 await self.lifecycle.delete_records(id)
                 self._maas.schedule_sync(instance)
@@ -172,15 +172,13 @@ class InstanceManager:
 
     def check_removable(self, view: View, number: int) -> None:
         """Raise NodeError if a member that is about to be removed still has containers."""
-        if held := sorted(
-            container.qualified_name for _, container in view.all(CONTAINERS) if container.member == number
-        ):
+        if held := sorted(instance.qualified_name for _, instance in view.all(INSTANCES) if instance.member == number):
             raise NodeError(f"node still has the following containers: {', '.join(held)}")
 
     def remove_member(self, tx: Tx, number: int) -> None:
         """Delete the container records of a forcibly removed member, whose data is lost with it."""
-        for id, container in tx.all(CONTAINERS):
-            if container.member == number:
+        for id, instance in tx.all(INSTANCES):
+            if instance.member == number:
                 db.delete_records(tx, id)
         failover_db.remove_member(tx, number)
 
@@ -195,6 +193,6 @@ class InstanceManager:
             before: An earlier view of the database, in which the containers still existed.
         """
         view = self._node.store.view()
-        for id, container in before.all(CONTAINERS):
-            if container.member != self._node.member and view.get(CONTAINERS, id) is None:
+        for id, instance in before.all(INSTANCES):
+            if instance.member != self._node.member and view.get(INSTANCES, id) is None:
                 self._maas.schedule_sync(expand(before, id))

@@ -48,7 +48,7 @@ class Services:
     storage: Storage
     networks: Networks
     external_addresses: ExternalAddresses
-    containers: InstanceManager
+    instances: InstanceManager
     cluster: Membership
     cluster_leave: ClusterLeave
     recovery: Recovery

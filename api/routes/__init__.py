@@ -1,6 +1,6 @@
 """Handlers of the REST API, with one blueprint per resource. New blueprints must be added to `BLUEPRINTS`."""
 
-from lxdnode.api.request import VIRTUAL_MACHINES
+from lxdnode.api.request import VIRTUAL_MACHINES_URL
 from lxdnode.api.route import Route
 from lxdnode.api.routes import (
     acme,
@@ -118,4 +118,4 @@ BLUEPRINTS = (
 def declarations() -> list[Route]:
     """Return all API routes, with the /1.0/containers aliases. Those of /1.0/virtual-machines add no behaviour."""
     routes = (route for blueprint in BLUEPRINTS for route in blueprint.routes.values())
-    return [route for route in routes if not route.path.startswith(VIRTUAL_MACHINES)]
+    return [route for route in routes if not route.path.startswith(VIRTUAL_MACHINES_URL)]

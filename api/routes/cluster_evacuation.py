@@ -32,7 +32,7 @@ blueprint = ApiBlueprint("cluster_evacuation", __name__, needs_project=False)
 )
 async def change_member_state(request: ApiRequest) -> Response:
     """Evacuate or restore a cluster member. Repeating the request finishes what an earlier one left undone."""
-    body, evacuations = await request.json(MemberStatePost), request.services.containers.evacuations
+    body, evacuations = await request.json(MemberStatePost), request.services.instances.evacuations
     actions = {"evacuate": ("Evacuating", evacuations.evacuate), "restore": ("Restoring", evacuations.restore)}
     if body.action not in actions:
         raise Invalid(f'Unknown action "{body.action}": use evacuate or restore')
@@ -84,14 +84,14 @@ def _check_mode(mode: str, known: tuple[str, ...]) -> None:
 @blueprint.api_route(
     "POST", "/internal/containers/<id>/relocate", permission=Permission.ADMIN, long_running=True, body=Relocation
 )
-async def relocate_container(request: ApiRequest) -> Response:
+async def relocate_instance(request: ApiRequest) -> Response:
     """Move a container for the calling member's evacuation or restore. The move continues if the caller dies."""
     if request.caller.member is None:
         raise Forbidden()
     body, author = await request.json(Relocation), request.caller.author
     attribute_to(author, body.requestor)
     await request.view()
-    steps, id = request.services.containers.evacuations.steps, request.arguments["id"]
+    steps, id = request.services.instances.evacuations.steps, request.arguments["id"]
     await request.node.operations.run_synchronous(lambda: steps.relocate(id, body, author))
     return empty()
 
@@ -99,13 +99,13 @@ async def relocate_container(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "POST", "/internal/containers/<id>/resume", permission=Permission.ADMIN, long_running=True, body=Resumption
 )
-async def resume_container(request: ApiRequest) -> Response:
+async def resume_instance(request: ApiRequest) -> Response:
     """Start a container that the calling member's evacuation or restore has stopped."""
     if request.caller.member is None:
         raise Forbidden()
     body, author = await request.json(Resumption), request.caller.author
     attribute_to(author, body.requestor)
     await request.view()
-    steps, id = request.services.containers.evacuations.steps, request.arguments["id"]
+    steps, id = request.services.instances.evacuations.steps, request.arguments["id"]
     await request.node.operations.run_synchronous(lambda: steps.start(id, author))
     return empty()

@@ -12,7 +12,7 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.auth.grants import Entitlement, instance_in
 from lxdnode.node.cluster import status
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.operations.events import TYPES, Listener, encode, lifecycle
 from lxdnode.node.projects.records import named_since
 from lxdnode.node.store.tables import NAMES, View, names_group
@@ -122,7 +122,7 @@ def _first_index(request: ApiRequest, connected: View, message: dict[str, Any]) 
     project = message["project"]
     if grants.allows(Entitlement.VIEW_EVENTS, project) or grants.allows(Entitlement.VIEW, project):
         return named_since(connected, project)
-    key = (instance_in(message["metadata"]["source"]), names_group(CONTAINERS.kind, project))
+    key = (instance_in(message["metadata"]["source"]), names_group(INSTANCES.kind, project))
     return request.node.store.view().revision(NAMES, *key) or connected.state.index
 
 

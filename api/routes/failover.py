@@ -7,7 +7,7 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, raw, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instances import find_local_container, start_operation
+from lxdnode.api.routes.instances import find_local_instance, start_operation
 from lxdnode.api.types.instances import FailoverPost
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.failover import bound_addresses, handover, status
@@ -40,11 +40,9 @@ async def list_protected(request: ApiRequest) -> Response:
 @blueprint.api_route("POST", "/1.0/instances/<name>/replica", permission=Permission.EDIT, extension="cluster_healing")
 async def replicate(request: ApiRequest) -> Response:
     """Update an instance's replica on its standby member now."""
-    container, failover = await find_local_container(request), request.services.containers.failover
-    failover.check_replicated(container.id)
-    return start_operation(
-        request, "Replicating instance", container.name, lambda _op: failover.replicate(container.id)
-    )
+    instance, failover = await find_local_instance(request), request.services.instances.failover
+    failover.check_replicated(instance.id)
+    return start_operation(request, "Replicating instance", instance.name, lambda _op: failover.replicate(instance.id))
 
 
 @blueprint.api_route(
@@ -74,7 +72,7 @@ async def release(request: ApiRequest) -> Response:
     """Stop a container for the calling member, which takes it over. Responds when it can no longer run here."""
     if request.caller.member is None:
         raise Forbidden()
-    releases = request.services.containers.failover.releases
+    releases = request.services.instances.failover.releases
     return sync(await releases.release(request.arguments["id"], await request.json(Handover)))
 
 
@@ -85,7 +83,7 @@ async def send_diverged(request: ApiRequest) -> None:
         raise Forbidden()
     volume = msgspec.convert(dict(request.query), VolumeRef)
     await request.socket.accept()
-    await request.services.containers.failover.diverged.send(request.arguments["id"], volume, request.socket)
+    await request.services.instances.failover.diverged.send(request.arguments["id"], volume, request.socket)
 
 
 @blueprint.api_route(
@@ -95,7 +93,7 @@ async def receive_replica(request: ApiRequest) -> Response:
     """Fetch the changes to a container's volumes from the calling member. Responds when the replica is updated."""
     if request.caller.member is None:
         raise Forbidden()
-    await request.services.containers.failover.receive(request.arguments["id"], await request.json(ReplicaRequest))
+    await request.services.instances.failover.receive(request.arguments["id"], await request.json(ReplicaRequest))
     return empty()
 
 
@@ -104,5 +102,5 @@ async def send_copy(request: ApiRequest) -> Response:
     """Stream the read-only copy `copy` of one of a container's volumes to its standby member."""
     if request.caller.member is None:
         raise Forbidden()
-    replication = request.services.containers.failover.replication
+    replication = request.services.instances.failover.replication
     return raw(replication.stream(request.arguments["id"], request.query.get("copy", "")))

@@ -18,7 +18,7 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instances import find_local_container
+from lxdnode.api.routes.instances import find_local_instance
 from lxdnode.api.types.backups import NEVER, Backup, BackupPost, BackupsPost
 from lxdnode.node.images.db import check_compressor
 from lxdnode.node.instances import db as instance_db
@@ -52,9 +52,9 @@ async def create_backup(request: ApiRequest) -> Response:
     With `Accept: application/octet-stream`, nothing is stored, and the response is the tarball.
     """
     is_direct = backup_stream.is_requested(request)
-    container = await find_local_container(request)
+    instance = await find_local_instance(request)
     body = await request.json(BackupsPost)
-    name = body.name or backup_db.instances.next_name(request.node.store.view(), container.id)
+    name = body.name or backup_db.instances.next_name(request.node.store.view(), instance.id)
     backup_db.check_name(name)
     check_compressor(body.compression_algorithm, is_admin=request.caller.is_admin)
     backup = Record(
@@ -64,14 +64,14 @@ async def create_backup(request: ApiRequest) -> Response:
         container_only=body.container_only or body.instance_only,
         optimized_storage=body.optimized_storage,
     )
-    resources = {"containers": [instance_db.url(container.project, container.name)]}
+    resources = {"containers": [instance_db.url(instance.project, instance.name)]}
     if is_direct:
         backup_stream.check_unnamed(body.name)
-        pack = partial(request.services.containers.backups.stream, container.id, backup, body.compression_algorithm)
+        pack = partial(request.services.instances.backups.stream, instance.id, backup, body.compression_algorithm)
         return await backup_stream.respond(request, "Backing up instance", resources, pack)
     resources["backups"] = [f"/1.0/backups/{quote(backup.name, safe='')}"]
     create, requestor, compressor = (
-        request.services.containers.backups.create,
+        request.services.instances.backups.create,
         request.caller.author,
         body.compression_algorithm,
     )
@@ -79,7 +79,7 @@ async def create_backup(request: ApiRequest) -> Response:
         request,
         "Backing up instance",
         resources,
-        lambda _op: create(container.id, backup, requestor, compressor),
+        lambda _op: create(instance.id, backup, requestor, compressor),
         deferred_cancel=True,
     )
 
@@ -97,39 +97,39 @@ async def show_backup(request: ApiRequest) -> Response:
 @blueprint.api_route("POST", f"{_PATH}/<backup>", permission=Permission.BACKUPS, extension=_EXTENSION, body=BackupPost)
 async def rename_backup(request: ApiRequest) -> Response:
     """Rename an instance backup."""
-    container = await find_local_container(request)
-    id, _ = backup_db.instances.find(request.node.store.view(), container.id, request.arguments["backup"])
+    instance = await find_local_instance(request)
+    id, _ = backup_db.instances.find(request.node.store.view(), instance.id, request.arguments["backup"])
     body = await request.json(BackupPost)
     backup_db.check_name(body.name)
-    rename = request.services.containers.backups.rename
+    rename = request.services.instances.backups.rename
     return _start_operation(
         request,
         "Renaming instance backup",
-        {"containers": [instance_db.url(container.project, container.name)]},
-        lambda _op: rename(container.id, id, body.name, request.caller.author),
+        {"containers": [instance_db.url(instance.project, instance.name)]},
+        lambda _op: rename(instance.id, id, body.name, request.caller.author),
     )
 
 
 @blueprint.api_route("DELETE", f"{_PATH}/<backup>", permission=Permission.BACKUPS, extension=_EXTENSION)
 async def delete_backup(request: ApiRequest) -> Response:
     """Delete an instance backup."""
-    container = await find_local_container(request)
-    id, _ = backup_db.instances.find(request.node.store.view(), container.id, request.arguments["backup"])
-    delete = request.services.containers.backups.delete
+    instance = await find_local_instance(request)
+    id, _ = backup_db.instances.find(request.node.store.view(), instance.id, request.arguments["backup"])
+    delete = request.services.instances.backups.delete
     return _start_operation(
         request,
         "Removing instance backup",
-        {"containers": [instance_db.url(container.project, container.name)]},
-        lambda _op: delete(container.id, id, request.caller.author),
+        {"containers": [instance_db.url(instance.project, instance.name)]},
+        lambda _op: delete(instance.id, id, request.caller.author),
     )
 
 
 @blueprint.api_route("GET", f"{_PATH}/<backup>/export", permission=Permission.BACKUPS, extension=_EXTENSION)
 async def export_backup(request: ApiRequest) -> Response:
     """Download an instance backup as a tarball."""
-    container = await find_local_container(request)
-    id, _ = backup_db.instances.find(request.node.store.view(), container.id, request.arguments["backup"])
-    return await send_file(request.services.containers.backups.path(id), {}, request.headers.get("range", ""))
+    instance = await find_local_instance(request)
+    id, _ = backup_db.instances.find(request.node.store.view(), instance.id, request.arguments["backup"])
+    return await send_file(request.services.instances.backups.path(id), {}, request.headers.get("range", ""))
 
 
 def _start_operation(

@@ -7,7 +7,7 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, operation, raw, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instances import find_local_container
+from lxdnode.api.routes.instances import find_local_instance
 from lxdnode.api.types.instances import ConsolePost, Output
 from lxdnode.drivers.config import is_true
 from lxdnode.node.instances import db as instance_db
@@ -21,17 +21,17 @@ blueprint = ApiBlueprint("instance_console", __name__)
 )
 async def attach_console(request: ApiRequest) -> Response:
     """Attach to an instance's console or screen, with one websocket for the data and one for control messages."""
-    container = await find_local_container(request)
+    instance = await find_local_instance(request)
     body = await request.json(ConsolePost)
     session = console.new_session(
-        request.services.containers.runner, container, body.type, body.width, body.height, force=body.force
+        request.services.instances.runner, instance, body.type, body.width, body.height, force=body.force
     )
     return operation(
         request.node.operations.create(
             project=request.project,
             kind="websocket",
             description="Showing console",
-            resources={"containers": [instance_db.url(container.project, container.name)]},
+            resources={"containers": [instance_db.url(instance.project, instance.name)]},
             metadata={"fds": session.sockets.secrets},
             sockets=session.sockets,
             run=audit.logged_session(request, body.type or "console", session.run),
@@ -45,8 +45,8 @@ async def attach_console(request: ApiRequest) -> Response:
 @blueprint.api_route("GET", "/1.0/instances/<name>/console", permission=Permission.CONSOLE, extension="console")
 async def show_console_log(request: ApiRequest) -> Response:
     """Get an instance's console log."""
-    container = await find_local_container(request)
-    return raw(await console.read_log(request.services.containers.runner, container))
+    instance = await find_local_instance(request)
+    return raw(await console.read_log(request.services.instances.runner, instance))
 
 
 @blueprint.api_route(
@@ -54,15 +54,15 @@ async def show_console_log(request: ApiRequest) -> Response:
 )
 async def show_output(request: ApiRequest) -> Response:
     """Get the part of the console log that follows `cursor`, or the oldest part. `wait=true` waits up to 10 seconds."""
-    instance = await find_local_container(request)
+    instance = await find_local_instance(request)
     cursor = request.query.get("cursor", "")
     wait = is_true(request.query.get("wait"))
-    return sync(Output(*await console.read_output(request.services.containers.runner, instance, cursor, wait=wait)))
+    return sync(Output(*await console.read_output(request.services.instances.runner, instance, cursor, wait=wait)))
 
 
 @blueprint.api_route("DELETE", "/1.0/instances/<name>/console", permission=Permission.CONSOLE, extension="console")
 async def clear_console_log(request: ApiRequest) -> Response:
     """Clear an instance's console log."""
-    container = await find_local_container(request)
-    await console.clear_log(request.services.containers.runner, container)
+    instance = await find_local_instance(request)
+    await console.clear_log(request.services.instances.runner, instance)
     return empty()

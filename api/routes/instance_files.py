@@ -22,7 +22,7 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import Upgrade, empty, raw, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instances import find_local_container
+from lxdnode.api.routes.instances import find_local_instance
 from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.linux import capabilities
@@ -59,13 +59,13 @@ T = TypeVar("T")
 @blueprint.api_route("HEAD", "/1.0/instances/<name>/files", permission=Permission.FILES, extension="instance_file_head")
 async def stat_file(request: ApiRequest) -> Response:
     """Get the type, owner, mode, size and modification time of a file in an instance, as response headers."""
-    container = await find_local_container(request)
+    instance = await find_local_instance(request)
     path = _path(request)
     try:
-        if remote := _guest_file(request, container):
+        if remote := _guest_file(request, instance):
             status = await remote.status()
         else:
-            status = await _in_root(request, container, lambda root: root.status(path))
+            status = await _in_root(request, instance, lambda root: root.status(path))
     except (FileNotFoundError, NotADirectoryError):
         raise NotFound(with_remedy("Not Found", f"File '{path}' not found")) from None
     return raw(b"", _headers(status), status.size if status.type == "file" else 0)
@@ -74,17 +74,17 @@ async def stat_file(request: ApiRequest) -> Response:
 @blueprint.api_route("GET", "/1.0/instances/<name>/files", permission=Permission.FILES)
 async def read_file(request: ApiRequest) -> Response:
     """Get a file's contents, a symlink's target or a directory's entries from an instance."""
-    container = await find_local_container(request)
+    instance = await find_local_instance(request)
     path = _path(request)
-    runner = request.services.containers.runner
-    is_limited = has_memory_limit(live := runner.live(container.id))
+    runner = request.services.instances.runner
+    is_limited = has_memory_limit(live := runner.live(instance.id))
     content: list[str] | str | bytes | int | None
     try:
-        if remote := _guest_file(request, container):
+        if remote := _guest_file(request, instance):
             status, content = await remote.read()
         else:
             status, content = await _in_root(
-                request, container, lambda root: _read(root, path, is_limited), _open_descriptors
+                request, instance, lambda root: _read(root, path, is_limited), _open_descriptors
             )
     except (FileNotFoundError, NotADirectoryError):
         raise NotFound(with_remedy("Not Found", f"File '{path}' not found")) from None
@@ -103,10 +103,10 @@ async def read_file(request: ApiRequest) -> Response:
     if isinstance(content, bytes):
         return byte_range.to_response(content[byte_range.first : byte_range.first + byte_range.length], headers)
     if content is None:
-        chunks = GuestFile(runner, container, path).stream(byte_range.first, byte_range.length)
+        chunks = GuestFile(runner, instance, path).stream(byte_range.first, byte_range.length)
         return byte_range.to_response(chunks, headers)
-    guard = release_at_stop(runner, container.id, live, content)
-    return byte_range.to_response(_stream(container.id, content, byte_range.first, byte_range.length, guard), headers)
+    guard = release_at_stop(runner, instance.id, live, content)
+    return byte_range.to_response(_stream(instance.id, content, byte_range.first, byte_range.length, guard), headers)
 
 
 def _sanitize_names(names: list[str]) -> list[str]:
@@ -183,7 +183,7 @@ def _open_descriptors(read: tuple[Status, object]) -> list[int]:
 
 
 async def _stream(
-    container: str, descriptor: int, first: int, size: int, guard: AbstractAsyncContextManager[None]
+    instance: str, descriptor: int, first: int, size: int, guard: AbstractAsyncContextManager[None]
 ) -> AsyncIterator[bytes]:
     """Yield exactly `size` bytes of a file, starting at offset `first`, within `guard`, then close the descriptor.
 
@@ -194,14 +194,14 @@ async def _stream(
         async with guard:
             while size:
                 data = await trio.to_thread.run_sync(
-                    os.read, descriptor, min(size, _CHUNK), limiter=thread_limiter(container)
+                    os.read, descriptor, min(size, _CHUNK), limiter=thread_limiter(instance)
                 )
                 if not data:
                     raise NodeError("The file was truncated during the download. Try again")
                 size -= len(data)
                 yield data
     finally:
-        await close(container, descriptor)
+        await close(instance, descriptor)
 
 
 @blueprint.api_route("POST", "/1.0/instances/<name>/files", permission=Permission.FILES)
@@ -211,24 +211,24 @@ async def write_file(request: ApiRequest) -> Response:
     The requested owner and mode apply only to a new file or directory, except for those of `uid,gid,mode` that the
     header X-LXD-modify-perm lists. Under /1.0/containers they always apply.
     """
-    container = await find_local_container(request)
+    instance = await find_local_instance(request)
     path, attributes = _path(request), _attributes(request)
     kind, write = request.headers.get("x-lxd-type", "") or "file", request.headers.get("x-lxd-write", "") or "overwrite"
     if write not in ("overwrite", "append"):
         raise Invalid(f"Bad file write mode: {write}")
-    check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
+    check_write_persists(request.node, request.services.instances.runner, request.services.instances.lease, instance)
     try:
-        if remote := _guest_file(request, container):
+        if remote := _guest_file(request, instance):
             await _write_in_guest(request, remote, kind, write)
         elif kind == "file":
-            await _write(request, container, path, attributes, write == "append")
+            await _write(request, instance, path, attributes, write == "append")
         elif kind == "directory":
             await _in_root(
-                request, container, lambda root: root.make_directory(path, _effective(request, root, attributes))
+                request, instance, lambda root: root.make_directory(path, _effective(request, root, attributes))
             )
         elif kind == "symlink":
             target = (await request.body()).decode()
-            await _in_root(request, container, lambda root: _make_symlink(request, root, target, attributes))
+            await _in_root(request, instance, lambda root: _make_symlink(request, root, target, attributes))
         else:
             raise Invalid(f"Bad file type: {kind}")
     except (FileNotFoundError, NotADirectoryError):
@@ -239,13 +239,13 @@ async def write_file(request: ApiRequest) -> Response:
         raise NodeError("Path already exists as a directory") from None
     except OSError as error:
         raise NodeError(f"File '{path}' cannot be written: {error.strerror}") from None
-    check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
+    check_write_persists(request.node, request.services.instances.runner, request.services.instances.lease, instance)
     return empty()
 
 
 def _guest_file(request: ApiRequest, instance: Expanded) -> GuestFile | None:
     """Return the requested file of a virtual machine, or None for a container."""
-    runner = request.services.containers.runner
+    runner = request.services.instances.runner
     return GuestFile(runner, instance, _path(request)) if instance.type == VIRTUAL_MACHINE else None
 
 
@@ -278,15 +278,15 @@ def _make_symlink(request: ApiRequest, root: Root, target: str, attributes: Attr
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
 
 
-async def _write(request: ApiRequest, container: Expanded, path: str, attributes: Attributes, append: bool) -> None:
+async def _write(request: ApiRequest, instance: Expanded, path: str, attributes: Attributes, append: bool) -> None:
     """Stream the request body into a file in the container. A small body needs only two worker thread calls."""
     pieces = _pieces(request.stream())
     first = await anext(pieces)
-    runner = request.services.containers.runner
+    runner = request.services.instances.runner
 
     def begin(root: Root) -> tuple[int, InstanceHandle | None]:
         """Open the file. Return its descriptor, and the container if the data must be charged to its memory."""
-        live = runner.live(container.id)
+        live = runner.live(instance.id)
         descriptor = root.create(path, _effective(request, root, attributes, _FILE_MODE), append)
         try:
             if has_memory_limit(live) and file_system_type(descriptor) in (TMPFS, RAMFS):
@@ -297,16 +297,16 @@ async def _write(request: ApiRequest, container: Expanded, path: str, attributes
             raise
         return descriptor, None
 
-    descriptor, charged = await _in_root(request, container, begin, lambda opened: [opened[0]])
+    descriptor, charged = await _in_root(request, instance, begin, lambda opened: [opened[0]])
     try:
         if charged:
             async with aclosing(prepend(first, pieces)) as body:
                 await write_to_memory(charged, descriptor, body)
             return
         async for piece in pieces:
-            await trio.to_thread.run_sync(_write_all, descriptor, piece, limiter=thread_limiter(container.id))
+            await trio.to_thread.run_sync(_write_all, descriptor, piece, limiter=thread_limiter(instance.id))
     finally:
-        await close(container.id, descriptor)
+        await close(instance.id, descriptor)
 
 
 async def _pieces(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -330,17 +330,17 @@ def _write_all(descriptor: int, data: bytes) -> None:
 @blueprint.api_route("DELETE", "/1.0/instances/<name>/files", permission=Permission.FILES, extension="file_delete")
 async def delete_file(request: ApiRequest) -> Response:
     """Delete a file, symlink or empty directory in an instance."""
-    container = await find_local_container(request)
+    instance = await find_local_instance(request)
     path = _path(request)
-    check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
+    check_write_persists(request.node, request.services.instances.runner, request.services.instances.lease, instance)
     try:
-        if remote := _guest_file(request, container):
+        if remote := _guest_file(request, instance):
             await remote.delete()
         else:
-            await _in_root(request, container, lambda root: root.delete(path))
+            await _in_root(request, instance, lambda root: root.delete(path))
     except (FileNotFoundError, NotADirectoryError):
         raise NotFound(with_remedy("Not Found", f"File '{path}' not found")) from None
-    check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
+    check_write_persists(request.node, request.services.instances.runner, request.services.instances.lease, instance)
     return empty()
 
 
@@ -349,15 +349,15 @@ async def open_sftp(request: ApiRequest) -> Response:
     """Switch the connection to SFTP, for access to an instance's files. The request needs `Upgrade: sftp`."""
     if not request.wants_sftp:
         raise Invalid("Missing or invalid upgrade header")
-    container = await find_local_container(request)
-    manager = request.services.containers
-    serve = partial(serve_sftp, request.node, manager.runner, manager.lease, container.id)
+    instance = await find_local_instance(request)
+    manager = request.services.instances
+    serve = partial(serve_sftp, request.node, manager.runner, manager.lease, instance.id)
     return Upgrade(audit.logged_session(request, "sftp", serve))
 
 
 async def _in_root(
     request: ApiRequest,
-    container: Expanded,
+    instance: Expanded,
     work: Callable[[Root], T],
     descriptors: Callable[[T], list[int]] = lambda _: [],
 ) -> T:
@@ -368,13 +368,13 @@ async def _in_root(
 
     def do() -> T:
         with (
-            open_root(request.node, request.services.containers.runner, container.id) as root,
+            open_root(request.node, request.services.instances.runner, instance.id) as root,
             capabilities.suspended(capabilities.SYS_RESOURCE),
         ):
             return work(root)
 
     try:
-        return await open_files(container.id, do, descriptors)
+        return await open_files(instance.id, do, descriptors)
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
         raise
     except OSError as error:

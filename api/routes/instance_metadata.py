@@ -12,7 +12,7 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, etag_of, raw, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instances import find_local_container
+from lxdnode.api.routes.instances import find_local_instance
 from lxdnode.api.types.metadata import MetadataPut
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import with_remedy
@@ -32,46 +32,46 @@ _TEMPLATES = f"{_PATH}/templates"
 @blueprint.api_route("GET", _PATH, permission=Permission.FILES, extension=_EXTENSION, response=Metadata)
 async def show_metadata(request: ApiRequest) -> Response:
     """Get an instance's metadata.yaml and its ETag. All fields are empty if the instance has no such file."""
-    current = await _read(request, await find_local_container(request))
+    current = await _read(request, await find_local_instance(request))
     return sync(current, etag=etag_of(current))
 
 
 @blueprint.api_route("PUT", _PATH, permission=Permission.FILES, extension=_EXTENSION, body=MetadataPut)
 async def replace_metadata(request: ApiRequest) -> Response:
     """Replace an instance's metadata.yaml."""
-    container = await find_local_container(request)
+    instance = await find_local_instance(request)
     if request.headers.get("if-match"):  # Otherwise a file that cannot be parsed could not be replaced.
-        request.check_etag(etag_of(await _read(request, container)))
+        request.check_etag(etag_of(await _read(request, instance)))
     body = await request.json(MetadataPut)
-    return await _write_metadata(request, container, body.apply_to(Metadata()))
+    return await _write_metadata(request, instance, body.apply_to(Metadata()))
 
 
 @blueprint.api_route("PATCH", _PATH, permission=Permission.FILES, extension=_EXTENSION, body=MetadataPut)
 async def patch_metadata(request: ApiRequest) -> Response:
     """Update an instance's metadata.yaml, merging properties and templates by key. Omitted fields are unchanged."""
-    container = await find_local_container(request)
-    body, current = await request.json(MetadataPut), await _read(request, container)
+    instance = await find_local_instance(request)
+    body, current = await request.json(MetadataPut), await _read(request, instance)
     request.check_etag(etag_of(current))
-    return await _write_metadata(request, container, body.apply_to(current))
+    return await _write_metadata(request, instance, body.apply_to(current))
 
 
-async def _read(request: ApiRequest, container: Expanded) -> Metadata:
-    text = await trio.to_thread.run_sync(metadata.read_from_volume, _volume(request, container))
+async def _read(request: ApiRequest, instance: Expanded) -> Metadata:
+    text = await trio.to_thread.run_sync(metadata.read_from_volume, _volume(request, instance))
     return Metadata() if text is None else await compute(decode, text)
 
 
-async def _write_metadata(request: ApiRequest, container: Expanded, new: Metadata) -> Response:
+async def _write_metadata(request: ApiRequest, instance: Expanded, new: Metadata) -> Response:
     text = await compute(encode, new)
     if len(text) > metadata.MAX_FILE_SIZE:
         raise TooLarge(f"metadata.yaml would have {len(text)} bytes, but at most {metadata.MAX_FILE_SIZE} are allowed")
-    return await _change(request, container, partial(metadata.write_to_volume, _volume(request, container), text))
+    return await _change(request, instance, partial(metadata.write_to_volume, _volume(request, instance), text))
 
 
 @blueprint.api_route("GET", _TEMPLATES, permission=Permission.FILES, extension=_EXTENSION, response=list[str])
 async def read_templates(request: ApiRequest) -> Response:
     """List an instance's template files, or with `path`, get the contents of one."""
-    container = await find_local_container(request)
-    volume = _volume(request, container)
+    instance = await find_local_instance(request)
+    volume = _volume(request, instance)
     name = request.query.get("path", "")
     if not name:
         return sync(await trio.to_thread.run_sync(metadata.list_templates, volume))
@@ -96,24 +96,24 @@ async def replace_template(request: ApiRequest) -> Response:
 @blueprint.api_route("DELETE", _TEMPLATES, permission=Permission.FILES, extension=_EXTENSION)
 async def delete_template(request: ApiRequest) -> Response:
     """Delete an instance's template file."""
-    container = await find_local_container(request)
-    volume = _volume(request, container)
+    instance = await find_local_instance(request)
+    volume = _volume(request, instance)
     name = _name(request)
     if name not in await trio.to_thread.run_sync(metadata.list_templates, volume):
         metadata.check_template(name)
         raise NotFound(f'Template "{name}" not found')
-    return await _change(request, container, partial(metadata.delete_template, volume, name))
+    return await _change(request, instance, partial(metadata.delete_template, volume, name))
 
 
 async def _write(request: ApiRequest, *, new: bool) -> Response:
-    container = await find_local_container(request)
-    volume = _volume(request, container)
+    instance = await find_local_instance(request)
+    volume = _volume(request, instance)
     name = _name(request)
     metadata.check_template(name)
     text = await request.body(metadata.MAX_FILE_SIZE)
     if new and name in await trio.to_thread.run_sync(metadata.list_templates, volume):
         raise Invalid("Template already exists: choose another name, or replace it with PUT")
-    return await _change(request, container, partial(metadata.write_template, volume, name, text))
+    return await _change(request, instance, partial(metadata.write_template, volume, name, text))
 
 
 def _name(request: ApiRequest) -> str:
@@ -123,13 +123,13 @@ def _name(request: ApiRequest) -> str:
     return name
 
 
-def _volume(request: ApiRequest, container: Expanded) -> Path:
+def _volume(request: ApiRequest, instance: Expanded) -> Path:
     """Return the path of a local container's root volume."""
-    return request.services.storage.container_path(container.container.pool, container.qualified_name)
+    return request.services.storage.instance_path(instance.record.pool, instance.qualified_name)
 
 
-async def _change(request: ApiRequest, container: Expanded, write: Callable[[], None]) -> Response:
-    check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
+async def _change(request: ApiRequest, instance: Expanded, write: Callable[[], None]) -> Response:
+    check_write_persists(request.node, request.services.instances.runner, request.services.instances.lease, instance)
     await trio.to_thread.run_sync(write)
-    check_write_persists(request.node, request.services.containers.runner, request.services.containers.lease, container)
+    check_write_persists(request.node, request.services.instances.runner, request.services.instances.lease, instance)
     return empty()

@@ -53,9 +53,9 @@ class Origin(Protocol):
     secrets: dict[str, str]
 
 
-async def send_container(
+async def send_instance(
     request: ApiRequest,
-    container: Expanded,
+    instance: Expanded,
     target: Target | None,
     *,
     snapshot: str = "",
@@ -71,13 +71,13 @@ async def send_container(
         allow_inconsistent: Do not freeze a running container.
     """
     live = live and (target is None or CRIU_SOCKET in target.secrets)
-    send = request.services.containers.migrations.send
+    send = request.services.instances.migrations.send
 
     async def work(_operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
-        await send(container.id, snapshot, container_only, sockets, report, live, allow_inconsistent)
+        await send(instance.id, snapshot, container_only, sockets, report, live, allow_inconsistent)
 
     description = "Transferring snapshot" if snapshot else "Migrating instance"
-    resources = {"containers": [instance_db.url(container.project, container.name)]}
+    resources = {"containers": [instance_db.url(instance.project, instance.name)]}
     return await _send(request, description, resources, work, target, LIVE_SOCKET_NAMES if live else SOCKET_NAMES)
 
 
@@ -135,7 +135,7 @@ async def _push(request: ApiRequest, description: str, resources: Resources, wor
     return answer(started)
 
 
-async def receive_container(request: ApiRequest, source: Source, wanted: instance_db.InstanceSpec) -> Response:
+async def receive_instance(request: ApiRequest, source: Source, wanted: instance_db.InstanceSpec) -> Response:
     """Start the operation that creates a container from a migration, and return its 202 response.
 
     In push mode, the container's record is created before the response is sent.
@@ -151,10 +151,10 @@ async def receive_container(request: ApiRequest, source: Source, wanted: instanc
     if live and wanted.type == VIRTUAL_MACHINE:
         raise Invalid(migration_manager.NO_LIVE_VM)
     if live:
-        request.services.containers.migrations.require_criu("destination")
+        request.services.instances.migrations.require_criu("destination")
     if source.type != "copy":  # Cluster members have the same pools.
         wanted = migration_manager.with_local_pool(request.node.store.view(), wanted)
-    own = request.services.containers
+    own = request.services.instances
     # Dry run: LXD reports these errors in the response.
     await request.node.store.dry_run_pure(lambda tx: instance_db.reserve(tx, new_id(), wanted, own.lifecycle.host, ""))
     receive, requestor = own.migrations.receive, request.caller.author
@@ -180,7 +180,7 @@ async def receive_container(request: ApiRequest, source: Source, wanted: instanc
 
 async def receive_refresh(request: ApiRequest, source: Source, id: str, name: str) -> Response:
     """Start the operation that refreshes an existing container from a migration, and return its 202 response."""
-    refresh, requestor = request.services.containers.migrations.refresh, request.caller.author
+    refresh, requestor = request.services.instances.migrations.refresh, request.caller.author
     is_member = source.type == "copy"
     with_snapshots = not (source.container_only or source.instance_only or "/" in source.source)
 
@@ -208,13 +208,13 @@ async def _from_member(request: ApiRequest, source: Source, name: str) -> Dial:
     source keeps running. The member is authenticated by its own key, because removed members also have the cluster key.
     """
     view = request.node.store.view()
-    container, is_snapshot, snapshot = source.source.partition("/")
+    instance, is_snapshot, snapshot = source.source.partition("/")
     project = source.project or request.project
-    member = find_member(view, instance_db.owner(view, project, container))
+    member = find_member(view, instance_db.owner(view, project, instance))
     if member is None:
-        raise NodeError(f"Container '{container}' is not on any member of this cluster")
+        raise NodeError(f"Container '{instance}' is not on any member of this cluster")
     path = with_project(
-        f"/1.0/containers/{container}" + (f"/snapshots/{quote(snapshot)}" if is_snapshot else ""), project
+        f"/1.0/containers/{instance}" + (f"/snapshots/{quote(snapshot)}" if is_snapshot else ""), project
     )
     body = {
         "name": name,

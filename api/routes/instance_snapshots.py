@@ -11,11 +11,11 @@ from quart.wrappers import Response
 
 from lxdnode.api.instance_json import render_snapshot
 from lxdnode.api.permissions import Permission
-from lxdnode.api.request import INSTANCES, ApiRequest
+from lxdnode.api.request import INSTANCES_URL, ApiRequest
 from lxdnode.api.responses import etag_of, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instance_migration import send_container
-from lxdnode.api.routes.instances import find_local_container, start_operation
+from lxdnode.api.routes.instance_migration import send_instance
+from lxdnode.api.routes.instances import find_local_instance, start_operation
 from lxdnode.api.types.instances import Snapshot, SnapshotPost, SnapshotPut, SnapshotsPost
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
@@ -49,7 +49,7 @@ async def list_snapshots(request: ApiRequest) -> Response:
 @blueprint.api_route("POST", _PATH, permission=Permission.SNAPSHOTS, body=SnapshotsPost)
 async def create_snapshot(request: ApiRequest) -> Response:
     """Create a snapshot of a running or stopped instance."""
-    container = await find_local_container(request)
+    instance = await find_local_instance(request)
     body = await request.json(SnapshotsPost)
     if body.name:
         check_name(body.name)
@@ -57,13 +57,13 @@ async def create_snapshot(request: ApiRequest) -> Response:
     expires_at = None if body.expires_at is None else expiry_seconds(body.expires_at)
 
     async def create(operation: Operation) -> None:
-        name = await parts.containers.snapshots.create(container.id, body.name, body.stateful, requestor, expires_at)
-        url = f"{INSTANCES}/{quote(container.name)}/snapshots/{quote(name, safe='')}"
+        name = await parts.instances.snapshots.create(instance.id, body.name, body.stateful, requestor, expires_at)
+        url = f"{INSTANCES_URL}/{quote(instance.name)}/snapshots/{quote(name, safe='')}"
         operation.update(
-            resources={**(operation.resources or {}), "instances_snapshots": [with_project(url, container.project)]}
+            resources={**(operation.resources or {}), "instances_snapshots": [with_project(url, instance.project)]}
         )
 
-    return start_operation(request, "Snapshotting instance", container.name, create, deferred_cancel=not body.stateful)
+    return start_operation(request, "Snapshotting instance", instance.name, create, deferred_cancel=not body.stateful)
 
 
 @blueprint.api_route("GET", f"{_PATH}/<snapshot>", permission=Permission.VIEW, response=Snapshot)
@@ -78,7 +78,7 @@ async def read_snapshot(request: ApiRequest) -> Response:
 
 async def _render(request: ApiRequest, view: View, id: str, snapshots: list[Record]) -> Iterator[Snapshot]:
     """Render snapshots of the container `id` with their sizes, which are unknown if its member does not respond."""
-    member, sizes = expand(view, id).container.member, {}
+    member, sizes = expand(view, id).record.member, {}
     only = snapshots[0].name if len(snapshots) == 1 else ""
     with suppress(NodeError):
         if member == request.node.member:
@@ -102,9 +102,9 @@ async def list_snapshot_sizes(request: ApiRequest) -> Response:
 
 
 async def _local_sizes(request: ApiRequest, view: View, id: str, only: str) -> dict[str, int]:
-    container = expand(view, id).container
+    instance = expand(view, id).record
     names = [only] if only else [snapshot.name for _, snapshot in snapshot_db.list_snapshots(view, id)]
-    return await request.services.storage.snapshots.sizes(container.pool, container.qualified_name, names)
+    return await request.services.storage.snapshots.sizes(instance.pool, instance.qualified_name, names)
 
 
 @blueprint.api_route(
@@ -132,11 +132,11 @@ async def _set_expiry(request: ApiRequest, *, keep_if_absent: bool) -> Response:
     body, name = await request.json(SnapshotPut), request.arguments["name"]
 
     def change(tx: Tx) -> None:
-        container = instance_db.find(tx, request.project, name)
-        id, snapshot = snapshot_db.find(tx, container, request.arguments["snapshot"])
+        instance = instance_db.find(tx, request.project, name)
+        id, snapshot = snapshot_db.find(tx, instance, request.arguments["snapshot"])
         request.check_etag(etag_of([snapshot.expires_at]))
         if body.expires_at or not keep_if_absent:
-            snapshot_db.set_expiry(tx, container, id, expiry_seconds(body.expires_at) if body.expires_at else 0.0)
+            snapshot_db.set_expiry(tx, instance, id, expiry_seconds(body.expires_at) if body.expires_at else 0.0)
 
     async def already_done(_operation: Operation) -> None:
         pass
@@ -150,36 +150,36 @@ async def rename_snapshot(request: ApiRequest) -> Response:
     """Rename an instance snapshot, or migrate it to another server."""
     body = await request.json(SnapshotPost)
     request.require(Entitlement.FILES if body.migration else Entitlement.SNAPSHOTS, instance=request.arguments["name"])
-    container = await find_local_container(request)
+    instance = await find_local_instance(request)
     view, old = request.node.store.view(), request.arguments["snapshot"]
-    snapshot_db.find(view, container.id, old)
+    snapshot_db.find(view, instance.id, old)
     if body.migration:
-        _check_migration(container.name, body)
-        return await send_container(request, container, body.target, snapshot=old)
+        _check_migration(instance.name, body)
+        return await send_instance(request, instance, body.target, snapshot=old)
     check_name(body.name)
-    snapshot_db.check_name_available(view, container.project, f"{container.name}/{body.name}")
-    rename, requestor = request.services.containers.snapshots.rename, request.caller.author
+    snapshot_db.check_name_available(view, instance.project, f"{instance.name}/{body.name}")
+    rename, requestor = request.services.instances.snapshots.rename, request.caller.author
     return start_operation(
-        request, "Renaming snapshot", container.name, lambda _op: rename(container.id, old, body.name, requestor)
+        request, "Renaming snapshot", instance.name, lambda _op: rename(instance.id, old, body.name, requestor)
     )
 
 
-def _check_migration(container: str, body: SnapshotPost) -> None:
+def _check_migration(instance: str, body: SnapshotPost) -> None:
     if not body.name:
         raise Invalid("A new name for the container must be provided")
-    if body.live and body.name != container:
+    if body.live and body.name != instance:
         raise Invalid(
-            f'Copying stateful instances requires that source "{container}" and target "{body.name}" name be identical'
+            f'Copying stateful instances requires that source "{instance}" and target "{body.name}" name be identical'
         )
 
 
 @blueprint.api_route("DELETE", f"{_PATH}/<snapshot>", permission=Permission.SNAPSHOTS)
 async def delete_snapshot(request: ApiRequest) -> Response:
     """Delete an instance snapshot."""
-    container = await find_local_container(request)
+    instance = await find_local_instance(request)
     name = request.arguments["snapshot"]
-    snapshot_db.find(request.node.store.view(), container.id, name)
-    delete, requestor = request.services.containers.snapshots.delete, request.caller.author
+    snapshot_db.find(request.node.store.view(), instance.id, name)
+    delete, requestor = request.services.instances.snapshots.delete, request.caller.author
     return start_operation(
-        request, "Deleting snapshot", f"{container.name}/{name}", lambda _op: delete(container.id, name, requestor)
+        request, "Deleting snapshot", f"{instance.name}/{name}", lambda _op: delete(instance.id, name, requestor)
     )

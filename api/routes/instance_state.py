@@ -11,10 +11,10 @@ from quart.wrappers import Response
 from lxdnode.api import config_secrets
 from lxdnode.api.auth import identity_headers
 from lxdnode.api.permissions import Permission
-from lxdnode.api.request import INSTANCES, ApiRequest
+from lxdnode.api.request import INSTANCES_URL, ApiRequest
 from lxdnode.api.responses import operation, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instances import find_local_container, start_operation
+from lxdnode.api.routes.instances import find_local_instance, start_operation
 from lxdnode.api.types.instances import InstancesPut, State, StatePut
 from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
@@ -22,7 +22,7 @@ from lxdnode.node.failover import status as failover_status
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy, states
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Instance, Status, update_error
+from lxdnode.node.instances.records import FROZEN, INSTANCES, RUNNING, STATUS, STOPPED, Instance, Status, update_error
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import with_project
@@ -66,27 +66,27 @@ _ACTIONS = {
 @blueprint.api_route("GET", "/1.0/instances/<name>/state", permission=Permission.VIEW, response=State)
 async def show_state(request: ApiRequest) -> Response:
     """Get an instance's runtime state and resource usage."""
-    container = await find_local_container(request)
-    state, view = await states.read(request.services.containers.runner, container), request.node.store.view()
-    if failover_policy.is_requested(view, container.container):
-        state["failover"] = failover_status.status_of(view, container, request.node.members)
-    if error := update_error(view, container.id, container.container):
+    instance = await find_local_instance(request)
+    state, view = await states.read(request.services.instances.runner, instance), request.node.store.view()
+    if failover_policy.is_requested(view, instance.record):
+        state["failover"] = failover_status.status_of(view, instance, request.node.members)
+    if error := update_error(view, instance.id, instance.record):
         state["update_error"] = error
-    return sync(config_secrets.visible_state(state, request.caller.grants, container.project, container.id))
+    return sync(config_secrets.visible_state(state, request.caller.grants, instance.project, instance.id))
 
 
 @blueprint.api_route("PUT", "/1.0/instances/<name>/state", permission=Permission.CHANGE_STATE, body=StatePut)
 async def change_state(request: ApiRequest) -> Response:
     """Start, stop, restart, freeze or unfreeze an instance."""
-    container = await find_local_container(request)
+    instance = await find_local_instance(request)
     body = await request.json(StatePut)
     action = _action(body)
-    await request.services.containers.boot.may_start.wait()
+    await request.services.instances.boot.may_start.wait()
     return start_operation(
         request,
         action.description,
-        container.name,
-        lambda _op: action.run(request.services.containers.lifecycle, container.id, body),
+        instance.name,
+        lambda _op: action.run(request.services.instances.lifecycle, instance.id, body),
         delays_shutdown=False,
     )
 
@@ -110,16 +110,16 @@ async def change_all_states(request: ApiRequest) -> Response:
         action = _Action(action.description, (*action.states, FROZEN), _start_or_unfreeze)
     view = await request.view()
     request.node.watermark.check()
-    await request.services.containers.boot.may_start.wait()
+    await request.services.instances.boot.may_start.wait()
     selected = _select(request, view, action)
     work: dict[str, Callable[[], Awaitable[None]]] = {}
-    for id, container in selected.items():
-        if container.member == request.node.member:
-            work[f"Instance: {container.name}"] = partial(
-                action.run, request.services.containers.lifecycle, id, body.state
+    for id, instance in selected.items():
+        if instance.member == request.node.member:
+            work[f"Instance: {instance.name}"] = partial(
+                action.run, request.services.instances.lifecycle, id, body.state
             )
         else:
-            work[f"Member: {name_of(view, container.member)}"] = partial(_delegate, request, container.member, body)
+            work[f"Member: {name_of(view, instance.member)}"] = partial(_delegate, request, instance.member, body)
 
     async def run(_operation: Operation) -> None:
         await _run_all(work.items())
@@ -150,15 +150,15 @@ def _action(body: StatePut) -> _Action:
 def _select(request: ApiRequest, view: View, action: _Action) -> dict[str, Instance]:
     """Return the containers that a bulk request changes, by ID. A request from a member selects only local ones."""
     selected = {}
-    for id, container in view.in_project(CONTAINERS, request.project):
-        if container.member == request.node.member:
-            state = request.services.containers.runner.state(id)
+    for id, instance in view.in_project(INSTANCES, request.project):
+        if instance.member == request.node.member:
+            state = request.services.instances.runner.state(id)
         elif request.caller.member is None:
             state = (view.get(STATUS, id) or Status()).state
         else:
             continue
-        if container.phase not in ("pending", "deleting") and state in action.states:
-            selected[id] = container
+        if instance.phase not in ("pending", "deleting") and state in action.states:
+            selected[id] = instance
     return selected
 
 
@@ -187,7 +187,7 @@ async def _delegate(request: ApiRequest, member: int, body: InstancesPut) -> Non
     headers = {name.decode(): value.decode() for name, value in identity_headers(request.caller)}
 
     async def exchange() -> str:
-        path = with_project(INSTANCES, request.project)
+        path = with_project(INSTANCES_URL, request.project)
         started = await peers.request(member, "PUT", path, msgspec.to_builtins(body), headers)
         url = f"/1.0/operations/{started.metadata()['id']}/wait"
         done = (await peers.request(member, "GET", url, headers=headers)).metadata()

@@ -7,7 +7,7 @@ from quart.wrappers import Response
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instances import find_local_container, start_operation
+from lxdnode.api.routes.instances import find_local_instance, start_operation
 from lxdnode.api.types.instances import UpdatePost
 from lxdnode.node.application_updates.updater import UpdateRequest
 from lxdnode.node.auth.grants import Entitlement
@@ -24,14 +24,14 @@ async def update_image(request: ApiRequest) -> Response:
     The finished operation's metadata has `updated`, and the name of the `snapshot` with the old version. Cancelling
     the operation rolls back.
     """
-    container = await find_local_container(request)
+    instance = await find_local_instance(request)
     body = await request.json(UpdatePost)
     if body.reference and not request.may(Entitlement.EDIT):  # It is pulled with the project's credentials.
         request.require(Entitlement.VIEW_IMAGES)
     request.require_if_inherited(IMAGES_FEATURE, Entitlement.CREATE_IMAGES)
     if body.rollback_volumes:
         request.require_feature(VOLUMES_FEATURE, Entitlement.EDIT_VOLUMES)
-    updater = request.services.containers.updater
+    updater = request.services.instances.updater
     wanted = UpdateRequest(
         requestor=request.caller.author,
         reference=body.reference,
@@ -39,11 +39,11 @@ async def update_image(request: ApiRequest) -> Response:
         discard_data=body.discard_data,
         restricted=not request.caller.is_admin,
     )
-    updater.check(container.id, wanted)
+    updater.check(instance.id, wanted)
 
     async def update(operation: Operation) -> None:
-        snapshot = await updater.update(container.id, replace(wanted, report=operation.progress("update_progress")))
+        snapshot = await updater.update(instance.id, replace(wanted, report=operation.progress("update_progress")))
         operation.update(metadata={"updated": bool(snapshot), "snapshot": snapshot})
 
     description = "Updating the image of an instance"
-    return start_operation(request, description, container.name, update, deferred_cancel=True, delays_shutdown=False)
+    return start_operation(request, description, instance.name, update, deferred_cancel=True, delays_shutdown=False)

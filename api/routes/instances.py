@@ -12,13 +12,13 @@ from quart.wrappers import Response
 from lxdnode.api import config_secrets
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import OnOtherMember, forward
-from lxdnode.api.instance_json import InstanceJsonCache, LiveState, render_backup, render_container, render_snapshot
+from lxdnode.api.instance_json import InstanceJsonCache, LiveState, render_backup, render_instance, render_snapshot
 from lxdnode.api.permissions import Permission, check_target_allowed, limit_decompression, limit_upload
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.request import fields as parse_fields
 from lxdnode.api.responses import WithList, empty, encoder, etag_of, operation, sync, sync_list, sync_with_list
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instance_migration import receive_container, receive_refresh, send_container
+from lxdnode.api.routes.instance_migration import receive_instance, receive_refresh, send_instance
 from lxdnode.api.types.instances import (
     ChangedProfile,
     Instance,
@@ -44,7 +44,7 @@ from lxdnode.node.instances.config import validation, volatile
 from lxdnode.node.instances.lifecycle import creation
 from lxdnode.node.instances.lifecycle.overrides import MoveOverrides
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.instances.volumes import source
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import db as move_db
@@ -68,28 +68,28 @@ _rendered = InstanceJsonCache()
 @blueprint.api_route(
     "GET", "/1.0/instances", permission=Permission.PROJECT_LIST, response=list[Instance], query=("filter",)
 )
-async def list_containers(request: ApiRequest) -> Response:
+async def list_instances(request: ApiRequest) -> Response:
     """List the instances sorted by name, as URLs or, with `recursion`, as objects.
 
     `filter` restricts the list, and `all-projects` extends it to every project. With `recursion=2`, each object
     includes `state`, `snapshots` and `backups`.
     """
     view = await request.view()
-    containers = view.all(CONTAINERS) if request.all_projects else view.in_project(CONTAINERS, request.project)
+    instances = view.all(INSTANCES) if request.all_projects else view.in_project(INSTANCES, request.project)
     kind = _listed_type(request)
     grants = request.caller.grants
     is_visible = grants.instance_filter(Entitlement.VIEW)
     entries = [
-        (container.name, container.project, id)
-        async for id, container in Sliced(containers)
-        if kind in ("", container.type) and is_visible(container.project, id)
+        (instance.name, instance.project, id)
+        async for id, instance in Sliced(instances)
+        if kind in ("", instance.type) and is_visible(instance.project, id)
     ]
     entries.sort()
     live_state = _live_state(request, request.node.members.reachable())
     text = request.query.get("filter", "")
     if text:
         entries = await apply_filter(
-            text, ((entry, render_container(view, expand(view, entry[2]), live_state, grants)) for entry in entries)
+            text, ((entry, render_instance(view, expand(view, entry[2]), live_state, grants)) for entry in entries)
         )
     if not request.recursion:
         url = request.instances_url
@@ -113,16 +113,16 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> Itera
 
     Containers on a member that does not respond have status Error and a null state.
     """
-    containers = {id: container async for id in Sliced(ids) if (container := view.get(CONTAINERS, id))}
+    instances = {id: instance async for id in Sliced(ids) if (instance := view.get(INSTANCES, id))}
     project = None if request.all_projects else request.project
     member_states = await states.states_by_member(
-        request.node, request.services.containers.runner, view, containers, project
+        request.node, request.services.instances.runner, view, instances, project
     )
 
     def more(id: str) -> dict[str, Any]:
-        reported = member_states.get(containers[id].member, {}).get(id)
-        state = config_secrets.visible_state(reported, request.caller.grants, containers[id].project, id)
-        return {"state": state, "backups": _backups(request, view, id, containers[id].name)}
+        reported = member_states.get(instances[id].member, {}).get(id)
+        state = config_secrets.visible_state(reported, request.caller.grants, instances[id].project, id)
+        return {"state": state, "backups": _backups(request, view, id, instances[id].name)}
 
     texts = _rendered.render_all(view, ids, _live_state(request, member_states), request.caller.grants, more)
     return (_with_snapshots(request, view, id, bytes(text)) for id, text in zip(ids, texts, strict=True))
@@ -140,7 +140,7 @@ def _with_snapshots(request: ApiRequest, view: View, id: str, text: bytes) -> Wi
 
 
 @blueprint.api_route("POST", "/1.0/instances", permission=Permission.CREATE, target=True, body=InstancesPost)
-async def create_container(request: ApiRequest) -> Response:
+async def create_instance(request: ApiRequest) -> Response:
     """Create an instance on the member `target`, or on the best member of the cluster or of the group `@GROUP`.
 
     By default, a copy is created on the member that has its source. With `source.refresh`, an existing
@@ -162,7 +162,7 @@ async def create_container(request: ApiRequest) -> Response:
     member = creation.member_for(
         view,
         request.node,
-        request.services.containers.launches,
+        request.services.instances.launches,
         request.project,
         body,
         request.query.get("target", ""),
@@ -171,14 +171,14 @@ async def create_container(request: ApiRequest) -> Response:
     if member != request.node.member:
         return forward(request, member)
     wanted, origin = creation.resolve_request(view, request.node, request.project, body)
-    if refreshed := creation.container_to_refresh(view, request.project, body):
+    if refreshed := creation.instance_to_refresh(view, request.project, body):
         request.require(Entitlement.EDIT, instance=body.name)
         replace(origin, type=origin.type or body.type).check_type(expand(view, refreshed).type)
         return await _refresh(request, refreshed, body, origin)
     if body.source.type == "migration" or isinstance(origin, source.RemoteCopySource):
         if body.start:  # A migrated container that was running is started.
             wanted = replace(wanted, config={**wanted.config, "volatile.last_state.power": "RUNNING"})
-        return await receive_container(request, body.source, wanted)
+        return await receive_instance(request, body.source, wanted)
     if isinstance(origin, source.RemoteImageSource):
         origin = _for_caller(request, origin)
     parts, requestor = request.services, request.caller.author
@@ -186,17 +186,17 @@ async def create_container(request: ApiRequest) -> Response:
 
     async def create(operation: Operation) -> None:
         id = await creation.create(
-            parts.node, parts.containers.lifecycle, parts.downloads, wanted, origin, operation, requestor
+            parts.node, parts.instances.lifecycle, parts.downloads, wanted, origin, operation, requestor
         )
         if body.start:
-            await parts.containers.lifecycle.start(id)
+            await parts.instances.lifecycle.start(id)
 
     return start_operation(request, "Creating instance", wanted.name, create, *sources, deferred_cancel=True)
 
 
 async def _refresh(request: ApiRequest, id: str, body: InstancesPost, origin: source.InstanceSource) -> Response:
     """Start the operation that refreshes an existing container on this member."""
-    refreshes, requestor = request.services.containers.refreshes, request.caller.author
+    refreshes, requestor = request.services.instances.refreshes, request.caller.author
     request.node.watermark.check()
     refreshes.check_stopped(id)
     if not isinstance(origin, source.CopySource | source.SnapshotSource):
@@ -218,15 +218,15 @@ async def _refresh(request: ApiRequest, id: str, body: InstancesPost, origin: so
     extension="instances_rebuild",
     body=RebuildPost,
 )
-async def rebuild_container(request: ApiRequest) -> Response:
+async def rebuild_instance(request: ApiRequest) -> Response:
     """Replace the root file system of a stopped instance with an image. Its configuration and snapshots are kept."""
-    container, body = await find_local_container(request), await request.json(RebuildPost)
+    instance, body = await find_local_instance(request), await request.json(RebuildPost)
     _authorize_source(request, body.source)
     if body.source.type == "image" and not request.may(Entitlement.EDIT):  # It may be another instance, published.
         request.require(Entitlement.VIEW_IMAGES)
     parts, requestor = request.services, request.caller.author
-    parts.containers.refreshes.check_stopped(container.id, "rebuild")
-    requested = creation.rebuild_source(request.node.store.view(), request.project, body.source, container.type)
+    parts.instances.refreshes.check_stopped(instance.id, "rebuild")
+    requested = creation.rebuild_source(request.node.store.view(), request.project, body.source, instance.type)
     if isinstance(requested, source.RemoteImageSource):
         requested = _for_caller(request, requested)
 
@@ -234,9 +234,9 @@ async def rebuild_container(request: ApiRequest) -> Response:
         origin = requested
         if isinstance(origin, source.RemoteImageSource):
             origin = await creation.download(parts.node, parts.downloads, request.project, origin, operation, requestor)
-        await parts.containers.refreshes.rebuild(container.id, origin, requestor)
+        await parts.instances.refreshes.rebuild(instance.id, origin, requestor)
 
-    return start_operation(request, "Rebuilding instance", container.name, rebuild, deferred_cancel=True)
+    return start_operation(request, "Rebuilding instance", instance.name, rebuild, deferred_cancel=True)
 
 
 def _for_caller(request: ApiRequest, origin: source.RemoteImageSource) -> source.RemoteImageSource:
@@ -287,7 +287,7 @@ async def _import(request: ApiRequest) -> Response:
     overridden = parse_fields(request.headers.get("x-lxd-devices", ""))
     devices = {name: parse_fields(keys) for name, keys in overridden.items()}
     tarball = await importer.receive(
-        request.services.containers.backups.directory,
+        request.services.instances.backups.directory,
         request.stream(),
         limit_decompression(request),
         limit_upload(request),
@@ -302,7 +302,7 @@ async def _import(request: ApiRequest) -> Response:
 
     async def restore(operation: Operation) -> None:
         await importer.restore(
-            request.node, request.services.containers.lifecycle, tarball, operation.id, request.caller.author, options
+            request.node, request.services.instances.lifecycle, tarball, operation.id, request.caller.author, options
         )
 
     return start_operation(
@@ -313,7 +313,7 @@ async def _import(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "GET", "/1.0/instances/<name>", permission=Permission.VIEW, response=Instance, query=("recursion",)
 )
-async def show_container(request: ApiRequest) -> Response:
+async def show_instance(request: ApiRequest) -> Response:
     """Get an instance and its ETag. With `recursion`, it includes `state`, `snapshots` and `backups`.
 
     The state is null if the instance's member is offline.
@@ -321,14 +321,14 @@ async def show_container(request: ApiRequest) -> Response:
     view, reachable = await request.view(), request.node.members.reachable()
     instance = expand(view, instance_db.find(view, request.project, request.arguments["name"]))
     live_state = _live_state(request, reachable)
-    rendered = render_container(view, instance, live_state, request.caller.grants)
+    rendered = render_instance(view, instance, live_state, request.caller.grants)
     is_complete = config_secrets.may_read(request.caller.grants, instance.project, instance.id)
     etag = _etag(instance) if is_complete else etag_of(rendered)  # The hash would confirm a guessed secret.
     if not request.recursion:
         return sync(rendered, etag=etag)
     state = None
-    if instance.container.member in live_state.members:
-        state = await states.read(request.services.containers.runner, await find_local_container(request))
+    if instance.record.member in live_state.members:
+        state = await states.read(request.services.instances.runner, await find_local_instance(request))
     full = msgspec.structs.asdict(rendered)
     full["state"] = config_secrets.visible_state(state, request.caller.grants, instance.project, instance.id)
     full["backups"] = _backups(request, view, instance.id, instance.name)
@@ -336,20 +336,20 @@ async def show_container(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route("PUT", "/1.0/instances/<name>", permission=Permission.EDIT, body=InstancePut)
-async def replace_container(request: ApiRequest) -> Response:
+async def replace_instance(request: ApiRequest) -> Response:
     """Replace an instance's config, devices, profiles, ephemeral flag and description, or restore a snapshot."""
-    container = await find_local_container(request)
-    request.check_etag(_etag(container))
+    instance = await find_local_instance(request)
+    request.check_etag(_etag(instance))
     body = await request.json(InstancePut)
     if body.restore:
-        restore, requestor = request.services.containers.snapshots.restore, request.caller.author
+        restore, requestor = request.services.instances.snapshots.restore, request.caller.author
         return start_operation(
             request,
             "Restoring snapshot",
-            container.name,
-            lambda _op: restore(container.id, body.restore, body.stateful, requestor),
+            instance.name,
+            lambda _op: restore(instance.id, body.restore, body.stateful, requestor),
         )
-    validation.find_profiles_for_update(request.node.store.view(), container.project, body.profiles or [])
+    validation.find_profiles_for_update(request.node.store.view(), instance.project, body.profiles or [])
 
     async def update(_op: Any) -> None:
         fields = {
@@ -359,32 +359,30 @@ async def replace_container(request: ApiRequest) -> Response:
             "ephemeral": bool(body.ephemeral),
             "description": body.description or "",
         }
-        await _update(request, container.id, lambda old: fields | _kept_architecture(old, body))
+        await _update(request, instance.id, lambda old: fields | _kept_architecture(old, body))
 
-    return start_operation(request, "Updating instance", container.name, update)
+    return start_operation(request, "Updating instance", instance.name, update)
 
 
 @blueprint.api_route("PATCH", "/1.0/instances/<name>", permission=Permission.EDIT, extension="patch", body=InstancePut)
-async def patch_container(request: ApiRequest) -> Response:
+async def patch_instance(request: ApiRequest) -> Response:
     """Update an instance, merging config by key and devices by name. Omitted fields are unchanged."""
-    container = await find_local_container(request)
-    request.check_etag(_etag(container))
+    instance = await find_local_instance(request)
+    request.check_etag(_etag(instance))
     body = await request.json(InstancePut)
     if body.restore:
         raise Invalid(with_remedy("Can't call PATCH in restore mode", "Use PUT to restore a snapshot"))
-    await request.node.operations.run_synchronous(
-        lambda: _update(request, container.id, lambda old: _merged(old, body))
-    )
+    await request.node.operations.run_synchronous(lambda: _update(request, instance.id, lambda old: _merged(old, body)))
     return empty()
 
 
 def _merged(old: Expanded, body: InstancePut) -> dict[str, Any]:
     return {
         "config": old.local | (body.config or {}),
-        "devices": old.container.devices | (body.devices or {}),
+        "devices": old.record.devices | (body.devices or {}),
         "profiles": old.profiles if body.profiles is None else body.profiles,
-        "ephemeral": old.container.ephemeral if body.ephemeral is None else body.ephemeral,
-        "description": old.container.description if body.description is None else body.description,
+        "ephemeral": old.record.ephemeral if body.ephemeral is None else body.ephemeral,
+        "description": old.record.description if body.description is None else body.description,
     } | _kept_architecture(old, body)
 
 
@@ -393,11 +391,11 @@ def _kept_architecture(old: Expanded, body: InstancePut) -> dict[str, str]:
     try:
         return {"architecture": canonical(body.architecture)}
     except ValueError:
-        return {"architecture": old.container.architecture}
+        return {"architecture": old.record.architecture}
 
 
 async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
-    await request.services.containers.lifecycle.update(
+    await request.services.instances.lifecycle.update(
         id, request.caller.author, lambda old: request.check_etag(_etag(old)), change
     )
 
@@ -405,7 +403,7 @@ async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Map
 @blueprint.api_route(
     "POST", "/1.0/instances/<name>", permission=Permission.EDIT_OR_COPY, target=True, body=InstancePost
 )
-async def rename_or_move_container(request: ApiRequest) -> Response:
+async def rename_or_move_instance(request: ApiRequest) -> Response:
     """Rename an instance, move it to the member `target`, a pool or a project, or migrate it to another server."""
     await check_target_allowed(request)
     body = await request.json(InstancePost)
@@ -425,32 +423,32 @@ async def rename_or_move_container(request: ApiRequest) -> Response:
         and (taken := await _move_from_offline_member(request, body.name))
     ):
         return taken
-    container = await find_local_container(request)
+    instance = await find_local_instance(request)
     if is_local_move or (body.migration and body.project and not request.query.get("target")):
-        return await _move_in_steps(request, container, body, overrides)
+        return await _move_in_steps(request, instance, body, overrides)
     if body.migration and request.query.get("target"):
-        move = _plan_member_move(request, container, body.name or container.name, body.live)
-        return start_operation(request, "Moving instance", container.name, move, deferred_cancel=True)
+        move = _plan_member_move(request, instance, body.name or instance.name, body.live)
+        return start_operation(request, "Moving instance", instance.name, move, deferred_cancel=True)
     if body.migration:
-        live = request.services.containers.migrations.is_live(container.id, body.live)
+        live = request.services.instances.migrations.is_live(instance.id, body.live)
         if live:  # It stops the source.
-            request.require(Entitlement.EDIT, instance=container.name)
+            request.require(Entitlement.EDIT, instance=instance.name)
         container_only = body.container_only or body.instance_only
-        return await send_container(
+        return await send_instance(
             request,
-            container,
+            instance,
             body.target,
             container_only=container_only,
             live=live,
             allow_inconsistent=body.allow_inconsistent,
         )
     validation.check_name(body.name)
-    name_reservations.check_free(request.node.store.view(), qualify(container.project, body.name), container.id)
+    name_reservations.check_free(request.node.store.view(), qualify(instance.project, body.name), instance.id)
     return start_operation(
         request,
         "Renaming instance",
-        container.name,
-        lambda _op: request.services.containers.lifecycle.rename(container.id, body.name, request.caller.author),
+        instance.name,
+        lambda _op: request.services.instances.lifecycle.rename(instance.id, body.name, request.caller.author),
     )
 
 
@@ -465,7 +463,7 @@ def _authorize_move(request: ApiRequest, body: InstancePost) -> None:
 
 
 async def _move_in_steps(
-    request: ApiRequest, container: Expanded, body: InstancePost, overrides: MoveOverrides
+    request: ApiRequest, instance: Expanded, body: InstancePost, overrides: MoveOverrides
 ) -> Response:
     """Change a container's pool, then its project, name and settings, and then its member.
 
@@ -473,30 +471,30 @@ async def _move_in_steps(
     """
     store = request.node.store
     view = store.view()
-    id = container.id
-    name = body.name or container.name
-    project = get_project(view, body.project or container.project).name
-    pool = view.get_by_name(POOLS, body.pool or overrides.pool or container.container.pool)[1].name
+    id = instance.id
+    name = body.name or instance.name
+    project = get_project(view, body.project or instance.project).name
+    pool = view.get_by_name(POOLS, body.pool or overrides.pool or instance.record.pool)[1].name
     target = request.query.get("target", "")
-    changes_pool = pool != container.container.pool
-    changes_project = project != container.project
+    changes_pool = pool != instance.record.pool
+    changes_project = project != instance.project
     changes_member = target not in ("", name_of(view, request.node.member))
-    renames = changes_project or (name != container.name and not changes_member)
-    if container.status.state != STOPPED and (changes_pool or changes_project or not changes_member):
+    renames = changes_project or (name != instance.name and not changes_member)
+    if instance.status.state != STOPPED and (changes_pool or changes_project or not changes_member):
         raise Invalid(move_db.RUNNING_ERROR)
-    _check_new_name(view, container, project, name)
+    _check_new_name(view, instance, project, name)
     if changes_project:
         placement.check_project(view, project, request.node.member)
         if target and not request.may(Entitlement.CHOOSE_MEMBER, project):
             restrictions.check_action(view, project, restrictions.TARGET)
-    own = request.services.containers
+    own = request.services.instances
     requestor = request.caller.author
     instance_only = body.container_only or body.instance_only
     reconfigure = partial(overrides.apply, id=id, host=own.lifecycle.host) if overrides else None
 
     def preview(tx: Tx) -> Expanded:
         if changes_pool:
-            move_db.begin(tx, id, container.name, "")
+            move_db.begin(tx, id, instance.name, "")
             move_db.change_pool(tx, id, pool, "", instance_only)
         if changes_project:
             instance_db.rename(tx, id, name, project, reconfigure)
@@ -504,7 +502,7 @@ async def _move_in_steps(
             reconfigure(tx)
         return expand(tx, id)
 
-    moved = await store.dry_run_pure(preview) if changes_project or changes_member or overrides else container
+    moved = await store.dry_run_pure(preview) if changes_project or changes_member or overrides else instance
     move_to_member = _plan_member_move(request, moved, name, body.live) if changes_member else None
 
     async def move(operation: Operation) -> None:
@@ -527,13 +525,13 @@ async def _move_in_steps(
             async with step():
                 await move_to_member(operation)
 
-    return start_operation(request, "Moving instance", container.name, move, deferred_cancel=True)
+    return start_operation(request, "Moving instance", instance.name, move, deferred_cancel=True)
 
 
-def _check_new_name(view: View, container: Expanded, project: str, name: str) -> None:
-    if (project, name) != (container.project, container.name):
+def _check_new_name(view: View, instance: Expanded, project: str, name: str) -> None:
+    if (project, name) != (instance.project, instance.name):
         validation.check_name(name)
-        name_reservations.check_free(view, qualify(project, name), container.id)
+        name_reservations.check_free(view, qualify(project, name), instance.id)
 
 
 async def _move_from_offline_member(request: ApiRequest, name: str) -> Response | None:
@@ -542,10 +540,10 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
     Returns None if the member is reachable or the storage is not shared.
     """
     view = await request.view()
-    containers = request.services.containers
+    instances = request.services.instances
     instance = expand(view, instance_db.find(view, request.project, request.arguments["name"]))
-    is_reachable = instance.container.member in {*request.node.members.reachable(), request.node.member}
-    if is_reachable or not containers.move_source.is_shared(instance.id):
+    is_reachable = instance.record.member in {*request.node.members.reachable(), request.node.member}
+    if is_reachable or not instances.move_source.is_shared(instance.id):
         return None
     target = _resolve_target(request, view, placement.Workload.of(instance))
     if target != request.node.member:
@@ -555,18 +553,18 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
         request,
         "Moving instance",
         instance.name,
-        lambda op: containers.move_target.take_from_offline_member(instance.id, new, op.id, requestor),
+        lambda op: instances.move_target.take_from_offline_member(instance.id, new, op.id, requestor),
     )
 
 
 def _plan_member_move(
-    request: ApiRequest, container: Expanded, name: str, live: bool
+    request: ApiRequest, instance: Expanded, name: str, live: bool
 ) -> Callable[[Operation], Awaitable[None]]:
     """Check a move to the member `target`, and return its work. A running container restarts unless it moves `live`."""
     view = request.node.store.view()
     requestor = request.caller.author
-    obstacles = move_volumes.obstacles(view, container)
-    workload = move_volumes.workload(view, container)
+    obstacles = move_volumes.obstacles(view, instance)
+    workload = move_volumes.workload(view, instance)
     try:
         target = placement.resolve_target(
             view, request.node, workload, request.query["target"], exclude={request.node.member, *obstacles}
@@ -574,47 +572,47 @@ def _plan_member_move(
     except placement.NoMemberFits as error:
         raise NodeError(". ".join(dict.fromkeys([str(error), *obstacles.values()]))) from None
     if target == request.node.member:
-        raise Invalid(f"Container {container.name} is on member {request.query['target']} already")
+        raise Invalid(f"Container {instance.name} is on member {request.query['target']} already")
     if target not in request.node.members.reachable():
         raise Invalid(with_remedy("Target node is offline", "Start that cluster member, or choose another target"))
-    own = request.services.containers
-    is_running = container.status.state != STOPPED
+    own = request.services.instances
+    is_running = instance.status.state != STOPPED
     if target in obstacles:
         raise Invalid(obstacles[target])
     # Clients ask for a live move by default, so only the container's key says that a restart is not acceptable.
-    if container.config.get("cluster.evacuate") != LIVE_MIGRATE:
-        live = live and own.runner.can_checkpoint(container.type) and not needs_restart(view, container)
-    if is_running and live and not own.runner.can_checkpoint(container.type):
+    if instance.config.get("cluster.evacuate") != LIVE_MIGRATE:
+        live = live and own.runner.can_checkpoint(instance.type) and not needs_restart(view, instance)
+    if is_running and live and not own.runner.can_checkpoint(instance.type):
         raise Invalid(
             "Unable to perform container live migration. CRIU isn't installed on the source server. Install the "
             "package criu, or use --stateless to restart the container on the target"
         )
-    if is_running and live and (reason := live_obstacle(container)):
+    if is_running and live and (reason := live_obstacle(instance)):
         raise Invalid(f"{reason}. To restart it on the target instead, use --stateless")
-    _check_new_name(view, container, container.project, name)
-    if backups := ", ".join(backup_db.names_preventing_move(view, container.id)):
+    _check_new_name(view, instance, instance.project, name)
+    if backups := ", ".join(backup_db.names_preventing_move(view, instance.id)):
         raise Invalid(f"Instance has backups, which a move would delete: download and delete them first ({backups})")
 
     async def move(operation: Operation) -> None:
-        if is_running and (not live or moves_saved_state(view, container)):
+        if is_running and (not live or moves_saved_state(view, instance)):
             job = Job(requestor, lambda _text: None)
-            await own.evacuations.move_with_restart(job, container.id, target, name, stateful=live)
+            await own.evacuations.move_with_restart(job, instance.id, target, name, stateful=live)
         else:
-            await own.move_source.send(container.id, target, name, operation.id, requestor, live_migration=is_running)
+            await own.move_source.send(instance.id, target, name, operation.id, requestor, live_migration=is_running)
 
     return move
 
 
 @blueprint.api_route("DELETE", "/1.0/instances/<name>", permission=Permission.DELETE)
-async def delete_container(request: ApiRequest) -> Response:
+async def delete_instance(request: ApiRequest) -> Response:
     """Delete a stopped instance."""
-    container = await find_local_container(request)
-    instance_db.check_stopped(container)
+    instance = await find_local_instance(request)
+    instance_db.check_stopped(instance)
     return start_operation(
         request,
         "Deleting instance",
-        container.name,
-        lambda _op: request.services.containers.lifecycle.delete(container.id, request.caller.author, to_trash=True),
+        instance.name,
+        lambda _op: request.services.instances.lifecycle.delete(instance.id, request.caller.author, to_trash=True),
     )
 
 
@@ -623,7 +621,7 @@ async def list_states(request: ApiRequest) -> Response:
     """Get the runtime state of this member's containers by ID. For cluster members only."""
     if request.caller.member is None:
         raise Forbidden()
-    runner, project = request.services.containers.runner, request.query.get("project")
+    runner, project = request.services.instances.runner, request.query.get("project")
     return sync(await states.local_states(request.node, runner, project))
 
 
@@ -637,11 +635,11 @@ async def apply_profile(request: ApiRequest) -> Response:
         raise Forbidden()
     body = await request.json(ChangedProfile)
     await request.view()
-    await request.services.containers.profile_changes.apply(body.profile, check=True)
+    await request.services.instances.profile_changes.apply(body.profile, check=True)
     return empty()
 
 
-async def find_local_container(request: ApiRequest) -> Expanded:
+async def find_local_instance(request: ApiRequest) -> Expanded:
     """Return the container named in the request's path, which must be on this member.
 
     Raises:
@@ -650,10 +648,10 @@ async def find_local_container(request: ApiRequest) -> Expanded:
     """
     view: View = await request.view()
     instance = expand(view, instance_db.find(view, request.project, request.arguments["name"]))
-    if instance.container.member != request.node.member:
-        raise OnOtherMember(instance.container.member)
+    if instance.record.member != request.node.member:
+        raise OnOtherMember(instance.record.member)
     request.node.watermark.check()
-    runner = request.services.containers.runner
+    runner = request.services.instances.runner
     if runner.discovered.is_set():
         return instance
     await runner.wait_until_discovered()
@@ -661,7 +659,7 @@ async def find_local_container(request: ApiRequest) -> Expanded:
 
 
 def _live_state(request: ApiRequest, members: Iterable[int]) -> LiveState:
-    reports = request.services.containers.reports
+    reports = request.services.instances.reports
     return LiveState({request.node.member, *members}, reports.pending_states(), reports.pending_stateful())
 
 
@@ -692,6 +690,6 @@ def start_operation(
 
 def _etag(instance: Expanded) -> str:
     """Return an instance's ETag, without the keys that a start or stop writes and an edit cannot overwrite."""
-    container = instance.container
+    record = instance.record
     config = {key: value for key, value in instance.local.items() if not volatile.is_protected(key)}
-    return etag_of([number(container.architecture), config, container.devices, container.ephemeral, instance.profiles])
+    return etag_of([number(record.architecture), config, record.devices, record.ephemeral, instance.profiles])

@@ -41,7 +41,7 @@ class Certificate(msgspec.Struct):
 @blueprint.api_route("GET", "/internal/ready", permission=Permission.ADMIN)
 async def show_ready(request: ApiRequest) -> Response:
     """Check that the daemon is ready: return 200 once autostart containers have started, otherwise 503."""
-    if not (request.services.containers.boot.done.is_set() and request.node.ready.is_set()):
+    if not (request.services.instances.boot.done.is_set() and request.node.ready.is_set()):
         request.node.store.check_quorum()
         raise Unavailable("LXD daemon setup in progress")
     return empty()

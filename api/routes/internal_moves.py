@@ -20,13 +20,13 @@ blueprint = ApiBlueprint("internal_moves", __name__)
 @blueprint.api_route(
     "POST", "/internal/containers/<id>/receive", permission=Permission.ADMIN, long_running=True, body=HandoverRequest
 )
-async def receive_container(request: ApiRequest) -> Response:
+async def receive_instance(request: ApiRequest) -> Response:
     """Fetch a container from the calling member and take ownership of it. Responds when the move is done."""
     if request.caller.member is None:
         raise Forbidden()
     handover = await request.json(HandoverRequest)
     attribute_to(request.caller.author, handover.requestor)
-    await request.services.containers.move_target.receive(request.arguments["id"], handover)
+    await request.services.instances.move_target.receive(request.arguments["id"], handover)
     return empty()
 
 
@@ -40,7 +40,7 @@ async def send_volume(request: ApiRequest) -> Response:
     if request.caller.member is None:
         raise Forbidden()
     return raw(
-        request.services.containers.move_source.stream_volume(
+        request.services.instances.move_source.stream_volume(
             request.arguments["id"],
             request.query.get("snapshot", ""),
             request.query.get("custom", ""),
@@ -59,7 +59,7 @@ async def send_files(request: ApiRequest) -> None:
     if request.caller.member is None:
         raise Forbidden()
     await request.socket.accept()
-    await request.services.containers.move_source.send_files(
+    await request.services.instances.move_source.send_files(
         request.arguments["id"],
         request.socket,
         request.query.get("snapshot", ""),
@@ -75,7 +75,7 @@ async def connect_machine(request: ApiRequest) -> None:
     """Connect the calling member to a `channel` of the virtual machine that waits here for the live move `move`."""
     if request.caller.member is None:
         raise Forbidden()
-    async with await request.services.containers.move_target.open_channel(
+    async with await request.services.instances.move_target.open_channel(
         request.arguments["id"], request.query.get("move", ""), request.query.get("channel", "")
     ) as stream:
         with suppress(trio.BrokenResourceError):  # The source has gone, and the move's recovery ends the machine.

@@ -35,8 +35,8 @@ from lxdnode.node.networks.records import Network as Record
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import (
     NETWORKS_FEATURE,
-    container_url,
     get_project,
+    instance_url,
     profile_url,
     project_names,
     split_qualified,
@@ -343,7 +343,7 @@ async def _used_by(view: View, owner: str, names: list[str]) -> dict[str, list[s
 
     def urls(name: str) -> list[str]:
         profiles = [profile_url(*profile) for profile in used_by.profiles(view, name)]
-        return [container_url(*split_qualified(user)) for user in on_hosts.get(name, [])] + profiles
+        return [instance_url(*split_qualified(user)) for user in on_hosts.get(name, [])] + profiles
 
     return {name: on_overlays.get(name, []) if name in overlays else urls(name) for name in names}
 

@@ -25,7 +25,7 @@ from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.config.instance_keys import PLACEMENT_GROUP
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import CONTAINERS, expand, expanded_value
+from lxdnode.node.instances.records import INSTANCES, expand, expanded_value
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.offsite_backups import catalog, coverage, restore_test
 from lxdnode.node.offsite_backups.catalog import Found
@@ -171,7 +171,7 @@ async def test_backup(request: ApiRequest) -> Response:
         raise Invalid("Only the backup of an instance can be tested")
     if not 0 <= body.timeout <= _MAX_TEST_TIMEOUT:
         raise Invalid(f"The timeout must be between 1 and {_MAX_TEST_TIMEOUT} seconds")
-    config = expand(view, found.series.subject).config if view.get(CONTAINERS, found.series.subject) else {}
+    config = expand(view, found.series.subject).config if view.get(INSTANCES, found.series.subject) else {}
     config[restore_test.COMMAND] = body.command or config.get(restore_test.COMMAND, "")
     config[restore_test.TIMEOUT] = str(body.timeout or config.get(restore_test.TIMEOUT, ""))
     if not config[restore_test.COMMAND]:
@@ -226,7 +226,7 @@ def _find_subject(request: ApiRequest, view: View, body: OffsiteBackupsPost) -> 
     if body.kind == "instance":
         request.require(Entitlement.BACKUPS)
         instance = expand(view, instance_db.find(view, request.project, body.name))
-        return coverage.instance_subject(view, instance.id, instance.container)
+        return coverage.instance_subject(view, instance.id, instance.record)
     feature = IMAGES_FEATURE if body.kind == "image" else VOLUMES_FEATURE
     request.require_feature(feature, _BACK_UP[body.kind])
     project = request.project_for(feature)
@@ -294,13 +294,13 @@ def _options(view: View, found: Found, project: str, body: OffsiteRestorePost) -
 
 def _choose_member(request: ApiRequest, view: View, found: Found, options: RestoreOptions, *, is_in_place: bool) -> int:
     node = request.node
-    instance = view.get(CONTAINERS, found.series.subject)
+    instance = view.get(INSTANCES, found.series.subject)
     # Only the chosen member reads the saved configuration, and checks the group that it names.
     is_copy = options.name and not options.keep_addresses
     group = expanded_value(view, instance, PLACEMENT_GROUP) if instance and is_copy else ""
     workload = placement.Workload(options.project, config={PLACEMENT_GROUP: group} if group else {})
-    if is_in_place and options.name and (id := view.find(CONTAINERS.kind, options.name, options.project)):
-        return expand(view, id).container.member
+    if is_in_place and options.name and (id := view.find(INSTANCES.kind, options.name, options.project)):
+        return expand(view, id).record.member
     if request.caller.member is not None:
         return node.member  # The forwarding member has chosen.
     if target := request.query.get("target"):

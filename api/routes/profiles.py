@@ -19,7 +19,7 @@ from lxdnode.node.networks.records import is_on_overlay
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.profiles.records import Profile as Record
-from lxdnode.node.projects.records import PROFILES_FEATURE, container_url, profile_url
+from lxdnode.node.projects.records import PROFILES_FEATURE, instance_url, profile_url
 from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("profiles", __name__)
@@ -133,7 +133,7 @@ async def _change(request: ApiRequest, content: Content) -> Response:
             await request.node.store.transact(
                 renew, requestor=request.caller.author, request=request.description, pure=True
             )
-    await request.services.containers.profile_changes.apply_everywhere(id)
+    await request.services.instances.profile_changes.apply_everywhere(id)
     return empty()
 
 
@@ -169,7 +169,7 @@ def _project(request: ApiRequest) -> str:
 
 def _render(request: ApiRequest, view: View, id: str, record: Record, may_edit: bool) -> Profile:
     """Return a profile as the caller sees it. Only those who may edit it see its secrets."""
-    used_by = [container_url(user.project, user.name) for _, user in profile_db.containers_using(view, id)]
+    used_by = [instance_url(user.project, user.name) for _, user in profile_db.instances_using(view, id)]
     config = record.config if may_edit else config_secrets.hide(record.config)
     return Profile(
         record.name, record.description, config, record.devices, request.caller.visible_urls(used_by), record.project

@@ -19,7 +19,7 @@ from lxdnode.drivers.cpu_work import compute
 from lxdnode.node import budgets
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import logs
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects import limits, network_restrictions, record_budget
@@ -183,7 +183,7 @@ async def _log_usage(request: ApiRequest, view: View, name: str) -> int:
             sizes.append(response.metadata()["resources"]["logs"]["Usage"])
 
     if request.caller.member is None:
-        hosts = {container.member for _id, container in view.in_project(CONTAINERS, name)}
+        hosts = {instance.member for _id, instance in view.in_project(INSTANCES, name)}
         async with trio.open_nursery() as nursery:
             for member in hosts & node.members.reachable() - {node.member}:
                 nursery.start_soon(ask, member)

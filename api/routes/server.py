@@ -78,7 +78,7 @@ class _InfoCache:
         key = (
             (node.log, node.log.state.index, node.store.exclusion_reason, node.server_keypair.fingerprint),
             (addresses_of(node.settings.get("core.https_address")), socket.gethostname()),
-            [driver.version for driver in request.services.containers.runner.drivers.values()],
+            [driver.version for driver in request.services.instances.runner.drivers.values()],
             (request.caller.is_admin, request.project, _is_incus(request)),
         )
         if key != self._key:
@@ -108,8 +108,8 @@ def _environment(request: ApiRequest) -> dict[str, Any]:
         node.server_keypair,
         node.settings.get("core.https_address"),
         services.storage.driver_versions(),
-        {type: driver.version for type, driver in services.containers.runner.drivers.items() if driver.version},
-        services.containers.runner.drivers[CONTAINER].features,
+        {type: driver.version for type, driver in services.instances.runner.drivers.items() if driver.version},
+        services.instances.runner.drivers[CONTAINER].features,
         node.store.exclusion_reason,
     )
 

@@ -16,8 +16,8 @@ from lxdnode.api.routes.storage_volumes import find, locate, url
 from lxdnode.api.types.storage import VolumeSnapshot, VolumeSnapshotPost, VolumeSnapshotPut, VolumeSnapshotsPost
 from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.node.errors import Invalid, not_found
-from lxdnode.node.instances import snapshot_db as container_db
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS
+from lxdnode.node.instances import snapshot_db as instance_db
+from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import VOLUMES_FEATURE
 from lxdnode.node.storage import snapshots_db
@@ -152,13 +152,13 @@ async def _change(request: ApiRequest, body: VolumeSnapshotPut) -> Response:
 
 def _change_root_snapshot(request: ApiRequest, body: VolumeSnapshotPut, tx: Tx) -> None:
     """Change the description of a root volume's snapshot. Its expiry date belongs to the container's snapshot."""
-    container, owner = tx.get_by_name(CONTAINERS, request.arguments["name"], request.project)
-    id, old = container_db.find(tx, container, request.arguments["snapshot"])
+    instance, owner = tx.get_by_name(INSTANCES, request.arguments["name"], request.project)
+    id, old = instance_db.find(tx, instance, request.arguments["snapshot"])
     request.check_etag(_etag(Record(name=old.name, description=old.volume_description, expires_at=old.expires_at)))
     if body.description is not None:
         config = owner.volume if old.volume is None else old.volume
         tx.put(
-            SNAPSHOTS, id, msgspec.structs.replace(old, volume=config, volume_description=body.description), container
+            SNAPSHOTS, id, msgspec.structs.replace(old, volume=config, volume_description=body.description), instance
         )
 
 
@@ -216,8 +216,8 @@ def _all(request: ApiRequest, view: View) -> list[Record]:
             created_at=snapshot.created_at,
             expires_at=snapshot.expires_at,
         )
-        for _id, snapshot in container_db.list_snapshots(
-            view, view.get_by_name(CONTAINERS, volume.name, volume.project)[0]
+        for _id, snapshot in instance_db.list_snapshots(
+            view, view.get_by_name(INSTANCES, volume.name, volume.project)[0]
         )
     ]
 

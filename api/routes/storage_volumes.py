@@ -35,7 +35,7 @@ from lxdnode.node.exports import importer
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.config import vm_disks
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.instances.volumes.volume_layout import root_size
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.records import STANDALONE
@@ -157,7 +157,7 @@ async def create_volume(request: ApiRequest) -> Response:
             partial(request.services.storage.volumes.create, pool, fresh, request.caller.author)
         )
         return empty()
-    refresh = request.services.containers.runner.check_volume_not_in_use if body.source.refresh else None
+    refresh = request.services.instances.runner.check_volume_not_in_use if body.source.refresh else None
     target = CopyTarget(
         pool,
         fresh,
@@ -207,7 +207,7 @@ async def _import(request: ApiRequest) -> Response:
     backups, project = request.services.storage.backups, request.project_for(VOLUMES_FEATURE)
     is_trusted = request.caller.is_admin and request.node.settings.flag("backups.trusted")
     tarball = await importer.receive(
-        request.services.containers.backups.directory,
+        request.services.instances.backups.directory,
         request.stream(),
         limit_decompression(request),
         limit_upload(request),
@@ -335,7 +335,7 @@ async def show_volume_state(request: ApiRequest) -> Response:
     used = await request.services.storage.driver(request.arguments["pool"]).usage(to_driver_volume(volume))
     size = volume.config.get("size", "")
     if volume.kind == "container":
-        instance = expand(view, view.get_by_name(CONTAINERS, volume.name.partition("/")[0], volume.project)[0])
+        instance = expand(view, view.get_by_name(INSTANCES, volume.name.partition("/")[0], volume.project)[0])
         size = str(vm_disks.disk_size(instance)) if volume.is_block else root_size(instance) or size
     return sync(VolumeState(None if used is None else VolumeUsage(used, parse_size(size or "0"))))
 
@@ -507,7 +507,7 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
         return empty()
     if volume.is_block and content(volume)[1].get("size") != volume.config.get("size"):
         try:  # As in LXD. The guest would not notice.
-            request.services.containers.runner.check_volume_not_in_use(id)
+            request.services.instances.runner.check_volume_not_in_use(id)
         except NodeError:
             raise Invalid(f'Cannot resize block volume "{volume.name}" while it is in use. Detach it first') from None
     await request.services.storage.volumes.update(pool, id, content, request.caller.author)
@@ -526,7 +526,7 @@ async def _restore(request: ApiRequest, view: View, snapshot: str) -> Record:
     """Restore a custom volume from a snapshot, and return its updated record."""
     if request.arguments["type"] != "custom":
         raise Invalid('Only custom volumes can be restored through the storage API: use "lxc restore" for a container')
-    id, check_idle = locate(request, view)[1], request.services.containers.runner.check_volume_not_in_use
+    id, check_idle = locate(request, view)[1], request.services.instances.runner.check_volume_not_in_use
     await request.services.storage.volumes.snapshots.restore(id, snapshot, check_idle, request.caller.author)
     return volumes_db.locate(request.node.store.view(), id)[1]
 

@@ -110,7 +110,7 @@ async def restore_entry(request: ApiRequest) -> Response:
         may_edit=partial(request.caller.grants.allows, Entitlement.CREATE_VOLUMES),
         **msgspec.structs.asdict(body),
     )
-    restorer = request.services.containers.undelete
+    restorer = request.services.instances.undelete
     await restorer.check(wanted)
 
     async def run(own: Operation) -> None:

@@ -8,13 +8,13 @@ from quart.wrappers import Response
 from lxdnode.api import config_secrets
 from lxdnode.api.forward import forward
 from lxdnode.api.permissions import Permission
-from lxdnode.api.request import INSTANCES, ApiRequest
+from lxdnode.api.request import INSTANCES_URL, ApiRequest
 from lxdnode.api.responses import sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import states
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.members import db as member_db
 from lxdnode.node.metrics import usage_history
 from lxdnode.node.metrics.usage_history import UsageHistory
@@ -33,8 +33,8 @@ async def list_states(request: ApiRequest) -> Response:
     project = request.project
     grants = request.caller.grants
     is_visible = grants.instance_filter(Entitlement.VIEW)
-    visible = {id: one async for id, one in Sliced(view.in_project(CONTAINERS, project)) if is_visible(project, id)}
-    by_member = await states.states_by_member(request.node, request.services.containers.runner, view, visible, project)
+    visible = {id: one async for id, one in Sliced(view.in_project(INSTANCES, project)) if is_visible(project, id)}
+    by_member = await states.states_by_member(request.node, request.services.instances.runner, view, visible, project)
     return sync_list(
         {"name": instance.name, "state": config_secrets.visible_state(state, grants, project, id)}
         for id, instance in visible.items()
@@ -50,7 +50,9 @@ async def show_instance_usage(request: ApiRequest) -> Response:
     id = instance_db.find(await request.view(), request.project, name)
     history = await usage_history.read(request.node, id, period)
     if request.caller.member is None:
-        path = f"{INSTANCES}/{quote(name)}/usage-history?{urlencode({'project': request.project, 'period': period})}"
+        path = (
+            f"{INSTANCES_URL}/{quote(name)}/usage-history?{urlencode({'project': request.project, 'period': period})}"
+        )
         others = msgspec.convert(await request.node.query_members(path), dict[int, UsageHistory])
         by_time = {sample.time: sample for part in (history, *others.values()) for sample in part.samples}
         history.samples = [by_time[time] for time in sorted(by_time)]

@@ -130,7 +130,7 @@ class RunningContainer:
             try:
                 await self.kill()
             except DriverError as error:
-                logger.error("container did not stop cleanly", container=self.name, error=str(error))
+                logger.error("container did not stop cleanly", instance=self.name, error=str(error))
                 await self.init.wait()
         await trio.to_thread.run_sync(self.groups.remove, cgroup_names(self.groups.name.removeprefix(PAYLOAD_PREFIX)))
         return "stop" if is_alive else await self._stop_reason()
@@ -475,7 +475,7 @@ def _write_network_sysctls(running: RunningContainer, sysctls: Mapping[str, str]
                 with namespace_of(running.init, "net") as net, network_namespace(f"/proc/self/fd/{net}"):
                     Path("/proc/sys", name.replace(".", "/")).write_text(value)
             except (OSError, DriverError) as error:  # Failing now would lose the restored processes.
-                logger.warning("cannot set sysctl after restore", container=running.name, key=name, error=str(error))
+                logger.warning("cannot set sysctl after restore", instance=running.name, key=name, error=str(error))
 
 
 async def _wait_briefly(event: trio.Event) -> bool:

@@ -12,7 +12,7 @@ from lxdnode.drivers.storage import snapshot_keys
 from lxdnode.node.application_updates.updater import UpdateFailed, Updater, UpdateRequest
 from lxdnode.node.errors import NodeError, error_message
 from lxdnode.node.instances.records import (
-    CONTAINERS,
+    INSTANCES,
     RUNNING,
     UPDATES,
     ChangedInstances,
@@ -39,7 +39,7 @@ class UpdateScheduler:
         self._changed = ChangedInstances(profile_settings=lambda profile: profile.config.get(_KEY))
         self._scheduled: set[str] = set()
         self.jobs = JobScheduler(
-            node, "instance-updates", (CONTAINERS.name, PROFILES.name), self._list_jobs, lambda: bool(self._scheduled)
+            node, "instance-updates", (INSTANCES.name, PROFILES.name), self._list_jobs, lambda: bool(self._scheduled)
         )
 
     async def _list_jobs(self) -> AsyncIterator[Job]:
@@ -58,7 +58,7 @@ class UpdateScheduler:
 
     def _schedule(self, view: View, id: str) -> str | None:
         """Return a container's schedule or "", or None unless it is an application on this member."""
-        record = view.get(CONTAINERS, id)
+        record = view.get(INSTANCES, id)
         if not record or (record.member, record.phase) != (self._node.member, "created"):
             return None
         if not is_application(record.config):

@@ -30,7 +30,7 @@ from lxdnode.node.instances.intents import IMAGE_UPDATES, UpdateIntent
 from lxdnode.node.instances.lifecycle import creation
 from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, STOPPED, UNHEALTHY, UPDATES, Expanded, UpdateState, expand
+from lxdnode.node.instances.records import INSTANCES, STOPPED, UNHEALTHY, UPDATES, Expanded, UpdateState, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.source import ImageSource
 from lxdnode.node.local_state import log_recovery_errors
@@ -99,7 +99,7 @@ class Updater:
         for applies, reason in (
             (not is_application(instance.config), "it is not an application container"),
             (not has_reference, "its image is not from a registry. Name the new image"),
-            (instance.container.ephemeral, "it is ephemeral. Launch a new one instead"),
+            (instance.record.ephemeral, "it is ephemeral. Launch a new one instead"),
             (is_protected, "it is protected by security.protection.delete"),
             (live is not None and live.is_frozen, 'it is frozen. Resume it with "lxc start" first'),
         ):
@@ -169,7 +169,7 @@ class Updater:
             with self.lifecycle.runner.driver(instance.type).open_files(instance, None) as root:
                 return first_unsaved(root, volumes, instance.devices)
 
-        await self.storage.make_ready(instance.container.pool, instance.qualified_name)
+        await self.storage.make_ready(instance.record.pool, instance.qualified_name)
         try:
             path = await run_blocking(id, search)
         except OSError as error:
@@ -274,7 +274,7 @@ class Updater:
         """Wait for quorum, and raise NodeError if the container was fenced and has failed over meanwhile."""
 
         def reject(tx: Tx) -> None:
-            if expand(tx, id).container.member != self.node.member:
+            if expand(tx, id).record.member != self.node.member:
                 raise NodeError("another member has taken the container over")
             tx.put(UPDATES, id, replace(tx.get(UPDATES, id) or UpdateState(), rejected=intent.digest))
 
@@ -307,7 +307,7 @@ class Updater:
     async def recover(self, nursery: trio.Nursery) -> None:
         """Lock the containers whose update a crash has interrupted, and conclude those updates in the background."""
         for id, intent in list(self.node.local_state.all(IMAGE_UPDATES)):
-            if self.node.store.view().get(CONTAINERS, id):
+            if self.node.store.view().get(INSTANCES, id):
                 await nursery.start(self._resume, id, intent)
             else:
                 await self.node.local_state.delete(IMAGE_UPDATES, id)
@@ -316,7 +316,7 @@ class Updater:
         async with self.node.locks.hold(id, Action.UPDATE_IMAGE):
             task_status.started()
             await self.node.ready.wait()
-            with log_recovery_errors(container=self.reports.name(id)), suppress(UpdateFailed):
+            with log_recovery_errors(instance=self.reports.name(id)), suppress(UpdateFailed):
                 await self._conclude(id, intent, UpdateRequest(requestor=f"member:{self.node.member}"))
 
     async def _save(self, id: str, intent: UpdateIntent) -> UpdateIntent:

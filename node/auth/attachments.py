@@ -9,7 +9,7 @@ from lxdnode.node.auth import trust
 from lxdnode.node.auth.grants import NO_ACCESS, Entitlement
 from lxdnode.node.auth.identity import Identity
 from lxdnode.node.errors import Forbidden
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Instance
+from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, Instance
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import VOLUMES_FEATURE, effective_project
 from lxdnode.node.store.tables import Tx
@@ -22,8 +22,8 @@ def check_transaction(tx: Tx) -> None:
     for table, _group, id in tx.written_keys:
         if table == PROFILES.name and (profile := tx.get(PROFILES, id)):
             _check_volumes(tx, tx.peek.get(PROFILES, id), profile)
-        elif table == CONTAINERS.name and (instance := tx.get(CONTAINERS, id)):
-            old = tx.peek.get(CONTAINERS, id)
+        elif table == INSTANCES.name and (instance := tx.get(INSTANCES, id)):
+            old = tx.peek.get(INSTANCES, id)
             _check_volumes(tx, old, instance)
             if old and set(instance.profiles) - set(old.profiles):
                 _check_profiles(tx, instance.project)

@@ -8,7 +8,7 @@ from urllib.parse import quote, unquote
 from lxdnode.node.auth.entitlements import ENTITLEMENTS, INSTANCE, PROJECT, SERVER
 from lxdnode.node.auth.records import GroupPermission
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.projects.records import names_of_ids, project_id, project_names, project_not_found
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
@@ -55,7 +55,7 @@ class Entity(NamedTuple):
             return ""
         if (id := project_id(view, self.project)) is None:
             raise project_not_found(self.project)
-        return view.get_by_name(CONTAINERS, self.instance, self.project)[0] if self.instance else id
+        return view.get_by_name(INSTANCES, self.instance, self.project)[0] if self.instance else id
 
 
 def check_type(entity_type: str) -> None:
@@ -93,7 +93,7 @@ def entity_of(view: View, permission: GroupPermission) -> Entity | None:
     if permission.entitlement not in ENTITLEMENTS.get(permission.entity_type, ()):
         return None
     if permission.entity_type == INSTANCE:
-        instance = view.get(CONTAINERS, permission.entity)
+        instance = view.get(INSTANCES, permission.entity)
         return Entity(instance.project, instance.name) if instance else None
     if permission.entity_type == PROJECT:
         return next(map(Entity, names_of_ids(view, [permission.entity])), None)
@@ -105,4 +105,4 @@ def list_all(view: View) -> Iterator[Entity]:
     yield Entity()
     for project in project_names(view):
         yield Entity(project)
-        yield from (Entity(project, instance.name) for _id, instance in view.in_project(CONTAINERS, project))
+        yield from (Entity(project, instance.name) for _id, instance in view.in_project(INSTANCES, project))

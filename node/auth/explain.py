@@ -7,7 +7,7 @@ from lxdnode.node.auth.entities import Entity, check_entitlement, entity_of
 from lxdnode.node.auth.grants import ADMIN, Entitlement, Grants
 from lxdnode.node.auth.identity import Identity
 from lxdnode.node.auth.records import PROVIDER_GROUPS, IdentityRecord
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.projects.records import names_of_ids
 from lxdnode.node.store.tables import View
 
@@ -27,7 +27,7 @@ def explain(view: View, identity: Identity | None, entity: Entity, entitlement: 
         return False, [_why_untrusted(entry)]
     if entry is None:
         return True, ["Clients of the Unix socket, and those that Candid or the CA vouches for, have full access."]
-    scope = (entity.project, view.find(CONTAINERS.kind, entity.instance, entity.project) or "")
+    scope = (entity.project, view.find(INSTANCES.kind, entity.instance, entity.project) or "")
     actions = entitlements.ENTITLEMENTS[entity.type][entitlement].actions
     if not entitlements.has(granted, entity.type, entitlement, *scope):
         return False, [f'No group of the identity grants "{entitlement}" on {entity}.', *_memberships(view, entry)]

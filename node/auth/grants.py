@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.projects.records import project_of_url
 from lxdnode.node.store.tables import View
 
@@ -177,7 +177,7 @@ class Grants:
         """
         project = project_of_url(url)
         if name := instance_in(url):
-            id = (view and view.find(CONTAINERS.kind, name, project)) or self._ids.get((project, name), "")
+            id = (view and view.find(INSTANCES.kind, name, project)) or self._ids.get((project, name), "")
             return self.allows(Entitlement.VIEW, project, id)
         collection = url.removeprefix("/1.0/").partition("/")[0]
         return self.allows(_NEEDED_TO_SEE.get(collection, Entitlement.VIEW_PROJECT), project)
@@ -194,7 +194,7 @@ class Grants:
             and other.on_server <= self.on_server
             and all(self.allows(one, project) for project, held in other.in_projects.items() for one in held)
             and all(
-                self.allows(one, held.project, id) or view.get(CONTAINERS, id) is None
+                self.allows(one, held.project, id) or view.get(INSTANCES, id) is None
                 for id, held in other.on_instances.items()
                 for one in held.entitlements
             )

@@ -15,7 +15,7 @@ from lxdnode.node.auth.entitlements import ADMIN_ROLE, ENTITLEMENTS
 from lxdnode.node.auth.grants import ADMIN, NOTHING, Entitlements, Grants, InstanceGrant
 from lxdnode.node.auth.records import GROUPS, PROVIDER_GROUPS, Group, GroupPermission, IdentityRecord, ProviderGroup
 from lxdnode.node.errors import AlreadyExists, Invalid, not_found
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.projects.records import PROJECTS
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State
@@ -74,8 +74,8 @@ def drop_orphaned_permissions(tx: Tx) -> None:
     """
     gone = set()
     for table, _group, id in tx.written_keys:
-        if table == CONTAINERS.name and (old := tx.peek.get(CONTAINERS, id)):
-            new = tx.get(CONTAINERS, id)
+        if table == INSTANCES.name and (old := tx.peek.get(INSTANCES, id)):
+            new = tx.get(INSTANCES, id)
             if new is None or new.project != old.project:
                 gone.add(id)
         elif table == PROJECTS.name and tx.get(PROJECTS, id) is None:

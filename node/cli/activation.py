@@ -45,7 +45,7 @@ def _reason_to_start(directory: Path) -> str:
 def _pending_work(view: View, member: int) -> str:
     # Slow to import, and no other command needs them.
     from lxdnode.node.instances.lifecycle.autostart import should_autostart
-    from lxdnode.node.instances.records import CONTAINERS, expand
+    from lxdnode.node.instances.records import INSTANCES, expand
     from lxdnode.node.members.db import is_clustered
     from lxdnode.node.settings.keys import ADDRESS, METRICS_ADDRESS
     from lxdnode.node.settings.settings import value_of
@@ -56,7 +56,7 @@ def _pending_work(view: View, member: int) -> str:
     for key in (ADDRESS, METRICS_ADDRESS):
         if value_of(view, member, key):
             return f"has {key} set"
-    instances = [expand(view, id) for id, _container in view.all(CONTAINERS)]
+    instances = [expand(view, id) for id, _instance in view.all(INSTANCES)]
     if any(map(should_autostart, instances)):
         return "has auto-started instances"
     if any(instance.config.get("snapshots.schedule") for instance in instances):

@@ -23,7 +23,7 @@ def failover() -> None:
 @failover.command("list")
 @directory_option
 @format_option
-def list_containers(directory: str | None, style: str) -> None:
+def list_instances(directory: str | None, style: str) -> None:
     """List the instances with cluster.failover=true, and the age of their replicas in seconds.
 
     Below the table are the addresses that would not follow their instance to another member.

@@ -15,7 +15,7 @@ from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.failover import db as failover_db
 from lxdnode.node.instances.addresses import ports
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import forwards
@@ -116,18 +116,16 @@ class ClusterLeave:
         This covers containers, custom volumes, the trash, orphaned volumes, and pools that cannot be scanned.
         """
         node, view = self._node, self._node.store.view()
-        container_names = [
-            record.qualified_name for _id, record in view.all(CONTAINERS) if record.member == node.member
-        ]
+        instance_names = [record.qualified_name for _id, record in view.all(INSTANCES) if record.member == node.member]
         storage = self._resources.storage
-        container_names += [
+        instance_names += [
             f"{entry.name} (in the trash)"
             for _id, entry in trash.on_member(view, node.member)
             if trash.is_restorable(view, entry) and not storage.shared.is_shared(trash.pool_name(view, entry))
         ]
         if node.local_state.get(_DEPARTURES, self._membership) is None:  # Otherwise it has unmounted them itself.
-            container_names += storage.unmounted(view)
-        return sorted({*container_names, *storage.custom_volumes(view, node.member), *await storage.orphan_paths(view)})
+            instance_names += storage.unmounted(view)
+        return sorted({*instance_names, *storage.custom_volumes(view, node.member), *await storage.orphan_paths(view)})
 
     @property
     def _membership(self) -> str:
@@ -154,13 +152,13 @@ class ClusterLeave:
         here.
         """
         node = self._node
-        disowned = await self._resources.containers.failover.disown()
+        disowned = await self._resources.instances.failover.disown()
         contents = await trio.to_thread.run_sync(recovery.read, node.directory / "raft")
         contents = replace(contents, identity=msgspec.structs.replace(contents.identity, cluster=new_cluster_id()))
         epoch, tx = contents.identity.epoch + 1, Tx(contents.state)
         self._resources.remove_other_members(tx, node.member, is_stale=node.watermark.is_ahead)
         for id in disowned:
-            if tx.get(CONTAINERS, id):
+            if tx.get(INSTANCES, id):
                 failover_db.keep_stopped(tx, id)
         forwards.delete_external(tx)
         member_db.make_standalone(tx, node.member)
@@ -169,7 +167,7 @@ class ClusterLeave:
         fresh = await self._sessions.start_from(
             lambda target: recovery.start_new_epoch(target, contents, epoch, change)
         )
-        await self._resources.containers.keep_unknown(View(fresh.log.state))
+        await self._resources.instances.keep_unknown(View(fresh.log.state))
         if node.watermark.is_ahead:
             self._sessions.mark_stale()
         await self._sessions.adopt(fresh)

@@ -26,9 +26,9 @@ from lxdnode.node.cluster.raft_supervisor import STALE_MARKER, kept_databases
 from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.exports import format as backup_format
 from lxdnode.node.exports.format import BackupConfig, BackupInstance, BackupVolume
-from lxdnode.node.exports.import_policy import privileged_settings, privileged_settings_of_container
+from lxdnode.node.exports.import_policy import privileged_settings, privileged_settings_of_instance
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.storage import recovery_files, volume_backup_format, volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot, to_driver_volume
@@ -92,7 +92,7 @@ class PreviousDatabase:
                 return OrphanMetadata(stored, f"as in {self.name}")
             if volume.kind is Kind.CUSTOM_SNAPSHOT:
                 return self._find_snapshot(pool, volume.name)
-            return self._find_container(pool, *volume.name.split("/"))
+            return self._find_instance(pool, *volume.name.split("/"))
         except (NotFound, StopIteration):
             return None
 
@@ -112,15 +112,15 @@ class PreviousDatabase:
                 )
         return None
 
-    def _find_container(self, pool: str, name: str, snapshot: str = "") -> OrphanMetadata | None:
+    def _find_instance(self, pool: str, name: str, snapshot: str = "") -> OrphanMetadata | None:
         project, name = split_qualified(name)
-        id, record = self.view.get_by_name(CONTAINERS, name, project)
+        id, record = self.view.get_by_name(INSTANCES, name, project)
         if record.pool != pool or not self._can_access(pool, record.member):
             return None
         instance = expand(self.view, id)
         if snapshot:
-            instance = snapshot_db.as_container(self.view, id, snapshot_db.find(self.view, id, snapshot)[1])
-        if self.is_stale and (instance.container.ephemeral or privileged_settings_of_container(self.view, instance)):
+            instance = snapshot_db.as_instance(self.view, id, snapshot_db.find(self.view, id, snapshot)[1])
+        if self.is_stale and (instance.record.ephemeral or privileged_settings_of_instance(self.view, instance)):
             return None
         return OrphanMetadata(backup_format.to_backup_instance(self.view, instance), f"as in {self.name}", id)
 
@@ -180,7 +180,7 @@ def recover_metadata(
             project, name = DEFAULT_PROJECT, volume.name
         custom = Custom(name=name, member=0, config=config, prefix=volume.name.removesuffix(name), project=project)
         return OrphanMetadata(custom, "without configuration")
-    guessed = _infer_container(volume.name, path, host)
+    guessed = _infer_instance(volume.name, path, host)
     # The default profile may be stale too, with privileges that were since removed.
     if any(store.is_stale for store in known):
         return OrphanMetadata(msgspec.structs.replace(guessed, profiles=[]), _GUESSED.format("without profiles"))
@@ -195,8 +195,8 @@ def _read_recovery_file(volume: Volume, path: Path, description: bytes) -> Orpha
     """
     mount_point = path.parents[volume.name.count("/") + 1]
     if volume.kind in (Kind.CONTAINER, Kind.SNAPSHOT):
-        container, _, snapshot = volume.name.partition("/")
-        text = recovery_files.read(mount_point / Volume(Kind.CONTAINER, container).path / BACKUP_YAML)
+        instance, _, snapshot = volume.name.partition("/")
+        text = recovery_files.read(mount_point / Volume(Kind.CONTAINER, instance).path / BACKUP_YAML)
         if not text or (saved := _find_entry(config := _parse_backup_yaml(text), snapshot)) is None:
             return None
         devices = {name: device for name, device in saved.devices.items() if device.get("type") != "nic"}
@@ -250,7 +250,7 @@ def _with_detected_idmap(former: OrphanMetadata, path: Path, host: Range | None)
     return replace(former, record=msgspec.structs.replace(previous, config={**previous.config, **maps}))
 
 
-def _infer_container(name: str, volume: Path, host: Range | None) -> BackupInstance:
+def _infer_instance(name: str, volume: Path, host: Range | None) -> BackupInstance:
     """Infer a container's configuration from its image metadata and the ownership of its files."""
     is_vm = is_vm_volume(volume)
     shifted = {} if is_vm else {"volatile.last_state.idmap": _detect_disk_idmap(rootfs_of(volume), host)}

@@ -27,13 +27,13 @@ from lxdnode.node.exports import importer
 from lxdnode.node.exports.format import BackupInstance
 from lxdnode.node.failover.db import DIVERGED
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import name_reservations as container_name_reservations
+from lxdnode.node.instances import name_reservations as instance_name_reservations
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.config.instance_keys import FAILOVER
 from lxdnode.node.instances.config.validation import find_profiles_for_create, profile_ids
 from lxdnode.node.instances.config.volatile import UUID
 from lxdnode.node.instances.intents import is_receiving
-from lxdnode.node.instances.records import CONTAINERS, KIND, Devices, apply_profiles, find_qualified
+from lxdnode.node.instances.records import INSTANCES, KIND, Devices, apply_profiles, find_qualified
 from lxdnode.node.members.db import name_of
 from lxdnode.node.projects import trash
 from lxdnode.node.projects.records import find_project, project_names, split_qualified
@@ -79,7 +79,7 @@ class Orphans:
     def __init__(self, node: Node, resources: ResourceManagers) -> None:
         self._node = node
         self._storage = resources.storage
-        self._containers = resources.containers.lifecycle
+        self._instances = resources.instances.lifecycle
 
     async def scan(self) -> list[OrphanResult]:
         """Return all orphaned volumes, each with the result that adopting it would have."""
@@ -105,8 +105,8 @@ class Orphans:
                 async with self._node.locks.hold_briefly(id):  # `backup.yaml` is written once it is mounted.
                     await storage.driver(orphan.pool).activate(orphan.volume)
             if orphan.volume.kind is Kind.CONTAINER:
-                storage.link(orphan.volume.name, storage.container_path(orphan.pool, orphan.volume.name))
-                await self._containers.runner.reattach(id)
+                storage.link(orphan.volume.name, storage.instance_path(orphan.pool, orphan.volume.name))
+                await self._instances.runner.reattach(id)
             elif orphan.volume.kind is Kind.SNAPSHOT:
                 storage.snapshots.link(orphan.pool, orphan.volume.name.partition("/")[0])
 
@@ -118,7 +118,7 @@ class Orphans:
         await self._node.wait_until_ready()
         done = []
         async with self._locked_orphans(names) as volumes:
-            running = await self._containers.runner.running_names()
+            running = await self._instances.runner.running_names()
             for orphan in volumes:
                 item = OrphanResult(orphan.name, "deleted")
                 try:
@@ -155,9 +155,9 @@ class Orphans:
         """Delete an orphaned volume, and its symlink unless that points to a same-named container in another pool."""
         driver = self._storage.driver(orphan.pool)
         await driver.delete_volume(orphan.volume)
-        container = orphan.volume.name.partition("/")[0]
-        link = self._node.directory / DIRECTORIES[orphan.volume.kind][0] / container
-        target = driver.path(Volume(orphan.volume.kind, container))
+        instance = orphan.volume.name.partition("/")[0]
+        link = self._node.directory / DIRECTORIES[orphan.volume.kind][0] / instance
+        target = driver.path(Volume(orphan.volume.kind, instance))
         if link.is_symlink() and link.readlink() == target and not target.exists():
             link.unlink()
 
@@ -173,7 +173,7 @@ class Orphans:
             if volumes
             else []
         )
-        host, projects = self._containers.runner.range, project_names(self._node.store.view())
+        host, projects = self._instances.runner.range, project_names(self._node.store.view())
         results, metadata = dict[_Orphan, OrphanResult](), dict[_Orphan, OrphanMetadata]()
         descriptions = dict[str, dict[Volume, bytes]]()
         for orphan in volumes:  # Read everything first: adopting a container leads to a new `backup.yaml`.
@@ -183,10 +183,10 @@ class Orphans:
                     custom = [one.volume for one in volumes if one.pool == orphan.pool and one.volume.kind in _CUSTOM]
                     descriptions[orphan.pool] = await driver.descriptions(custom)
                 text = descriptions.get(orphan.pool, {}).get(orphan.volume, b"")
-                container = Volume(Kind.CONTAINER, orphan.volume.name.partition("/")[0])
+                instance = Volume(Kind.CONTAINER, orphan.volume.name.partition("/")[0])
                 async with AsyncExitStack() as stack:
-                    if orphan.volume.kind is Kind.SNAPSHOT and _Orphan(orphan.pool, container) in volumes:
-                        await stack.enter_async_context(driver.mounted(container))  # For its `backup.yaml`.
+                    if orphan.volume.kind is Kind.SNAPSHOT and _Orphan(orphan.pool, instance) in volumes:
+                        await stack.enter_async_context(driver.mounted(instance))  # For its `backup.yaml`.
                     path = await stack.enter_async_context(driver.mounted(orphan.volume))
                     metadata[orphan] = await trio.to_thread.run_sync(
                         orphan_metadata.recover_metadata, orphan.pool, orphan.volume, path, stores, host, projects, text
@@ -233,17 +233,17 @@ class Orphans:
         keys, description = recovered.root_volume.user_keys, recovered.root_volume.description
         keys |= {"size": str(recovered.disk_size)} if recovered.disk_size else {}
         if orphan.volume.kind is Kind.SNAPSHOT:
-            id = self._parent_container_id(tx, orphan)
+            id = self._parent_instance_id(tx, orphan)
             snapshot = importer.snapshot_from_backup(tx, project, saved)
             snapshot_db.add(
                 tx, id, msgspec.structs.replace(snapshot, volume=keys or None, volume_description=description)
             )
             return id
         _check_name(tx, orphan)
-        is_free = recovered.id and not tx.get(CONTAINERS, recovered.id) and not tx.get(trash.TRASH, recovered.id)
+        is_free = recovered.id and not tx.get(INSTANCES, recovered.id) and not tx.get(trash.TRASH, recovered.id)
         id = recovered.id if is_free else str(uuid.uuid4())
         spec = replace(importer.spec_from_backup(project, name, saved, ""), volume=keys, volume_description=description)
-        instance_db.reserve(tx, id, dataclasses.replace(spec, is_adopted=True), self._containers.host, "")
+        instance_db.reserve(tx, id, dataclasses.replace(spec, is_adopted=True), self._instances.host, "")
         instance_db.mark_created(tx, id)
         return id
 
@@ -255,7 +255,7 @@ class Orphans:
         tx.put(VOLUME_SNAPSHOTS, orphan.volume.name, snapshot, id)
         return id
 
-    def _parent_container_id(self, tx: Tx, orphan: _Orphan) -> str:
+    def _parent_instance_id(self, tx: Tx, orphan: _Orphan) -> str:
         """Return the ID of the container to which an orphaned snapshot belongs.
 
         Raises:
@@ -263,7 +263,7 @@ class Orphans:
         """
         name = orphan.volume.name.partition("/")[0]
         id = find_qualified(tx, name)
-        record = tx.get(CONTAINERS, id) if id else None
+        record = tx.get(INSTANCES, id) if id else None
         if id is None or record is None or (record.member, record.pool) != (self._node.member, orphan.pool):
             raise NodeError(f"there is no container {name} on this pool")
         return id
@@ -275,7 +275,7 @@ def _check_not_reserved(view: View, orphan: _Orphan) -> None:
     In a shared pool, that operation may be running on another member.
     """
     name, is_custom = orphan.volume.name.partition("/")[0], orphan.volume.kind is Kind.CUSTOM
-    if name_reservations.is_reserved(view, name) if is_custom else container_name_reservations.is_reserved(view, name):
+    if name_reservations.is_reserved(view, name) if is_custom else instance_name_reservations.is_reserved(view, name):
         raise NodeError(f"{orphan.name} may belong to an unfinished rename or move, which its member will complete")
 
 
@@ -295,7 +295,7 @@ def _check_project_exists(view: View, project: str) -> None:
         raise NodeError(f'its project does not exist: run "lxc project create {project}", then adopt this volume')
 
 
-def _as_separate_container(saved: BackupInstance, name: str, expanded: Devices) -> BackupInstance:
+def _as_separate_instance(saved: BackupInstance, name: str, expanded: Devices) -> BackupInstance:
     """Keep the data that a failover has left behind from competing with the container, which runs elsewhere.
 
     It gets none of that container's addresses and ports, and its disks refer to the volumes that were left with it.
@@ -320,4 +320,4 @@ def _adapt_to_cluster(tx: Tx, project: str, saved: BackupInstance, pool: str, na
     existing = [profile for _, profile in find_profiles_for_create(tx, project, names)]
     expanded = apply_profiles(existing, {}, saved.devices)[1]
     devices = snapshot_db.with_root_pool(saved.devices, expanded, pool)
-    return _as_separate_container(msgspec.structs.replace(saved, profiles=names, devices=devices), name, expanded)
+    return _as_separate_instance(msgspec.structs.replace(saved, profiles=names, devices=devices), name, expanded)

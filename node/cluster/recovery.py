@@ -22,7 +22,7 @@ from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, Precond
 from lxdnode.node.exports import signing
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.addresses import ports
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.members import db as member_db
@@ -177,7 +177,7 @@ class Recovery:
                 "The cluster made progress while this server's database was being read: nothing to recover here"
             )
         renewed = await self._adopt(session, contents, sorted(member.name for member, _ in survivors))
-        self._resources.containers.schedule_maas_cleanup(view)
+        self._resources.instances.schedule_maas_cleanup(view)
         return renewed
 
     async def _probe_members(self, others: Iterable[int]) -> dict[int, RaftPosition | None]:
@@ -282,7 +282,7 @@ class Recovery:
             if not restored.is_same_cluster:  # Otherwise containers without a record may be using them.
                 await self._remove_dropped_networks(before)
             problems = await self._await_pools_and_networks()
-            await self._record_container_states()
+            await self._record_instance_states()
             return replace(result, problems=problems)
 
     async def _adapt(self, data: bytes) -> tuple[Contents, RestoredDatabase]:
@@ -313,13 +313,13 @@ class Recovery:
                     problems.append(f"{manager.entity} {name}: {error}")
         return problems
 
-    async def _record_container_states(self) -> None:
+    async def _record_instance_states(self) -> None:
         """Replace the states that the containers had at the time of a backup with their actual ones."""
-        runner = self._resources.containers.runner
+        runner = self._resources.instances.runner
         await runner.discovered.wait()
-        for id, _container in self._node.store.view().all(CONTAINERS):
+        for id, _instance in self._node.store.view().all(INSTANCES):
             async with self._node.locks.hold(id, Action.REATTACH):
-                with log_recovery_errors(container=id):
+                with log_recovery_errors(instance=id):
                     await runner.reattach(id)
         await runner.reattacher.report_stopped()
 
@@ -332,7 +332,7 @@ class Recovery:
     async def _adopt(self, session: RaftSession, contents: Contents, requested: list[str]) -> RecoveryResult:
         """Switch this member to the database of the new epoch, and keep the previous one."""
         node, epoch = self._node, session.log.identity.epoch
-        await self._resources.containers.keep_unknown(View(session.log.state))
+        await self._resources.instances.keep_unknown(View(session.log.state))
         if node.watermark.is_ahead:
             self._sessions.mark_stale()
         await self._sessions.adopt(session)
@@ -381,8 +381,8 @@ def _inventory(view: View, names: View) -> Iterator[tuple[str, int | None]]:
     Args:
         names: The database from which to take the members' names.
     """
-    for _, container in view.all(CONTAINERS):
-        yield f"container {container.qualified_name} of {member_db.name_of(names, container.member)}", container.member
+    for _, instance in view.all(INSTANCES):
+        yield f"container {instance.qualified_name} of {member_db.name_of(names, instance.member)}", instance.member
     for pool_id, pool in view.all(POOLS):
         for _, volume in view.all(VOLUMES, pool_id):
             if volume.kind == "custom":

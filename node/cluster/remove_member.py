@@ -14,9 +14,9 @@ from lxdnode.node.cluster_resources.db import active_member_ids
 from lxdnode.node.errors import NodeError, TooLarge, Unavailable
 from lxdnode.node.http.connection import request
 from lxdnode.node.images import db as image_db
-from lxdnode.node.instances import db as container_db
+from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, Member
@@ -204,7 +204,7 @@ class MemberRemovals:
             )
             await delete_member_records(node, self._resources, departing.number)
         else:
-            self._resources.containers.schedule_maas_cleanup(before)
+            self._resources.instances.schedule_maas_cleanup(before)
 
     async def _roll_back(self, number: int, requestor: str) -> None:
         """Roll back a failed removal. A member left in the leaving phase would never vote again."""
@@ -317,7 +317,7 @@ async def delete_member_records(node: Node, resources: ResourceManagers, number:
     try:
         for rule in [
             *_trash_deletions(before, number),
-            *_container_deletions(before, number),
+            *_instance_deletions(before, number),
             *_volume_deletions(before, number),
             *_image_deletions(before, number),
             *rest,
@@ -327,7 +327,7 @@ async def delete_member_records(node: Node, resources: ResourceManagers, number:
             )
     except NodeError as error:
         logger.error("failed to delete the records of a removed member", member=member.name, error=str(error))
-    resources.containers.schedule_maas_cleanup(before)
+    resources.instances.schedule_maas_cleanup(before)
 
 
 def _trash_deletions(view: View, number: int) -> Iterator[TxFunction]:
@@ -339,13 +339,13 @@ def _trash_deletions(view: View, number: int) -> Iterator[TxFunction]:
         yield from (partial(unless_taken_over, id, rule) for rule in trash.batched_deletions(view, id, entry))
 
 
-def _container_deletions(view: View, number: int) -> Iterator[TxFunction]:
+def _instance_deletions(view: View, number: int) -> Iterator[TxFunction]:
     def unless_taken_over(id: str, rule: TxFunction, tx: Tx) -> None:
-        if (record := tx.get(CONTAINERS, id)) and record.member == number:
+        if (record := tx.get(INSTANCES, id)) and record.member == number:
             rule(tx)
 
-    for id in (id for id, container in view.all(CONTAINERS) if container.member == number):
-        for rule in snapshot_db.batched_deletions(view, id, partial(container_db.delete_records, id=id)):
+    for id in (id for id, instance in view.all(INSTANCES) if instance.member == number):
+        for rule in snapshot_db.batched_deletions(view, id, partial(instance_db.delete_records, id=id)):
             yield partial(unless_taken_over, id, rule)
 
 

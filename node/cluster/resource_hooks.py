@@ -8,9 +8,9 @@ from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid
 from lxdnode.node.images.images import Images
 from lxdnode.node.instance_manager import InstanceManager
-from lxdnode.node.instances import db as container_db
+from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.moves import db as move_db
@@ -49,13 +49,13 @@ class _TrashHooks:
 class ResourceManagers:
     """The managers of all resource types, in the order in which a member removal calls them."""
 
-    containers: InstanceManager
+    instances: InstanceManager
     images: Images
     storage: Storage
     networks: Networks
 
     def __iter__(self) -> Iterator[MembershipHooks]:
-        return iter((_TrashHooks(), self.containers, self.images, self.storage, self.networks))
+        return iter((_TrashHooks(), self.instances, self.images, self.storage, self.networks))
 
     def remove_other_members(self, tx: Tx, own: int, *, is_stale: bool) -> None:
         """Forcibly remove all members other than `own`, along with their records.
@@ -74,13 +74,13 @@ class ResourceManagers:
             # The files under a name may belong to another object by now, or have been shifted. They can be adopted
             # later.
             _TrashHooks().remove_member(tx, own)
-            self.containers.remove_member(tx, own)
+            self.instances.remove_member(tx, own)
             self.storage.delete_volume_records(tx, own)
 
     def check_empty(self, view: View, own: int) -> None:
         """Raise Invalid if a joining server has containers, images, volumes or projects, which would be lost."""
         by_kind = {
-            "containers": [record.qualified_name for _id, record in view.all(CONTAINERS)],
+            "containers": [record.qualified_name for _id, record in view.all(INSTANCES)],
             "images": self.images.fingerprints(view),
             "custom volumes": self.storage.custom_volumes(view, own),
             'trash entries (see "lxd-node trash empty")': [
@@ -127,20 +127,20 @@ def drop_in_progress(tx: Tx, member: int) -> None:
     for id, entry in list(tx.all(trash.TRASH)):
         if entry.in_transit:
             trash.delete_records(tx, id)
-    _drop_containers(tx, member)
+    _drop_instances(tx, member)
     for id, _pool in list(tx.all(POOLS)):
         _drop_volumes(tx, id)
         definition_db.drop_member_state(NOUN, tx, id, member)
 
 
-def _drop_containers(tx: Tx, member: int) -> None:
-    for container, _owner, id, _snapshot in list(snapshot_db.unfinished(tx, member)):
-        snapshot_db.delete_record(tx, container, id)
-    for id, record in list(tx.all(CONTAINERS)):
+def _drop_instances(tx: Tx, member: int) -> None:
+    for instance, _owner, id, _snapshot in list(snapshot_db.unfinished(tx, member)):
+        snapshot_db.delete_record(tx, instance, id)
+    for id, record in list(tx.all(INSTANCES)):
         if record.phase == "moving":
             move_db.roll_back(tx, id, member)
         elif record.phase != "created":
-            container_db.delete_records(tx, id)
+            instance_db.delete_records(tx, id)
 
 
 def _drop_volumes(tx: Tx, pool: str) -> None:

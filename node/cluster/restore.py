@@ -20,7 +20,7 @@ from lxdnode.node.failover import db as failover_db
 from lxdnode.node.failover.records import REPLICAS
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.files import files_of
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import (
     CLUSTER_GROUPS,
@@ -91,7 +91,7 @@ class RestoredDatabase:
         Raises:
             Invalid: The backup cannot be restored on this server. The message says what to do.
         """
-        if not self.is_same_cluster and self._present.raw_records(CONTAINERS.name, ""):
+        if not self.is_same_cluster and self._present.raw_records(INSTANCES.name, ""):
             raise Invalid(
                 "The backup is of another cluster, and this server has containers: restore it on an empty server"
             )
@@ -105,7 +105,7 @@ class RestoredDatabase:
         tx = self.tx
         for id, entry in trash.on_member(self._present, self.member):
             contents = self._present.get(trash.CONTENTS, id)
-            has_record = tx.get(trash.TRASH, id) or tx.get(CONTAINERS, id) or tx.get(VOLUMES, id, entry.pool)
+            has_record = tx.get(trash.TRASH, id) or tx.get(INSTANCES, id) or tx.get(VOLUMES, id, entry.pool)
             if contents and not has_record and trash.is_restorable(tx, entry):
                 trash.insert(tx, id, entry)
                 tx.put(trash.CONTENTS, id, contents)

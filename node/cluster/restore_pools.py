@@ -19,9 +19,9 @@ from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.node.cluster_resources.db import required_for_join
 from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.instances import db as container_db
+from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS
+from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS
 from lxdnode.node.members.records import is_witness
 from lxdnode.node.projects import trash
 from lxdnode.node.settings.records import SETTINGS, member_group
@@ -182,12 +182,12 @@ def _recorded_volumes(tx: Tx, pool_id: str, pool: str) -> Iterator[tuple[Volume,
     for id, entry in tx.all(trash.TRASH):
         if entry.pool == pool_id:
             yield trash.volumes_of(tx, id, entry)[-1], partial(trash.delete_records, tx, id)
-    for id, container in tx.all(CONTAINERS):
-        if container.pool == pool:
-            name = container.qualified_name
+    for id, instance in tx.all(INSTANCES):
+        if instance.pool == pool:
+            name = instance.qualified_name
             for key, snapshot in tx.all(SNAPSHOTS, id):
                 yield Volume(Kind.SNAPSHOT, f"{name}/{snapshot.name}"), partial(snapshot_db.delete_record, tx, id, key)
-            yield Volume(Kind.CONTAINER, name), partial(container_db.delete_records, tx, id)
+            yield Volume(Kind.CONTAINER, name), partial(instance_db.delete_records, tx, id)
     for id, volume in tx.all(VOLUMES, pool_id):
         for key, _snapshot in tx.all(VOLUME_SNAPSHOTS, id):
             yield to_driver_snapshot(key), partial(tx.delete, VOLUME_SNAPSHOTS, key, id)

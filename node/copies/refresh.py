@@ -31,7 +31,7 @@ from lxdnode.node.instances import intents, snapshot_db
 from lxdnode.node.instances.config import vm_disks
 from lxdnode.node.instances.intents import REFRESHES, RefreshIntent
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Instance, Snapshot, expand
+from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, STOPPED, Instance, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.source import CopySource, ImageSource, InstanceSource, SnapshotSource
@@ -68,16 +68,16 @@ class RefreshSource(Source, Protocol):
 class Refreshes:
     """Refreshes this member's containers. Methods raise NodeError, or DriverError if a host operation fails."""
 
-    def __init__(self, node: Node, storage: Storage, containers: Lifecycle, reports: StatusWriter) -> None:
+    def __init__(self, node: Node, storage: Storage, instances: Lifecycle, reports: StatusWriter) -> None:
         self._node = node
         self._reports = reports
         self._storage = storage
-        self._containers = containers
+        self._instances = instances
         self.cleanup = Task("refresh-cleanup", self._delete_replaced_files, after=node.ready)
 
     def check_stopped(self, id: str, action: str = "refresh") -> None:
         """Raise Invalid if the container to refresh or rebuild is running."""
-        if self._containers.runner.live(id) is not None:
+        if self._instances.runner.live(id) is not None:
             name = self._reports.name(id)
             raise Invalid(f'Cannot {action} running instance "{name}": stop it first')
 
@@ -89,21 +89,21 @@ class Refreshes:
             raise Invalid("A container cannot be refreshed from itself: restore a snapshot of it instead")
         await self._node.wait_until_ready()
         async with self._node.locks.hold(origin.id, Action.COPY):
-            view, container = self._node.store.view(), intents.readable(self._node, origin.id)
+            view, record = self._node.store.view(), intents.readable(self._node, origin.id)
             instance, snapshots, freezer = expand(view, origin.id), None, None
             if isinstance(origin, SnapshotSource):
-                instance = snapshot_db.as_container(
+                instance = snapshot_db.as_instance(
                     view, origin.id, snapshot_db.find(view, origin.id, origin.snapshot)[1]
                 )
             else:
                 if origin.with_snapshots:
                     snapshots = [snapshot for _, snapshot in snapshot_db.list_snapshots(view, origin.id)]
                 if not origin.allow_inconsistent:
-                    freezer = freezer_for(self._containers.runner.live(origin.id))
+                    freezer = freezer_for(self._instances.runner.live(origin.id))
             name = instance.qualified_name
             parts = {one.name: Volume(Kind.SNAPSHOT, f"{name}/{one.name}") for one in snapshots or ()}
             parts[""] = Volume(Kind.SNAPSHOT if "/" in name else Kind.CONTAINER, name)
-            driver = self._storage.driver(container.pool)
+            driver = self._storage.driver(record.pool)
             source = _LocalSource(
                 driver, parts, freezer, disk_idmap=instance.local.get(_DISK_IDMAP, "[]"), type=instance.type
             )
@@ -126,10 +126,10 @@ class Refreshes:
             before_commit: Awaited when all data has arrived and passed its checks. A failure still changes nothing.
             exclude_older: See `missing_snapshots`.
         """
-        async with self._containers.exclusive(id, Action.REFRESH):
+        async with self._instances.exclusive(id, Action.REFRESH):
             self.check_stopped(id)
             await self._finish(id, requestor)
-            container = intents.readable(self._node, id)
+            instance = intents.readable(self._node, id)
             existing = {_identity(one): key for key, one in snapshot_db.list_snapshots(self._node.store.view(), id)}
             missing = missing_snapshots(snapshots or (), lambda one: _identity(one) in existing, exclude_older)
             gained = {str(uuid.uuid4()): one for one in missing}
@@ -140,20 +140,20 @@ class Refreshes:
                 str(uuid.uuid4()), {key: snapshot.name for key, snapshot in gained.items()}, lost, source.disk_idmap
             )
             await source.request(intent.gained.values())
-            receive = partial(self._receive, id, container, intent, source, gained, requestor)
+            receive = partial(self._receive, id, instance, intent, source, gained, requestor)
             await self._replace_files(id, intent, receive, requestor, before_commit)
 
     async def rebuild(self, id: str, origin: InstanceSource, requestor: str) -> None:
         """Replace a container's files with those of a local image, or with none. Its snapshots are kept."""
         await self._node.wait_until_ready()
-        async with self._containers.exclusive(id, Action.REBUILD):
+        async with self._instances.exclusive(id, Action.REBUILD):
             await self.rebuild_locked(id, origin, requestor)
 
     async def rebuild_locked(self, id: str, origin: InstanceSource, requestor: str) -> None:
         """Rebuild a container whose lock the caller holds."""
         self.check_stopped(id, "rebuild")
         await self._finish(id, requestor)
-        container, instance = intents.readable(self._node, id), expand(self._node.store.view(), id)
+        record, instance = intents.readable(self._node, id), expand(self._node.store.view(), id)
         if is_true(instance.config.get("security.protection.delete")):
             raise Invalid(f'Cannot rebuild "{instance.name}": it is protected by security.protection.delete')
         origin.check_type(instance.type)
@@ -165,17 +165,17 @@ class Refreshes:
         intent = RefreshIntent(
             str(uuid.uuid4()), {}, [], "[]", image_keys=origin.config, architecture=origin.architecture
         )
-        driver = self._storage.driver(container.pool)
-        staged = _pending_volume(container, intent.stage)
+        driver = self._storage.driver(record.pool)
+        staged = _pending_volume(record, intent.stage)
 
         async def unpack() -> None:
             # The commit cannot be refused, so the stage reserves the project's budget for the image's properties.
-            rebuilt = msgspec.structs.replace(container, config={**container.config, **origin.config})
+            rebuilt = msgspec.structs.replace(record, config={**record.config, **origin.config})
             await self._reserve(id, intent.stage, _stage_record(rebuilt), requestor)
             # An unpacked image would count towards the quota.
             if (
                 image
-                and not format_keys(container.volume)
+                and not format_keys(record.volume)
                 and driver.capabilities.quota_excludes_image
                 and self._storage.uses_image_volume(driver.pool, instance.project, image.fingerprint)
             ):
@@ -183,11 +183,11 @@ class Refreshes:
                 return
             limit = self._storage.disk_limit(driver.pool, instance.project)
             content = image and limit.bounded(image, staged, root_quota(instance))
-            config = format_keys(container.volume) | {"size": root_size(instance)}
+            config = format_keys(record.volume) | {"size": root_size(instance)}
             await driver.create_volume(Volume(staged.kind, staged.name, config), image=content)
             if image is None:
                 async with driver.mounted(staged) as path:
-                    await self._containers.root_volumes.initialize(instance, path)
+                    await self._instances.root_volumes.initialize(instance, path)
 
         await self._replace_files(id, intent, unpack, requestor)
 
@@ -215,12 +215,12 @@ class Refreshes:
     async def _check_commit(self, id: str, intent: RefreshIntent) -> None:
         view = self._node.store.view()
         instance = expand(view, id)
-        container = instance.container
+        record = instance.record
         lost = [snapshot.name for key in intent.lost if (snapshot := view.get(SNAPSHOTS, key, id))]
         await self._storage.snapshots.check_restore(
-            container.pool, root_volume(container), _pending_name(intent.stage), lost, root_quota(instance)
+            record.pool, root_volume(record), _pending_name(intent.stage), lost, root_quota(instance)
         )
-        await self._containers.root_volumes.check_fits(instance, _pending_volume(container, intent.stage))
+        await self._instances.root_volumes.check_fits(instance, _pending_volume(record, intent.stage))
 
     async def _reserve(self, id: str, key: str, snapshot: Snapshot, requestor: str) -> None:
         pending = msgspec.structs.replace(snapshot, name=_pending_name(key), phase="pending")
@@ -235,23 +235,23 @@ class Refreshes:
     async def _receive(
         self,
         id: str,
-        container: Instance,
+        instance: Instance,
         intent: RefreshIntent,
         source: RefreshSource,
         gained: dict[str, Snapshot],
         requestor: str,
     ) -> None:
-        driver = self._storage.driver(container.pool)
-        stage = self._stage(container, intent)
+        driver = self._storage.driver(instance.pool)
+        stage = self._stage(instance, intent)
         receiver = Receiver(driver, source, source.validate)
-        await self._reserve(id, intent.stage, _stage_record(container), requestor)
+        await self._reserve(id, intent.stage, _stage_record(instance), requestor)
         await stage.create()
         for key, snapshot in gained.items():
             await self._reserve(id, key, snapshot, requestor)
             with interruptible():
                 await receiver.run_pass(stage, snapshot.name)
-                await driver.copy_volume(stage.volume, _pending_volume(container, key))
-        limit = self._storage.disk_limit(container.pool, container.project)
+                await driver.copy_volume(stage.volume, _pending_volume(instance, key))
+        limit = self._storage.disk_limit(instance.pool, instance.project)
         size = root_quota(expand(self._node.store.view(), id))
         # On a `dir` pool, the files arrive within the container's own quota.
         async with limit.filling(stage.volume, size) if driver.clones_volumes else nullcontext():
@@ -262,7 +262,7 @@ class Refreshes:
         """Finish or roll back a container's unfinished refresh, if it has one. The caller must hold its lock."""
         if (intent := self._node.local_state.get(REFRESHES, id)) is None:
             return
-        if self._node.store.view().get(CONTAINERS, id) is None:
+        if self._node.store.view().get(INSTANCES, id) is None:
             await self._node.local_state.delete(REFRESHES, id)
             return
         try:
@@ -275,8 +275,8 @@ class Refreshes:
 
     async def _commit(self, id: str, intent: RefreshIntent, requestor: str) -> None:
         """Replace a container's files and snapshots with the received ones. Each step can be repeated after a crash."""
-        container = intents.current(self._node, id)
-        pool, name = container.pool, container.qualified_name
+        instance = intents.current(self._node, id)
+        pool, name = instance.pool, instance.qualified_name
         commit = partial(
             self._node.store.transact_until_committed, requestor=requestor, request=f"refresh container {name}"
         )
@@ -289,17 +289,17 @@ class Refreshes:
             if intent.image_keys is not None:
                 instance_db.record_rebuild(tx, id, intent.image_keys, intent.architecture)
 
-        await self._stage(container, intent).commit()
+        await self._stage(instance, intent).commit()
         await commit(record_files)
-        await self._containers.root_volumes.apply_quota(expand(self._node.store.view(), id))
+        await self._instances.root_volumes.apply_quota(expand(self._node.store.view(), id))
         for key in intent.lost:
             if self._node.store.view().get(SNAPSHOTS, key, id):
-                await commit(partial(snapshot_db.mark_deleting, container=id, id=key))
+                await commit(partial(snapshot_db.mark_deleting, instance=id, id=key))
                 await self._delete_snapshot(id, key, commit)
         for key, final in intent.gained.items():
             if snapshot_db.get(self._node.store.view(), id, key).phase == "pending":
                 await self._storage.snapshots.rename(pool, (name, _pending_name(key)), (name, final))
-                await commit(partial(_confirm_snapshot, container=id, id=key, name=final))
+                await commit(partial(_confirm_snapshot, instance=id, id=key, name=final))
         await self._node.watermark.advance()  # Crash recovery from an older database state would delete the snapshots.
 
     async def _clean_up(self, id: str, intent: RefreshIntent) -> None:
@@ -317,14 +317,14 @@ class Refreshes:
     async def _delete_snapshot(
         self, id: str, key: str, commit: Callable[[Callable[[Tx], None]], Awaitable[None]]
     ) -> None:
-        container, snapshot = intents.current(self._node, id), snapshot_db.get(self._node.store.view(), id, key)
-        await self._storage.snapshots.delete(container.pool, container.qualified_name, snapshot.name)
-        await commit(partial(snapshot_db.delete_record, container=id, id=key))
+        instance, snapshot = intents.current(self._node, id), snapshot_db.get(self._node.store.view(), id, key)
+        await self._storage.snapshots.delete(instance.pool, instance.qualified_name, snapshot.name)
+        await commit(partial(snapshot_db.delete_record, instance=id, id=key))
 
     async def recover(self) -> None:
         """Finish or roll back the refreshes that a daemon crash interrupted."""
         for id in self._node.local_state.names(REFRESHES):
-            with log_recovery_errors(container=id):
+            with log_recovery_errors(instance=id):
                 await self._finish(id, f"member:{self._node.member}")
 
     async def _delete_replaced_files(self) -> None:
@@ -334,9 +334,9 @@ class Refreshes:
                 async with self._storage.mount_lock(driver.pool):
                     await delete_replaced_files(driver)
 
-    def _stage(self, container: Instance, intent: RefreshIntent) -> Stage:
-        volume = root_volume(container)
-        return stage_for(self._storage.driver(container.pool), volume, _pending_volume(container, intent.stage))
+    def _stage(self, instance: Instance, intent: RefreshIntent) -> Stage:
+        volume = root_volume(instance)
+        return stage_for(self._storage.driver(instance.pool), volume, _pending_volume(instance, intent.stage))
 
     async def _transact(self, id: str, requestor: str, rule: Callable[[Tx], None]) -> None:
         request = f"refresh container {self._reports.name(id)}"
@@ -366,9 +366,9 @@ class _LocalSource(LocalSource):
         await stage.update(partial(while_frozen, freezer, partial(copy, is_repeated=True)), is_repeated=True)
 
 
-def _stage_record(container: Instance) -> Snapshot:
+def _stage_record(instance: Instance) -> Snapshot:
     """Return the record of a stage. With the container's own settings, it satisfies the project's restrictions."""
-    return Snapshot(name="", config=container.config, devices=container.devices, profiles=container.profiles)
+    return Snapshot(name="", config=instance.config, devices=instance.devices, profiles=instance.profiles)
 
 
 def _identity(snapshot: Snapshot) -> tuple[str, int]:
@@ -381,10 +381,10 @@ def _pending_name(key: str) -> str:
     return f"refresh-{key[:8]}"
 
 
-def _pending_volume(container: Instance, key: str) -> Volume:
-    return Volume(Kind.SNAPSHOT, f"{container.qualified_name}/{_pending_name(key)}")
+def _pending_volume(instance: Instance, key: str) -> Volume:
+    return Volume(Kind.SNAPSHOT, f"{instance.qualified_name}/{_pending_name(key)}")
 
 
-def _confirm_snapshot(tx: Tx, container: str, id: str, name: str) -> None:
-    snapshot_db.rename(tx, container, id, name)
-    snapshot_db.mark_created(tx, container, id)
+def _confirm_snapshot(tx: Tx, instance: str, id: str, name: str) -> None:
+    snapshot_db.rename(tx, instance, id, name)
+    snapshot_db.mark_created(tx, instance, id)

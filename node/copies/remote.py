@@ -70,12 +70,12 @@ class Migrations:
     """Migrates containers between this member and other servers. Methods raise NodeError with LXD's messages."""
 
     def __init__(
-        self, node: Node, storage: Storage, containers: Lifecycle, refreshes: Refreshes, reports: StatusWriter
+        self, node: Node, storage: Storage, instances: Lifecycle, refreshes: Refreshes, reports: StatusWriter
     ) -> None:
         self._node = node
         self._reports = reports
         self._storage = storage
-        self._containers = containers
+        self._instances = instances
         self._refreshes = refreshes
 
     def require_criu(self, side: Literal["source", "destination"]) -> None:
@@ -84,7 +84,7 @@ class Migrations:
         Args:
             side: This server's role in the migration, for the error message.
         """
-        if not self._containers.runner.can_checkpoint(CONTAINER):
+        if not self._instances.runner.can_checkpoint(CONTAINER):
             raise NodeError(_NO_CRIU.format(side))
 
     def is_live(self, id: str, wanted: bool) -> bool:
@@ -93,7 +93,7 @@ class Migrations:
         Raises:
             NodeError: The migration would be live, but CRIU is not installed.
         """
-        if not wanted or self._containers.runner.live(id) is None:
+        if not wanted or self._instances.runner.live(id) is None:
             return False
         if expand(self._node.store.view(), id).type == VIRTUAL_MACHINE:
             raise Invalid(NO_LIVE_VM)
@@ -123,7 +123,7 @@ class Migrations:
         sink = InstanceSink(
             self._node,
             self._storage,
-            self._containers.runner.checkpoints(wanted.type),
+            self._instances.runner.checkpoints(wanted.type),
             id,
             wanted.type,
             sockets,
@@ -133,14 +133,14 @@ class Migrations:
             with_checkpoints,
             is_admin,
         )
-        with self._containers.transfers.incoming(id):
-            await self._containers.create(id, wanted, MigrationSource(sink=sink), operation, requestor)
+        with self._instances.transfers.incoming(id):
+            await self._instances.create(id, wanted, MigrationSource(sink=sink), operation, requestor)
         if sink.is_live:
             await self._resume(id, sink, requestor)
             return
         await sink.accept()
         if wanted.config.get(_POWER) == "RUNNING":
-            await self._containers.start(id)
+            await self._instances.start(id)
 
     async def refresh(
         self,
@@ -161,7 +161,7 @@ class Migrations:
         """
         await self._node.wait_until_ready()
         kind = expand(self._node.store.view(), id).type
-        checkpoints = self._containers.runner.checkpoints(kind)
+        checkpoints = self._instances.runner.checkpoints(kind)
         sink = InstanceSink(
             self._node, self._storage, checkpoints, id, kind, sockets, report, lambda: None, False, with_checkpoints
         )
@@ -183,13 +183,13 @@ class Migrations:
         On failure, the local container is deleted and the source keeps running.
         """
         try:
-            async with self._containers.exclusive(id, Action.START):
-                await self._containers.runner.start(id, stateful=True, held=True)
+            async with self._instances.exclusive(id, Action.START):
+                await self._instances.runner.start(id, stateful=True, held=True)
                 await sink.accept()
-                await self._containers.runner.resume_after_move(id)
+                await self._instances.runner.resume_after_move(id)
         except (DriverError, NodeError):
-            await self._containers.runner.kill_by_name(expand(self._node.store.view(), id).qualified_name)
-            await self._containers.delete(id, requestor)
+            await self._instances.runner.kill_by_name(expand(self._node.store.view(), id).qualified_name)
+            await self._instances.delete(id, requestor)
             raise
 
     async def send(
@@ -216,9 +216,9 @@ class Migrations:
             departure, header = None, self._header(view, id, snapshot, container_only)
             if live_migration and header.criu is not None:  # It may have stopped in the meantime.
                 departure, header = partial(self._live_cutover, view, id), replace(header, criu=LIVE)
-            freeze = None if allow_inconsistent else freezer_for(self._containers.runner.live(id))
+            freeze = None if allow_inconsistent else freezer_for(self._instances.runner.live(id))
             layout = layout_of(expand(view, id).type)
-            with self._containers.transfers.outgoing(id) as scope:
+            with self._instances.transfers.outgoing(id) as scope:
                 async with self._items(view, id, snapshot, container_only, freeze) as items:
                     native = None
                     if layout.has_streams and not snapshot and not departure:
@@ -227,7 +227,7 @@ class Migrations:
                         size = await block_volume_files.current_size(items[-1].path)
                         header = replace(header, fs=messages.BLOCK, criu=None, disk_size=size, sparse=True)
                     await send(sockets, header, items, report, departure, native)
-                    self._containers.transfers.delivered.add(id)
+                    self._instances.transfers.delivered.add(id)
             if scope.cancelled_caught:
                 await abort(sockets, _STOPPED)
                 raise NodeError(_STOPPED)
@@ -235,23 +235,23 @@ class Migrations:
     @asynccontextmanager
     async def _live_cutover(self, view: View, id: str) -> AsyncIterator[Path]:
         """Checkpoint a running container for a live migration, and yield the directory that holds the checkpoint."""
-        instance, live = expand(view, id), self._containers.runner.live(id)
+        instance, live = expand(view, id), self._instances.runner.live(id)
         if live is None:
             raise NodeError("The container stopped during the migration")
-        directory = self._containers.runner.paths(instance.qualified_name).devices / "leaving"
-        async with live_cutover(self._containers, instance, live, directory / FINAL):
+        directory = self._instances.runner.paths(instance.qualified_name).devices / "leaving"
+        async with live_cutover(self._instances, instance, live, directory / FINAL):
             yield directory
         await self._reports.report(id, STOPPED, "instance-stopped")
 
     def _header(self, view: View, id: str, snapshot: str, container_only: bool) -> Header:
         instance = expand(view, id)
         if snapshot:
-            instance = snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1])
-        runs = not snapshot and self._containers.runner.live(id) is not None
+            instance = snapshot_db.as_instance(view, id, snapshot_db.find(view, id, snapshot)[1])
+        runs = not snapshot and self._instances.runner.live(id) is not None
         return Header(
             criu=STATELESS if runs else None,
-            volume=instance.container.volume,
-            features=offered_compression(self._storage.driver(instance.container.pool).config),
+            volume=instance.record.volume,
+            features=offered_compression(self._storage.driver(instance.record.pool).config),
             idmap=idmap.decode(instance.status.volatile.get("volatile.last_state.idmap", "")),
             snapshots=tuple(
                 _snapshot_message(view, id, snapshot) for snapshot in _snapshots(view, id, snapshot, container_only)
@@ -261,27 +261,27 @@ class Migrations:
     def _optimized_transfer(
         self, view: View, id: str, container_only: bool, freeze: Freezer | None
     ) -> StreamSource | None:
-        container = expand(view, id).container
+        instance = expand(view, id).record
         names = [snapshot.name for snapshot in _snapshots(view, id, "", container_only)]
-        return self._storage.streams.migration_source(container.pool, container.qualified_name, names, freeze)
+        return self._storage.streams.migration_source(instance.pool, instance.qualified_name, names, freeze)
 
     @asynccontextmanager
     async def _items(
         self, view: View, id: str, snapshot: str, container_only: bool, freeze: Freezer | None
     ) -> AsyncIterator[list[VolumeToSend]]:
-        storage, container = self._storage, expand(view, id).container
-        pool, name = container.pool, container.qualified_name
-        layout = layout_of(container.type)
+        storage, instance = self._storage, expand(view, id).record
+        pool, name = instance.pool, instance.qualified_name
+        layout = layout_of(instance.type)
         names = [snapshot] if snapshot else [snapshot.name for snapshot in _snapshots(view, id, "", container_only)]
         async with storage.snapshots.mounted(pool, name, names) as paths:
             sent = [VolumeToSend(f"{name}/{item}", path, has_disk=layout.has_disk) for item, path in paths.items()]
             if freeze and not snapshot and not layout.has_final_pass:  # The guest cannot wait for the whole transfer.
-                async with temporary_clone(storage.driver(pool), root_volume(container), freeze) as clone:
+                async with temporary_clone(storage.driver(pool), root_volume(instance), freeze) as clone:
                     yield [*sent, VolumeToSend(name, clone, has_disk=layout.has_disk)]
                 return
             if not snapshot:
                 paused = partial(_freeze_with_timeout, freeze) if freeze else nullcontext
-                sent.append(VolumeToSend(name, storage.container_path(pool, name), paused, has_disk=layout.has_disk))
+                sent.append(VolumeToSend(name, storage.instance_path(pool, name), paused, has_disk=layout.has_disk))
             yield sent
 
 
@@ -324,11 +324,11 @@ def _snapshots(view: View, id: str, snapshot: str, container_only: bool) -> list
 
 
 def _snapshot_message(view: View, id: str, snapshot: Snapshot) -> messages.Snapshot:
-    instance = snapshot_db.as_container(view, id, snapshot)
+    instance = snapshot_db.as_instance(view, id, snapshot)
     return messages.Snapshot(
         name=snapshot.name,
         config=instance.local,
-        devices=instance.container.devices,
+        devices=instance.record.devices,
         profiles=instance.profiles,
         ephemeral=snapshot.ephemeral,
         architecture=number(snapshot.architecture),
@@ -336,5 +336,5 @@ def _snapshot_message(view: View, id: str, snapshot: Snapshot) -> messages.Snaps
         stateful=snapshot.stateful,
         last_used_at=int(snapshot.last_used_at),
         expires_at=int(snapshot.expires_at),
-        volume=instance.container.volume,
+        volume=instance.record.volume,
     )

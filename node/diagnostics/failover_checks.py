@@ -7,7 +7,7 @@ from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.failover import status
 from lxdnode.node.failover.manager import Failover
 from lxdnode.node.failover.records import LEASES
-from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.store.lifecycle_events import url
 
 _REMEDY = 'Fix that cause. "lxd-node failover list" shows the state of all protected containers'
@@ -17,18 +17,18 @@ _RECENT = timedelta(days=1)
 async def check_failover(context: Context) -> list[Finding]:
     """Check that this member's containers with `cluster.failover=true` would fail over, and that failovers finish."""
     failover = context.require_daemon().failover
-    findings = [*_containers(context, failover), *_recent_failovers(context)]
+    findings = [*_instances(context, failover), *_recent_failovers(context)]
     if failover.lease.error:
         message = f"This member's protected containers are at risk: {failover.lease.error}"
         findings.append(Finding("Lease or watchdog problem", "high", message, _REMEDY))
     return findings
 
 
-def _containers(context: Context, failover: Failover) -> Iterator[Finding]:
+def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
     view = context.view
     own = {instance.id for instance in status.requested(view, context.member)}
     stranded = {id for _member, lease in view.all(LEASES) for id in lease.problems}
-    for id in sorted(id for id in {*own, *stranded, *failover.failing()} if view.get(CONTAINERS, id)):
+    for id in sorted(id for id in {*own, *stranded, *failover.failing()} if view.get(INSTANCES, id)):
         instance = expand(view, id)
         current, errors = status.status_of(view, instance, context.require_daemon().node.members), failover.errors(id)
         if current.status == "Degraded" and id in own:

@@ -12,7 +12,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.hardware.sysfs import number, text
 from lxdnode.drivers.linux import cgroup, idmap, lxcfs
 from lxdnode.node.diagnostics.findings import Context, Finding
-from lxdnode.node.instances.records import CONTAINERS, STATUS, STOPPED
+from lxdnode.node.instances.records import INSTANCES, STATUS, STOPPED
 
 _PROGRAMS = ("nft", "dnsmasq", "bwrap", "rsync", "tar", "xz", "unsquashfs")
 """The programs that launching and copying containers need."""
@@ -122,8 +122,8 @@ def check_limits(context: Context) -> Iterator[Finding]:
         if used and used >= _NEARLY_EXHAUSTED * limit:
             yield _low_limit(name, f"{used} of the {limit} that {name} allows are in use", 4 * used)
     running = sum(
-        container.member == context.member and status is not None and status.state != STOPPED
-        for id, container in context.view.all(CONTAINERS)
+        instance.member == context.member and status is not None and status.state != STOPPED
+        for id, instance in context.view.all(INSTANCES)
         for status in [context.view.get(STATUS, id)]
     )
     # On the host, this sysctl is an alias of fs.inotify.max_user_instances. In a user namespace, the lower one applies.

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances.config.healthcheck_keys import check_of
-from lxdnode.node.instances.records import CONTAINERS, HEALTH, UNHEALTHY, UPDATES, Instance, expand, update_error
+from lxdnode.node.instances.records import HEALTH, INSTANCES, UNHEALTHY, UPDATES, Instance, expand, update_error
 from lxdnode.node.state import Node
 from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import View
@@ -30,7 +30,7 @@ async def check_instances(context: Context) -> list[Finding]:
     async for id in Sliced(
         sorted({*context.view.raw_records(HEALTH.name, ""), *context.view.raw_records(UPDATES.name, "")})
     ):
-        instance = context.view.get(CONTAINERS, id)
+        instance = context.view.get(INSTANCES, id)
         if instance is None or instance.member != context.member:
             continue
         for type, reason in _problems(context.view, id, instance):

@@ -9,7 +9,7 @@ from lxdnode.drivers.oci.runtime_files import find_busybox
 from lxdnode.drivers.oci.skopeo import missing_programs
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.images.db import all_images
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.projects.records import project_names
 
 
@@ -18,7 +18,7 @@ def check_applications(context: Context) -> Iterator[Finding]:
     try:
         find_busybox()
     except DriverError:
-        if any(is_application(instance.config) for _id, instance in context.view.all(CONTAINERS)):
+        if any(is_application(instance.config) for _id, instance in context.view.all(INSTANCES)):
             message = "This member lacks a static BusyBox, so it cannot start application containers"
             yield Finding("Cannot start applications", "high", message, "Run: apt install busybox-static")
 
@@ -29,6 +29,6 @@ def check_oci_images(context: Context) -> Iterator[Finding]:
         return
     view = context.view
     has_images = any(image.pulled for project in project_names(view) for _id, image in all_images(view, project))
-    if has_images or any(REFERENCE_KEY in instance.config for _id, instance in view.all(CONTAINERS)):
+    if has_images or any(REFERENCE_KEY in instance.config for _id, instance in view.all(INSTANCES)):
         message = f"This member lacks {' and '.join(missing)}, so it cannot pull or update OCI images"
         yield Finding("Cannot pull OCI images", "moderate", message, f"Run: apt install {' '.join(missing)}")

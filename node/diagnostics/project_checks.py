@@ -12,9 +12,9 @@ from lxdnode.node import budgets
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances import logs
 from lxdnode.node.instances.placement import placement_groups
-from lxdnode.node.instances.records import CONTAINERS, PLACEMENT_GROUPS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, PLACEMENT_GROUPS, Expanded, expand
 from lxdnode.node.projects import limits, record_budget
-from lxdnode.node.projects.records import HELD_ALLOCATIONS, PROJECTS, container_url, project_names
+from lxdnode.node.projects.records import HELD_ALLOCATIONS, PROJECTS, instance_url, project_names
 from lxdnode.node.storage.records import POOLS, VOLUMES
 from lxdnode.node.storage.usage_monitor import WARN_THRESHOLD
 from lxdnode.node.store.lifecycle_events import url
@@ -29,15 +29,15 @@ def check_limits(context: Context) -> Iterator[Finding]:
             if not driver.capabilities.quotas and driver.is_mounted:
                 yield from _unenforced_sizes(context, pool_id, pool.name)
     for id, held in context.view.all(HELD_ALLOCATIONS):
-        if (container := context.view.get(CONTAINERS, id)) and container.member == context.member:
+        if (instance := context.view.get(INSTANCES, id)) and instance.member == context.member:
             yield Finding(
                 "Lowered limit is not in effect",
                 "low",
-                f'Container "{container.name}" still counts with its previous, higher value towards '
-                f'{" and ".join(held.amounts)} of project "{container.project}"',
+                f'Container "{instance.name}" still counts with its previous, higher value towards '
+                f'{" and ".join(held.amounts)} of project "{instance.project}"',
                 "Stop the container, delete files from its root disk if that is too small, or raise the value again",
-                container.qualified_name,
-                container_url(container.project, container.name),
+                instance.qualified_name,
+                instance_url(instance.project, instance.name),
             )
 
 
@@ -51,7 +51,7 @@ def _unenforced_sizes(context: Context, pool_id: str, pool: str) -> Iterator[Fin
     )
     for _id, project in view.all(PROJECTS):
         is_limited = bool(limits.disk_limit_key(view, project.name, pool))
-        for id, one in view.in_project(CONTAINERS, project.name):
+        for id, one in view.in_project(INSTANCES, project.name):
             if (one.member, one.pool) == (context.member, pool) and (is_limited or _needs_quota(expand(view, id))):
                 counts[one.project] += 1
     for name, count in sorted(counts.items()):

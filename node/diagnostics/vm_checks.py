@@ -9,7 +9,7 @@ from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.qemu import firmware, host
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances.placement.placement import lacks_hypervisor
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.settings.keys import VM_VSOCK_BACKEND
 from lxdnode.node.settings.settings import value_of
 
@@ -19,7 +19,7 @@ _UNAVAILABLE = "Instance type not operational"
 
 def check_virtual_machines(context: Context) -> Iterator[Finding]:
     """Check that a member which has virtual machines can start them, at full speed."""
-    instances = (instance for _id, instance in context.view.all(CONTAINERS))
+    instances = (instance for _id, instance in context.view.all(INSTANCES))
     if not any(one.type == VIRTUAL_MACHINE and one.member == context.member for one in instances):
         return
     hypervisor = host.hypervisor()

@@ -6,7 +6,7 @@ from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid
 from lxdnode.node.failover.records import FAILING_OVER
 from lxdnode.node.instances.failover_policy import pool_driver
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.store import lifecycle_events
@@ -58,12 +58,12 @@ def set_stopped_for(tx: Tx, id: str, member: int) -> None:
 
 def is_copying(view: View, id: str) -> bool:
     """Return whether a container is being moved, and has not been asked to shut down for that."""
-    container = view.get(CONTAINERS, id)
-    is_moving = container is not None and container.phase == "moving" and container.operation != FAILING_OVER
+    instance = view.get(INSTANCES, id)
+    is_moving = instance is not None and instance.phase == "moving" and instance.operation != FAILING_OVER
     return is_moving and not expand(view, id).status.stopped_for
 
 
 def abort_copy(tx: Tx, id: str, source: int) -> None:
     """Roll back a container's move from the member `source`, if `is_copying` and its pool is not shared."""
-    if is_copying(tx, id) and not registry.find(pool_driver(tx, expand(tx, id).container.pool)).is_shared:
+    if is_copying(tx, id) and not registry.find(pool_driver(tx, expand(tx, id).record.pool)).is_shared:
         move_db.roll_back(tx, id, source)

@@ -20,7 +20,7 @@ from lxdnode.node.evacuation.steps import EvacuationSteps, Relocation, Resumptio
 from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.instances.failover_policy import is_protected
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import CONTAINERS, STATUS, STOPPED, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.members.members import REACHABLE_WITHIN
@@ -80,9 +80,9 @@ class Evacuations:
         member = self._node.member
 
         def is_due(instance: Expanded) -> bool:
-            return member in (instance.container.member, instance.status.stopped_for)
+            return member in (instance.record.member, instance.status.stopped_for)
 
-        await self._run(job, "evacuate", is_due, plan.STOP_PRIORITY, self._evacuate_container)
+        await self._run(job, "evacuate", is_due, plan.STOP_PRIORITY, self._evacuate_instance)
 
     async def restore(self, job: Job) -> None:
         """Put this member back into service, and bring back its containers in `boot.autostart.priority` order.
@@ -93,10 +93,10 @@ class Evacuations:
         member = self._node.member
 
         def is_due(instance: Expanded) -> bool:
-            related = (instance.container.member, instance.status.stopped_for, db.origin_of(instance))
+            related = (instance.record.member, instance.status.stopped_for, db.origin_of(instance))
             return job.mode != policy.SKIP and member in related
 
-        await self._run(job, "restore", is_due, "boot.autostart.priority", self._restore_container)
+        await self._run(job, "restore", is_due, "boot.autostart.priority", self._restore_instance)
 
     async def move_with_restart(self, job: Job, id: str, target: int, name: str, *, stateful: bool = False) -> None:
         """Stop a container of this member, move it to the member `target`, and start it there under `name`.
@@ -124,7 +124,7 @@ class Evacuations:
     def _awaits_restart(self, instance: Expanded, *, was_leaving: bool) -> bool:
         view = self._node.store.view()
         member = self._node.member
-        is_local = instance.container.member == member
+        is_local = instance.record.member == member
         is_own = instance.status.stopped_for == member
         if settings_of(view, member).evacuated:  # Its other containers are stopped on purpose.
             return was_leaving or (is_own and not is_local and bool(db.origin_of(instance)))
@@ -134,7 +134,7 @@ class Evacuations:
     async def finish_move(self, id: str) -> None:
         """Start a container of `interrupted_moves` on whichever member has it now. Failures are logged."""
         job = Job(f"member:{self._node.member}", lambda _text: None)
-        with log_recovery_errors(container=id), suppress(NotFound):
+        with log_recovery_errors(instance=id), suppress(NotFound):
             while True:
                 with suppress(Unavailable):
                     async with self._turn(id):
@@ -146,7 +146,7 @@ class Evacuations:
 
     async def _restart(self, job: Job, id: str) -> None:
         await self._wait_until_settled(id)
-        if self._get(id).container.member == self._node.member:
+        if self._get(id).record.member == self._node.member:
             await self.steps.finish_stop(id, job.requestor)
         if not self._node.shutdown.is_set():  # Otherwise the next daemon process starts it.
             await self._start(job, id)
@@ -172,7 +172,7 @@ class Evacuations:
             await self._transact(job, request, lambda tx: db.set_evacuated(tx, member, action == "evacuate"))
             seen, failures = set[str](), []
             # A container that was already on its way to this member shows up in a later round.
-            while due := [instance for instance in self._containers(seen) if is_due(instance)]:
+            while due := [instance for instance in self._instances(seen) if is_due(instance)]:
                 seen.update(instance.id for instance in due)
                 for instance in plan.in_order(due, priority):
                     if failure := await self._attempt(job, instance, is_due, handle):
@@ -197,9 +197,9 @@ class Evacuations:
             return str(error)
         return ""
 
-    def _containers(self, excluded: set[str]) -> list[Expanded]:
+    def _instances(self, excluded: set[str]) -> list[Expanded]:
         view = self._node.store.view()
-        return [expand(view, id) for id in view.raw_records(CONTAINERS.name, "") if id not in excluded]
+        return [expand(view, id) for id in view.raw_records(INSTANCES.name, "") if id not in excluded]
 
     async def _attempt(
         self,
@@ -220,25 +220,25 @@ class Evacuations:
         except cancellation.OperationCancelled:
             raise
         except (NodeError, DriverError, OSError) as error:
-            if self._node.store.view().get(CONTAINERS, id) is not None:  # Otherwise a client has deleted it.
-                logger.warning("failed to evacuate or restore", container=instance.qualified_name, error=str(error))
+            if self._node.store.view().get(INSTANCES, id) is not None:  # Otherwise a client has deleted it.
+                logger.warning("failed to evacuate or restore", instance=instance.qualified_name, error=str(error))
                 return str(error)
         return ""
 
     async def _wait_until_settled(self, id: str) -> None:
         with trio.move_on_after(_SETTLE_TIMEOUT):
-            async with self._node.log.watch(CONTAINERS.name) as changes:
-                while (container := self._get(id).container).phase != "created":
-                    await self._check_reachable(container.member)
+            async with self._node.log.watch(INSTANCES.name) as changes:
+                while (instance := self._get(id).record).phase != "created":
+                    await self._check_reachable(instance.member)
                     await anext(changes)
             return
         raise NodeError("It is still being created, moved or deleted")
 
-    async def _evacuate_container(self, job: Job, instance: Expanded) -> None:
+    async def _evacuate_instance(self, job: Job, instance: Expanded) -> None:
         id = instance.id
         member = self._node.member
         view = self._node.store.view()
-        if instance.container.member != member:
+        if instance.record.member != member:
             await self._start_or_return(job, id, member)
             return
         decision = plan.decide(view, self._node, instance, job.mode)
@@ -260,7 +260,7 @@ class Evacuations:
         except NodeError:
             if not settings_of(self._node.store.view(), decision.target).evacuated:
                 raise
-            await self._evacuate_container(job, self._get(id))  # The target's own evacuation has begun meanwhile.
+            await self._evacuate_instance(job, self._get(id))  # The target's own evacuation has begun meanwhile.
         else:
             await self._start_or_return(job, id, member)
 
@@ -283,8 +283,8 @@ class Evacuations:
                 raise NodeError("It was shut down, because its state could not be saved. See the daemon's log")
             raise NodeError("It was shut down, because CRIU is missing or cannot checkpoint it. See the daemon's log")
 
-    async def _restore_container(self, job: Job, instance: Expanded) -> None:
-        id, member, source = instance.id, self._node.member, instance.container.member
+    async def _restore_instance(self, job: Job, instance: Expanded) -> None:
+        id, member, source = instance.id, self._node.member, instance.record.member
         is_returning = db.origin_of(instance) == member
         if source != member and is_returning:
             job.report(f'Migrating {_label(instance)} from "{self._name(source)}"')
@@ -295,7 +295,7 @@ class Evacuations:
             try:
                 await run_until(relocate, partial(self._abort_if_cancelled, job, id, source))
             except Unavailable:
-                if self._get(id).container.member != member:  # Otherwise only the source's response is lost.
+                if self._get(id).record.member != member:  # Otherwise only the source's response is lost.
                     raise
             await self._start_or_return(job, id, source)
         else:
@@ -314,7 +314,7 @@ class Evacuations:
 
     async def _start_or_return(self, job: Job, id: str, source: int, former_name: str = "") -> None:
         """Start a container that has been moved. If it cannot start there, move it back to `source` and start it."""
-        target = self._get(id).container.member
+        target = self._get(id).record.member
         try:
             await self._start(job, id)
         except Unavailable as error:
@@ -350,7 +350,7 @@ class Evacuations:
         Raises:
             Unavailable: That member is or goes offline.
         """
-        owner, peers = self._get(id).container.member, self._node.peers
+        owner, peers = self._get(id).record.member, self._node.peers
         if owner == self._node.member:
             await local()
             return

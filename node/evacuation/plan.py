@@ -10,7 +10,7 @@ from lxdnode.node.evacuation import policy
 from lxdnode.node.failover.records import REPLICAS
 from lxdnode.node.instances.lifecycle.autostart import int_config
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import volumes
 from lxdnode.node.state import Node
@@ -82,7 +82,7 @@ def decide(
             view,
             node,
             volumes.workload(view, instance),
-            exclude={instance.container.member, *obstacles},
+            exclude={instance.record.member, *obstacles},
             planned=planned,
             preferred={int(member) for member, one in view.all(REPLICAS, instance.id) if one.state != "discarded"},
             needs_memory=instance.status.state != STOPPED or policy.should_run(instance),
@@ -109,7 +109,7 @@ def decide(
 
 async def preview(view: View, node: Node, member: int, override: str) -> list[PlannedInstance]:
     """Return what the evacuation of a member would do with its instances now, in order."""
-    own = [expand(view, id) async for id, record in Sliced(view.all(CONTAINERS)) if record.member == member]
+    own = [expand(view, id) async for id, record in Sliced(view.all(INSTANCES)) if record.member == member]
     planned = list[tuple[int, placement.Workload]]()
     rows = []
     async for instance in Sliced(in_order(own, STOP_PRIORITY)):

@@ -66,7 +66,7 @@ def needs_restart(view: View, instance: Expanded) -> bool:
         return not is_true(instance.config.get(vm_state_policy.STATEFUL))
     if is_application(instance.config) or any(map(is_tmpfs, instance.devices.values())):
         return True
-    is_shared = registry.find(failover_policy.pool_driver(view, instance.container.pool)).is_shared
+    is_shared = registry.find(failover_policy.pool_driver(view, instance.record.pool)).is_shared
     return is_shared or any(volumes.local_disks(view, instance)) or failover_policy.is_eligible(view, instance.id)
 
 

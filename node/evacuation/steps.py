@@ -56,13 +56,13 @@ class EvacuationSteps:
     Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
     """
 
-    def __init__(self, node: Node, containers: Lifecycle, moves: MoveSource, reports: StatusWriter) -> None:
+    def __init__(self, node: Node, instances: Lifecycle, moves: MoveSource, reports: StatusWriter) -> None:
         self._node = node
         self._reports = reports
-        self._containers = containers
-        self._runner = containers.runner
+        self._instances = instances
+        self._runner = instances.runner
         self._moves = moves
-        self.in_background = containers.runner.start_task
+        self.in_background = instances.runner.start_task
 
     async def stop(self, id: str, requestor: str, mode: str) -> None:
         """Stop a container until this member is restored. `mode` is one of `policy.STOP_MODES`."""
@@ -91,7 +91,7 @@ class EvacuationSteps:
         if live.running.alive:
             if not (mode == policy.STATEFUL_STOP and await self._try_stateful_stop(id, live)):
                 timeout = 0 if mode == policy.FORCE_STOP else shutdown_timeout(self._get(id))
-                await self._containers.stop_temporarily(id, live, timeout)
+                await self._instances.stop_temporarily(id, live, timeout)
         elif is_stopping:
             await live.ended.wait()
         else:
@@ -100,9 +100,9 @@ class EvacuationSteps:
     async def _try_stateful_stop(self, id: str, live: InstanceHandle) -> bool:
         try:
             self._runner.require_checkpoints(live.type, "Unable to checkpoint the container.")
-            await self._containers.stop_stateful(id, live, power="RUNNING")
+            await self._instances.stop_stateful(id, live, power="RUNNING")
         except (NodeError, DriverError) as error:
-            logger.warning("stateful stop failed, shutting down", container=self._reports.name(id), error=str(error))
+            logger.warning("stateful stop failed, shutting down", instance=self._reports.name(id), error=str(error))
             return False
         return True
 
@@ -113,7 +113,7 @@ class EvacuationSteps:
             await self._relocate(id, request, requestor)
         except (NodeError, DriverError, OSError) as error:
             instance = self._get(id)
-            if instance.container.member == self._node.member and instance.status.stopped_for:
+            if instance.record.member == self._node.member and instance.status.stopped_for:
                 try:
                     await self.start(id, requestor)
                 except (NodeError, DriverError) as second:
@@ -149,7 +149,7 @@ class EvacuationSteps:
                 # The target may lack CRIU or have another ID map, or the restore may have failed there.
                 if self._runner.live(id) is None or request.target not in self._node.members.reachable():
                     raise
-                logger.info("live move failed, restarting instead", container=instance.qualified_name, error=str(error))
+                logger.info("live move failed, restarting instead", instance=instance.qualified_name, error=str(error))
         await send(operation=str(uuid.uuid4()), stop=stop)
 
     async def _prepare_live_move(
@@ -160,7 +160,7 @@ class EvacuationSteps:
         if reason := policy.live_obstacle(instance):
             raise NodeError(reason)
         if policy.moves_saved_state(self._node.store.view(), instance):
-            await self._containers.stop_stateful(id, live, power="RUNNING")
+            await self._instances.stop_stateful(id, live, power="RUNNING")
             # Only now, because the next daemon process would shut down a guest that still runs.
             await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=request.member))
 
@@ -175,11 +175,11 @@ class EvacuationSteps:
         """Start a container if it was running before the evacuation or restore."""
         await self._node.wait_until_ready()
         async with self._node.locks.hold(id, Action.START):
-            container = intents.current(self._node, id)
+            instance = intents.current(self._node, id)
             if self._runner.live(id) is not None:
                 await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=0))
             elif policy.should_run(self._get(id)):
-                if container.phase != "created":
+                if instance.phase != "created":
                     raise NodeError("The outcome of its move is not known yet")
                 await self._runner.start(id, stateful=self._get(id).status.stateful)
 

@@ -71,13 +71,13 @@ def to_backup_instance(view: View, instance: Expanded) -> BackupInstance:
     return BackupInstance(
         name=instance.name,
         type=instance.type,
-        architecture=instance.container.architecture,
-        description=instance.container.description,
-        ephemeral=instance.container.ephemeral,
+        architecture=instance.record.architecture,
+        description=instance.record.description,
+        ephemeral=instance.record.ephemeral,
         config=dict(instance.local),
-        devices=instance.container.devices,
+        devices=instance.record.devices,
         profiles=list(instance.profiles),
-        created_at=to_datetime(instance.container.created_at),
+        created_at=to_datetime(instance.record.created_at),
         last_used_at=to_datetime(instance.status.last_used_at),
         stateful=instance.status.stateful,
         overlay_addresses=_overlay_addresses(view, instance),
@@ -192,7 +192,7 @@ async def write(
         "name": instance.name,
         "backend": pool.driver,
         "privileged": is_true(instance.config.get("security.privileged")),
-        "pool": instance.container.pool,
+        "pool": instance.record.pool,
         **({"snapshots": [snapshot.name for snapshot in snapshots]} if snapshots else {}),
         "optimized": optimized,
         "optimized_header": optimized and pool.driver == "btrfs",
@@ -213,11 +213,11 @@ async def write_config(view: View, instance: Expanded, snapshots: list[Snapshot]
 
 def _describe(view: View, instance: Expanded, snapshots: list[Snapshot], pool: Pool, location: str) -> dict[str, Any]:
     return {
-        "container": _container(view, instance, location),
+        "container": _instance(view, instance, location),
         "snapshots": list(_snapshots(view, instance.id, snapshots)),
         "pool": _pool(pool),
         "volume": _volume(
-            instance.name, instance.container.volume, instance.container.volume_description, location, instance.type
+            instance.name, instance.record.volume, instance.record.volume_description, location, instance.type
         ),
         "volume_snapshots": [
             _volume(one.name, one.volume or {}, one.volume_description, location, instance.type) for one in snapshots
@@ -233,28 +233,28 @@ def write_header(subvolumes: list[Subvolume]) -> bytes:
 def _common_fields(instance: Expanded) -> dict[str, Any]:
     """Return the `backup.yaml` fields that containers and snapshots have in common."""
     return {
-        "architecture": instance.container.architecture,
+        "architecture": instance.record.architecture,
         "config": dict(instance.local),
-        "devices": instance.container.devices,
-        "ephemeral": instance.container.ephemeral,
+        "devices": instance.record.devices,
+        "ephemeral": instance.record.ephemeral,
         "profiles": list(instance.profiles),
         "stateful": instance.status.stateful,
-        "description": instance.container.description,
-        "created_at": _format_time(instance.container.created_at),
+        "description": instance.record.description,
+        "created_at": _format_time(instance.record.created_at),
         "last_used_at": _format_time(instance.status.last_used_at),
         "expanded_config": dict(instance.config),
         "expanded_devices": instance.devices,
     }
 
 
-def _container(view: View, instance: Expanded, location: str) -> dict[str, Any]:
+def _instance(view: View, instance: Expanded, location: str) -> dict[str, Any]:
     state = {"status": "Stopped", "status_code": 102, "location": location, "type": instance.type}
     if addresses := _overlay_addresses(view, instance):
         state["overlay_addresses"] = addresses
     return {"name": instance.name, **_common_fields(instance), **state}
 
 
-def _snapshots(view: View, container: str, snapshots: list[Snapshot]) -> Iterator[dict[str, Any]]:
+def _snapshots(view: View, instance_id: str, snapshots: list[Snapshot]) -> Iterator[dict[str, Any]]:
     """Yield the entries of snapshots.
 
     Each repeats the profiles, which could add up to gigabytes. The expanded settings are only informational, so they
@@ -262,7 +262,7 @@ def _snapshots(view: View, container: str, snapshots: list[Snapshot]) -> Iterato
     """
     total = bounds.Size()
     for snapshot in snapshots:
-        instance = snapshot_db.as_container(view, container, snapshot)
+        instance = snapshot_db.as_instance(view, instance_id, snapshot)
         fields = _common_fields(instance)
         total += bounds.measure(instance.config, instance.devices)
         text = total[bounds.TEXT] + total[bounds.DEVICE_TEXT]

@@ -79,7 +79,7 @@ def privileged_settings(config: Mapping[str, str], devices: Devices, bridges: Br
     ]
 
 
-def privileged_settings_of_container(view: View, instance: Expanded) -> list[str]:
+def privileged_settings_of_instance(view: View, instance: Expanded) -> list[str]:
     """Return the privileged keys and devices of a container, including those from its profiles."""
     return privileged_settings(instance.config, instance.devices, _allowed_bridges(view, instance.project))
 

@@ -172,7 +172,7 @@ class ImportOptions:
 
 
 async def restore(
-    node: Node, containers: Lifecycle, tarball: Tarball, operation: str, requestor: str, options: ImportOptions
+    node: Node, instances: Lifecycle, tarball: Tarball, operation: str, requestor: str, options: ImportOptions
 ) -> None:
     """Create a stopped container and its snapshots from a backup tarball, then remove the tarball.
 
@@ -185,7 +185,7 @@ async def restore(
             if disk.format == disks.ISO:
                 raise Invalid('Cannot create an instance from an ISO image. Use "lxc storage volume import"')
             uploaded = DiskSource(image=disk, disk_size=disk.size)
-            await containers.create(str(uuid.uuid4()), _spec_for_disk(view, options), uploaded, operation, requestor)
+            await instances.create(str(uuid.uuid4()), _spec_for_disk(view, options), uploaded, operation, requestor)
             return
         inner = await _read_nested_subvolumes(tarball) if index.optimized else ()
         description, saved, snapshots = await _read_metadata(tarball)
@@ -201,12 +201,12 @@ async def restore(
             if options.pool
             else choose_pool(view, options.project, index.pool)
         )
-        container = spec_from_backup(options.project, index.name, saved, pool if pool != index.pool else "")
+        instance = spec_from_backup(options.project, index.name, saved, pool if pool != index.pool else "")
         if options.name and options.name != index.name:
-            container = with_new_name(container, options.name)
-        container = _with_overrides(view, container, options)
+            instance = with_new_name(instance, options.name)
+        instance = _with_overrides(view, instance, options)
         volume = description.volume_of()
-        container = replace(container, volume=volume.user_keys, volume_description=volume.description)
+        instance = replace(instance, volume=volume.user_keys, volume_description=volume.description)
         entries = (_with_volume(snapshot_from_backup(view, options.project, one), description) for one in snapshots)
         records = await compute(lambda: tuple(snapshot_db.within_bounds(view, entry) for entry in entries))
         origin = BackupSource(
@@ -217,7 +217,7 @@ async def restore(
             type=saved.type,
             disk_size=await vm_archive.disk_size(path) if is_vm else 0,
         )
-        await containers.create(str(uuid.uuid4()), container, origin, operation, requestor)
+        await instances.create(str(uuid.uuid4()), instance, origin, operation, requestor)
     finally:
         tarball.discard()
 
@@ -361,21 +361,21 @@ def _with_volume(snapshot: Snapshot, description: BackupConfig) -> Snapshot:
     return msgspec.structs.replace(snapshot, volume=volume.user_keys or None, volume_description=volume.description)
 
 
-def with_new_name(container: instance_db.InstanceSpec, name: str) -> instance_db.InstanceSpec:
+def with_new_name(instance: instance_db.InstanceSpec, name: str) -> instance_db.InstanceSpec:
     """Return a container specification with a new name and without its UUID and generated addresses.
 
     They are dropped because the original container may still exist.
     """
-    config = {key: value for key, value in container.config.items() if key != UUID and not _HWADDR_KEY.fullmatch(key)}
-    return replace(container, name=name, config=config, overlay_addresses={})
+    config = {key: value for key, value in instance.config.items() if key != UUID and not _HWADDR_KEY.fullmatch(key)}
+    return replace(instance, name=name, config=config, overlay_addresses={})
 
 
-def override_root_pool(view: View, container: instance_db.InstanceSpec, pool: str) -> Devices:
+def override_root_pool(view: View, instance: instance_db.InstanceSpec, pool: str) -> Devices:
     """Return a container's devices with the root disk on `pool`, overriding or adding one if necessary."""
     profiles = [
-        profile for _, profile in find_profiles_for_create(view, container.project, list(container.profiles or ()))
+        profile for _, profile in find_profiles_for_create(view, instance.project, list(instance.profiles or ()))
     ]
-    devices = {name: dict(device) for name, device in container.devices.items()}
+    devices = {name: dict(device) for name, device in instance.devices.items()}
     expanded = apply_profiles(profiles, {}, devices)[1]
     roots = {name: device | {"pool": pool} for name, device in expanded.items() if is_root(device)}
     return devices | (roots or {"root": {"type": "disk", "path": "/", "pool": pool}})

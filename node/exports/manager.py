@@ -22,7 +22,7 @@ from lxdnode.node.exports import format as backup_format
 from lxdnode.node.exports import signing
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.intents import readable
-from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Backup, Expanded, Snapshot, expand
+from lxdnode.node.instances.records import BACKUPS, INSTANCES, Backup, Expanded, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.backup_paths import backup_path
@@ -66,7 +66,7 @@ class Backups:
         """Return the path of a backup's tarball."""
         return backup_path(self._node.directory, id)
 
-    async def create(self, container: str, backup: Backup, requestor: str, compressor: str = "") -> None:
+    async def create(self, instance: str, backup: Backup, requestor: str, compressor: str = "") -> None:
         """Create a backup of a container.
 
         A running container is first copied, frozen for the last part of the copy, and keeps running while the copy is
@@ -75,69 +75,69 @@ class Backups:
         Args:
             compressor: Compression algorithm. Defaults to the server's `backups.compression_algorithm`.
         """
-        compressor = self._compressor(container, compressor)
+        compressor = self._compressor(instance, compressor)
         await self._node.wait_until_ready()
         self.directory.mkdir(mode=0o700, exist_ok=True)
         id = str(uuid.uuid4())
         stage = self.directory / f"{_STAGING_PREFIX}{id}"
-        await self._transact(requestor, "create", lambda tx: backup_db.instances.reserve(tx, container, id, backup))
+        await self._transact(requestor, "create", lambda tx: backup_db.instances.reserve(tx, instance, id, backup))
         async with AsyncExitStack() as stack, Rollback() as undo:
             # A running container is unlocked while tar packs. A snapshot deleted then would be exported empty.
-            stack.enter_context(self._node.locks.pin(container, Action.BACKUP))
-            undo.add("delete the backup record", self._delete_record, container, id)
+            stack.enter_context(self._node.locks.pin(instance, Action.BACKUP))
+            undo.add("delete the backup record", self._delete_record, instance, id)
             undo.add("remove the backup file", large_files.unlink, self.path(id))
             undo.add("remove the staging copy", fsutil.remove, stage)
-            await self._write(container, backup, self.path(id), stage, compressor)
+            await self._write(instance, backup, self.path(id), stage, compressor)
             await fsutil.remove(stage)
             point_of_no_return()
-            await self._transact(requestor, "create", lambda tx: _mark_created(tx, container, id), undo)
+            await self._transact(requestor, "create", lambda tx: _mark_created(tx, instance, id), undo)
 
-    async def stream(self, container: str, backup: Backup, compressor: str, pipe: int) -> None:
+    async def stream(self, instance: str, backup: Backup, compressor: str, pipe: int) -> None:
         """Like `create`, but write the tarball to a pipe, and record nothing."""
-        compressor = self._compressor(container, compressor)
+        compressor = self._compressor(instance, compressor)
         check_streamable(compressor)
         await self._node.wait_until_ready()
-        backup_db.instances.check_allowed(self._node.store.view(), container)
+        backup_db.instances.check_allowed(self._node.store.view(), instance)
         # A client that reads slowly could otherwise keep any number of staging copies.
-        if self._node.locks.pinned_by(container) is Action.BACKUP:
+        if self._node.locks.pinned_by(instance) is Action.BACKUP:
             raise instance_busy(str(Action.BACKUP))
         self.directory.mkdir(mode=0o700, exist_ok=True)
         stage = self.directory / f"{_STAGING_PREFIX}{uuid.uuid4()}"
-        with self._node.locks.pin(container, Action.BACKUP):
+        with self._node.locks.pin(instance, Action.BACKUP):
             async with Rollback() as undo:
                 undo.add("remove the staging copy", fsutil.remove, stage)
-                await self._write(container, backup, pipe, stage, compressor)
+                await self._write(instance, backup, pipe, stage, compressor)
                 await fsutil.remove(stage)
                 point_of_no_return()
-                _check_not_deleted(self._node.store.view(), container)
+                _check_not_deleted(self._node.store.view(), instance)
 
-    def _compressor(self, container: str, requested: str) -> str:
-        project = expand(self._node.store.view(), container).project
+    def _compressor(self, instance: str, requested: str) -> str:
+        project = expand(self._node.store.view(), instance).project
         return requested or self._node.settings.in_project(project, "backups.compression_algorithm")
 
-    async def _write(self, container: str, backup: Backup, target: Target, stage: Path, compressor: str) -> None:
-        pack = self._pack_optimized if self._is_optimized(container, backup) else self._pack_files
+    async def _write(self, instance: str, backup: Backup, target: Target, stage: Path, compressor: str) -> None:
+        pack = self._pack_optimized if self._is_optimized(instance, backup) else self._pack_files
         with interruptible():
-            await pack(container, target, stage, backup.container_only, compressor)
+            await pack(instance, target, stage, backup.container_only, compressor)
 
-    def _is_optimized(self, container: str, backup: Backup) -> bool:
+    def _is_optimized(self, instance: str, backup: Backup) -> bool:
         """Return whether to create an optimized backup. As in LXD, pools without support get a plain backup.
 
         So do virtual machines, for which LXD's streams describe another layout of volumes.
         """
-        record = expand(self._node.store.view(), container).container
+        record = expand(self._node.store.view(), instance).record
         has_streams = layout_of(record.type).has_streams and self._storage.streams.supports_backup(record.pool)
         return backup.optimized_storage and has_streams
 
     async def _pack_files(
-        self, container: str, target: Target, stage: Path, container_only: bool, compressor: str
+        self, instance_id: str, target: Target, stage: Path, container_only: bool, compressor: str
     ) -> None:
         async with AsyncExitStack() as stack:
-            async with self._node.locks.hold(container, Action.BACKUP):
-                readable(self._node, container)
-                instance = expand(self._node.store.view(), container)
-                volume = self._storage.container_path(instance.container.pool, instance.qualified_name)
-                if (live := self._runner.live(container)) is None:
+            async with self._node.locks.hold(instance_id, Action.BACKUP):
+                readable(self._node, instance_id)
+                instance = expand(self._node.store.view(), instance_id)
+                volume = self._storage.instance_path(instance.record.pool, instance.qualified_name)
+                if (live := self._runner.live(instance_id)) is None:
                     await self._pack(target, instance, volume, container_only, compressor)
                     return
                 copy = await self._capture(stack, instance, stage, freezer_for(live))
@@ -145,8 +145,8 @@ class Backups:
 
     async def _capture(self, stack: AsyncExitStack, instance: Expanded, stage: Path, freezer: Freezer | None) -> Path:
         """Return a consistent copy of a running container: a clone that lasts as long as `stack`, or `stage`."""
-        driver = self._storage.driver(instance.container.pool)
-        volume = root_volume(instance.container)
+        driver = self._storage.driver(instance.record.pool)
+        volume = root_volume(instance.record)
         if driver.capabilities.subvolumes:
             with suppress(DriverError):  # A full pool must not prevent a backup.
                 return await stack.enter_async_context(temporary_clone(driver, volume, freezer))
@@ -162,20 +162,20 @@ class Backups:
         layout = layout_of(instance.type)
         texts = {archive.INDEX: index, layout.backup_yaml: description}
         names = [snapshot.name for snapshot in snapshots]
-        async with self._storage.snapshots.mounted(instance.container.pool, instance.qualified_name, names) as paths:
+        async with self._storage.snapshots.mounted(instance.record.pool, instance.qualified_name, names) as paths:
             key = await signing.ensure_key(self._node.store)
             await layout.pack(target, volume, paths, texts, compressor, key)
 
     async def _pack_optimized(
-        self, container: str, target: Target, stage: Path, container_only: bool, compressor: str
+        self, instance_id: str, target: Target, stage: Path, container_only: bool, compressor: str
     ) -> None:
         async with AsyncExitStack() as stack:
-            async with self._node.locks.hold(container, Action.BACKUP):
-                readable(self._node, container)
-                instance, live = expand(self._node.store.view(), container), self._runner.live(container)
+            async with self._node.locks.hold(instance_id, Action.BACKUP):
+                readable(self._node, instance_id)
+                instance, live = expand(self._node.store.view(), instance_id), self._runner.live(instance_id)
                 snapshots = self._snapshots(instance, container_only)
                 index, description = await self._render_metadata(instance, snapshots, optimized=True)
-                pool, names = instance.container.pool, [snapshot.name for snapshot in snapshots]
+                pool, names = instance.record.pool, [snapshot.name for snapshot in snapshots]
                 saving = self._storage.streams.saving(
                     pool, instance.qualified_name, names, freezer_for(live), description
                 )
@@ -197,34 +197,34 @@ class Backups:
         self, instance: Expanded, snapshots: list[Snapshot], *, optimized: bool = False
     ) -> tuple[bytes, bytes]:
         view = self._node.store.view()
-        pool, location = view.get_by_name(POOLS, instance.container.pool)[1], name_of(view, self._node.member)
+        pool, location = view.get_by_name(POOLS, instance.record.pool)[1], name_of(view, self._node.member)
         return await backup_format.write(view, instance, snapshots, pool, location, optimized=optimized)
 
-    async def rename(self, container: str, id: str, new: str, requestor: str) -> None:
+    async def rename(self, instance: str, id: str, new: str, requestor: str) -> None:
         """Rename a backup."""
-        await self._transact(requestor, "rename", lambda tx: backup_db.instances.update(tx, container, id, name=new))
+        await self._transact(requestor, "rename", lambda tx: backup_db.instances.update(tx, instance, id, name=new))
 
-    async def delete(self, container: str, id: str, requestor: str) -> None:
+    async def delete(self, instance: str, id: str, requestor: str) -> None:
         """Delete a backup's file and database record."""
         await self._transact(
-            requestor, "delete", lambda tx: backup_db.instances.update(tx, container, id, phase="deleting")
+            requestor, "delete", lambda tx: backup_db.instances.update(tx, instance, id, phase="deleting")
         )
         large_files.unlink(self.path(id))
-        await self._delete_record(container, id)
+        await self._delete_record(instance, id)
 
     async def recover(self) -> None:
         """Clean up backups whose creation or deletion was interrupted by a daemon crash."""
         for path in self._leftover_files:
             with log_recovery_errors(path=str(path)):
                 await fsutil.remove(path)
-        for container, id in _unfinished(self._node.store.view(), self._node.member):
+        for instance, id in _unfinished(self._node.store.view(), self._node.member):
             with log_recovery_errors(backup=id):
                 large_files.unlink(self.path(id))
-                await self._delete_record(container, id)
+                await self._delete_record(instance, id)
 
-    async def _delete_record(self, container: str, id: str) -> None:
+    async def _delete_record(self, instance: str, id: str) -> None:
         await self._node.delete_records(
-            lambda tx: backup_db.instances.delete_record(tx, container, id), "delete record of backup"
+            lambda tx: backup_db.instances.delete_record(tx, instance, id), "delete record of backup"
         )
 
     async def _transact(
@@ -233,14 +233,14 @@ class Backups:
         await self._node.store.transact(rule, requestor=requestor, request=f"{action} backup", undo=undo, waits=True)
 
 
-def _check_not_deleted(view: View, container: str) -> None:
-    if view.get(CONTAINERS, container) is None:  # An ephemeral container has stopped.
+def _check_not_deleted(view: View, instance: str) -> None:
+    if view.get(INSTANCES, instance) is None:  # An ephemeral container has stopped.
         raise NodeError("Cannot finish the backup: the container was deleted during the backup")
 
 
-def _mark_created(tx: Tx, container: str, id: str) -> None:
-    _check_not_deleted(tx, container)
-    backup_db.instances.update(tx, container, id, phase="created")
+def _mark_created(tx: Tx, instance: str, id: str) -> None:
+    _check_not_deleted(tx, instance)
+    backup_db.instances.update(tx, instance, id, phase="created")
 
 
 def _unfinished(view: View, member: int) -> list[tuple[str, str]]:
@@ -248,7 +248,7 @@ def _unfinished(view: View, member: int) -> list[tuple[str, str]]:
     return [
         (owner, id)
         for owner in sorted(view.state.groups(BACKUPS.name))
-        if (container := view.get(CONTAINERS, owner)) and container.member == member
+        if (instance := view.get(INSTANCES, owner)) and instance.member == member
         for id, backup in view.all(BACKUPS, owner)
         if backup.phase != "created"
     ]

@@ -19,7 +19,7 @@ from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.node.errors import error_message
 from lxdnode.node.exports import format as backup_format
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STATUS, Instance, expand, local_containers
+from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, STATUS, Instance, expand, local_instances
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks.records import PORTS
 from lxdnode.node.profiles.records import PROFILES
@@ -44,7 +44,7 @@ _DELAY = 0.5
 """Seconds between a change and the write, so that a sequence such as create and start causes only one."""
 _SLOT_TIMEOUT = 0.05
 """Seconds after which the next job starts although the previous one still runs, for example waiting for a lock."""
-_TABLES = (CONTAINERS, STATUS, SNAPSHOTS, PORTS, PROFILES, POOLS, VOLUMES, VOLUME_SNAPSHOTS)
+_TABLES = (INSTANCES, STATUS, SNAPSHOTS, PORTS, PROFILES, POOLS, VOLUMES, VOLUME_SNAPSHOTS)
 _Job = tuple[Callable[[str], Awaitable[None]], str]
 """A function that writes recovery files, and the ID of its container or pool."""
 _Records = dict[HostVolume, tuple[Volume, VolumeSnapshot | None]]
@@ -85,7 +85,7 @@ class RecoveryWriter:
     def _all_jobs(self) -> Iterator[_Job]:
         view = self._node.store.view()
         self._pools = {id: self._local_part(pool) for id, pool in view.all(POOLS)}
-        yield from ((self._write_container, id) for id in local_containers(self._node.log))
+        yield from ((self._write_instance, id) for id in local_instances(self._node.log))
         yield from ((self._write_volumes, id) for id, _ in view.all(POOLS))
 
     def _local_part(self, pool: Pool) -> Pool:
@@ -93,13 +93,13 @@ class RecoveryWriter:
         return msgspec.structs.replace(pool, parts={"": pool.member_state(self._node.member)})
 
     def _jobs_for(self, table: str, group: str, id: str) -> Iterator[_Job]:
-        view, containers = self._node.store.view(), []
-        if table in (CONTAINERS.name, STATUS.name, SNAPSHOTS.name):
-            containers = [group or id]
+        view, instances = self._node.store.view(), []
+        if table in (INSTANCES.name, STATUS.name, SNAPSHOTS.name):
+            instances = [group or id]
         elif table == PORTS.name:
-            containers = [id.partition("/")[0]]
+            instances = [id.partition("/")[0]]
         elif table == PROFILES.name and view.users(PROFILES.reference(id)):
-            containers = [key for key, record in local_containers(self._node.log).items() if id in record.profiles]
+            instances = [key for key, record in local_instances(self._node.log).items() if id in record.profiles]
         elif table == POOLS.name:  # The pool may have been unavailable until now.
             if (pool := view.get(POOLS, id)) is None:
                 yield self._write_volumes, id
@@ -107,7 +107,7 @@ class RecoveryWriter:
                 yield from self._all_jobs()
         elif table in (VOLUMES.name, VOLUME_SNAPSHOTS.name):
             yield from ((self._write_volumes, pool_id) for pool_id, _ in view.all(POOLS))
-        yield from ((self._write_container, key) for key in containers if self._local_container(key))
+        yield from ((self._write_instance, key) for key in instances if self._local_instance(key))
 
     def _schedule(self, jobs: Iterable[_Job]) -> None:
         start = trio.current_time() + _DELAY
@@ -141,24 +141,22 @@ class RecoveryWriter:
             self._schedule([job])
         done.set()
 
-    def _local_container(self, id: str) -> Instance | None:
-        container = self._node.store.view().get(CONTAINERS, id)
-        return (
-            container if container and (container.member, container.phase) == (self._node.member, "created") else None
-        )
+    def _local_instance(self, id: str) -> Instance | None:
+        instance = self._node.store.view().get(INSTANCES, id)
+        return instance if instance and (instance.member, instance.phase) == (self._node.member, "created") else None
 
-    async def _write_container(self, id: str) -> None:
-        if (container := self._local_container(id)) is None:
+    async def _write_instance(self, id: str) -> None:
+        if (instance := self._local_instance(id)) is None:
             return
         view = self._node.store.view()
         snapshots = [snapshot for _, snapshot in snapshot_db.list_snapshots(view, id)]
-        pool, location = view.get_by_name(POOLS, container.pool)[1], name_of(view, self._node.member)
+        pool, location = view.get_by_name(POOLS, instance.pool)[1], name_of(view, self._node.member)
         text = await backup_format.write_config(view, expand(view, id), snapshots, pool, location)
         async with self._node.locks.hold_briefly(id):  # Otherwise the volume could be renamed or unmounted.
-            if self._local_container(id) == container:  # After a change, this job is due again.
-                path = self._storage.container_path(container.pool, container.qualified_name)
+            if self._local_instance(id) == instance:  # After a change, this job is due again.
+                path = self._storage.instance_path(instance.pool, instance.qualified_name)
                 # A file in the bare mount point would prevent the volume's release.
-                if not isinstance(self._storage.driver(container.pool), MountingDriver) or path.is_mount():
+                if not isinstance(self._storage.driver(instance.pool), MountingDriver) or path.is_mount():
                     await trio.to_thread.run_sync(recovery_files.write, path / BACKUP_YAML, text)
 
     async def _write_volumes(self, pool_id: str) -> None:

@@ -22,7 +22,7 @@ def describe(view: View, instance: Expanded, members: Members) -> list[str]:
         if device.get("type") == "nic":
             found += _of_nic(view, instance, name, device)
         elif device.get("type") == "proxy" and device.get("bind", "") in ("", "host"):
-            found.append(f'{listen} of the proxy device "{name}" on {name_of(view, instance.container.member)}')
+            found.append(f'{listen} of the proxy device "{name}" on {name_of(view, instance.record.member)}')
     for port in ports_of(view, instance.id).values():
         overlay = view.get(NETWORKS, port.network)
         for service in (one for one in services(view) if one.network == overlay):
@@ -44,7 +44,7 @@ def _of_nic(view: View, instance: Expanded, name: str, nic: Mapping[str, str]) -
     }
     addresses = " and ".join(static.values()) or "the address"
     if nic.get("nictype") == "p2p" or (nic.get("nictype") == "routed" and not nic.get("parent")):
-        yield f"{addresses} of {name}, which is routed to {name_of(view, instance.container.member)}"
+        yield f"{addresses} of {name}, which is routed to {name_of(view, instance.record.member)}"
     if network is None or network.type != "bridge" or not _has_own_subnet(network):
         return
     yield f"{addresses} of {name} on the {'fan' if is_fan(network.config) else 'bridge'} {network.name}"
@@ -53,7 +53,7 @@ def _of_nic(view: View, instance: Expanded, name: str, nic: Mapping[str, str]) -
         phrase = f"the forward {forward.listen_address} on {name_of(view, forward.member)}"
         if own in _targets(Service(network, forward, 0)):
             yield phrase
-        elif own is None and (forward.member == instance.container.member or is_fan(network.config)):
+        elif own is None and (forward.member == instance.record.member or is_fan(network.config)):
             yield f"{phrase}, if it leads to the dynamic address of {name}"  # Only that member knows its DHCP leases.
 
 

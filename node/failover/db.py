@@ -31,7 +31,7 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy, snapshot_db
 from lxdnode.node.instances.config.volatile import split
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
+from lxdnode.node.instances.records import BACKUPS, INSTANCES, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.members.records import Member
@@ -55,7 +55,7 @@ def volumes_of(view: View, instance: Expanded, *, incomplete: bool = False) -> I
     Args:
         incomplete: Include the snapshots that are being created or deleted.
     """
-    name, pool = instance.qualified_name, instance.container.pool
+    name, pool = instance.qualified_name, instance.record.pool
     snapshots = sorted(view.all(SNAPSHOTS, instance.id), key=lambda pair: pair[1].created_at)
     yield [
         *(
@@ -123,7 +123,7 @@ def standby_obstacles(view: View, instance: Expanded, states: Members) -> dict[i
             return f'has a failed storage pool "{pool}"'
         return placement.unsuitable(view, member, workload) or _name_conflict(view, instance, member.number)
 
-    return {member.number: obstacle(member) for member in members(view) if member.number != instance.container.member}
+    return {member.number: obstacle(member) for member in members(view) if member.number != instance.record.member}
 
 
 def _name_conflict(view: View, instance: Expanded, member: int) -> str:
@@ -226,10 +226,10 @@ def _can_be_cached(tx: Tx, replica: Replica) -> bool:
 
 def may_replicate(view: View, id: str, member: int, move: str) -> bool:
     """Return whether a container is on a member, and in the move `move`, or in none if that is ""."""
-    container = view.get(CONTAINERS, id)
-    if container is None or container.member != member or container.phase == "deleting":
+    instance = view.get(INSTANCES, id)
+    if instance is None or instance.member != member or instance.phase == "deleting":
         return False
-    return move == (container.operation if container.phase == "moving" else "")
+    return move == (instance.operation if instance.phase == "moving" else "")
 
 
 def _check_owner(view: View, id: str, member: int, move: str) -> None:
@@ -255,21 +255,21 @@ def remove_member(tx: Tx, number: int) -> None:
 
 def is_failing_over(view: View, id: str, member: int) -> bool:
     """Return whether a member has taken over a container, and has yet to create or activate its volumes."""
-    container = view.get(CONTAINERS, id)
-    return container is not None and (container.member, container.operation) == (member, FAILING_OVER)
+    instance = view.get(INSTANCES, id)
+    return instance is not None and (instance.member, instance.operation) == (member, FAILING_OVER)
 
 
 def is_fenced(view: View, id: str) -> bool:
     """Return whether the lease under which a container ran has expired."""
-    container = view.get(CONTAINERS, id)
-    lease = view.get(LEASES, str(container.member)) if container else None
+    instance = view.get(INSTANCES, id)
+    lease = view.get(LEASES, str(instance.member)) if instance else None
     return lease is not None and lease.state == "expired" and id in lease.containers
 
 
 def is_assigned(view: View, id: str, member: int) -> bool:
     """Return whether the lease of a protected container's member has expired, and `member` is to take over."""
-    container = view.get(CONTAINERS, id)
-    lease = view.get(LEASES, str(container.member)) if container else None
+    instance = view.get(INSTANCES, id)
+    lease = view.get(LEASES, str(instance.member)) if instance else None
     is_target = lease is not None and lease.state == "expired" and lease.targets.get(id) == member
     return is_target and failover_policy.is_protected(view, id)
 
@@ -283,8 +283,8 @@ def unstarted_on(view: View, instance: Expanded) -> tuple[int, ...]:
 
 def handover_obstacle(view: View, id: str, source: int) -> str:
     """Return why a container cannot be handed over from the member `source`, or "" if it can."""
-    container = view.get(CONTAINERS, id)
-    if container is None or container.member != source:
+    instance = view.get(INSTANCES, id)
+    if instance is None or instance.member != source:
         return "it has been moved or deleted"
     lease = view.get(LEASES, str(source))
     if not (failover_policy.is_protected(view, id) and lease and id in lease.containers):
@@ -328,7 +328,7 @@ def _takeover_reason(view: View, id: str, member: int, release: Release | None) 
     handover = pending_handover(view, id)
     if handover and handover.target == member and not handover_obstacle(view, id, handover.source):
         is_released = release is not None and release.token == handover.token
-        if (is_released and expand(view, id).container.phase == "created") or (
+        if (is_released and expand(view, id).record.phase == "created") or (
             handover.accepts_loss and is_fenced(view, id)
         ):
             return handover.reason
@@ -350,14 +350,14 @@ def take_over(tx: Tx, id: str, host: instance_db.Host, release: Release | None =
     """
     reason = _takeover_reason(tx, id, host.member, release)
     instance = expand(tx, id)
-    source, replica = instance.container.member, dict(replicas_of(tx, id)).get(host.member, Replica())
+    source, replica = instance.record.member, dict(replicas_of(tx, id)).get(host.member, Replica())
     if name := missing_volume(tx, instance, replica):
         raise NodeError(f'The replica lacks the volume "{name}"')
     groups = list(volumes_of(tx, instance, incomplete=True))
     left = [volume for group in replicated_volumes(tx, instance, incomplete=True) for volume in group]
     backups = {key: backup.name for key, backup in tx.all(BACKUPS, id)}
     if left or backups:
-        complete = [] if instance.container.operation == FAILING_OVER else left
+        complete = [] if instance.record.operation == FAILING_OVER else left
         divergence = Divergence(
             id,
             instance.qualified_name,
@@ -392,7 +392,7 @@ def _record_failover(tx: Tx, instance: Expanded, target: int, reason: str, lost_
     record = PastFailover(
         count=previous.count + 1 if previous else 1,
         at=time.time(),
-        source=instance.container.member,
+        source=instance.record.member,
         reason=reason,
         lost_since=lost_since,
         last_used_at=instance.status.last_used_at,
@@ -421,8 +421,8 @@ def _set_file_state(tx: Tx, volume: VolumeRef, state: Mapping[str, str]) -> None
         instance = expand(tx, volume.id)
         config, volatile = split(_replace_keys(instance.local, (*_FILE_KEYS, *_image_keys(instance.local)), state))
         tx.put(STATUS, volume.id, msgspec.structs.replace(instance.status, volatile=volatile))
-        if config != instance.container.config:
-            tx.put(CONTAINERS, volume.id, msgspec.structs.replace(instance.container, config=config))
+        if config != instance.record.config:
+            tx.put(INSTANCES, volume.id, msgspec.structs.replace(instance.record, config=config))
     else:
         pool_id = tx.get_by_name(POOLS, volume.pool)[0]
         record = volumes_db.get(tx, pool_id, volume.id)
@@ -435,7 +435,7 @@ def _replace_keys(config: Mapping[str, str], keys: tuple[str, ...], values: Mapp
 
 
 def _add_events(tx: Tx, instance: Expanded, target: int, reason: str, replica: Replica | None) -> None:
-    view, source = tx.preview(), instance.container.member
+    view, source = tx.preview(), instance.record.member
     context = {"from": name_of(view, source), "to": name_of(view, target), "reason": reason}
     if replica:
         context["replica_taken_at"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(replica.taken_at))
@@ -445,7 +445,7 @@ def _add_events(tx: Tx, instance: Expanded, target: int, reason: str, replica: R
     lease = tx.get(LEASES, str(source))
     assert lease is not None
     # Read through the transaction, so that exactly one of several concurrent failovers is the last.
-    remaining = (id for id in lease.targets if (other := tx.get(CONTAINERS, id)) and other.member == source)
+    remaining = (id for id in lease.targets if (other := tx.get(INSTANCES, id)) and other.member == source)
     if instance.id in lease.targets and not any(remaining):
         tx.event("cluster-member-healed", lifecycle_events.url("cluster", "members", name_of(view, source)))
 
@@ -474,9 +474,9 @@ def finish(tx: Tx, id: str, member: int, fetched: Divergence | None = None) -> N
 
 def keep_stopped(tx: Tx, id: str) -> None:
     """Keep a stopped container from starting by itself, because another copy of it may be running."""
-    container = expand(tx, id).container
+    instance = expand(tx, id).record
     tx.is_mandatory = True
-    tx.put(CONTAINERS, id, msgspec.structs.replace(container, config=container.config | {"boot.autostart": "false"}))
+    tx.put(INSTANCES, id, msgspec.structs.replace(instance, config=instance.config | {"boot.autostart": "false"}))
     instance_db.transition(tx, id, STOPPED, last_state__power="STOPPED")
     if tx.get(HANDOVERS, id):
         tx.delete(HANDOVERS, id)

@@ -16,7 +16,7 @@ from lxdnode.node.failover.records import DIVERGENCES, FAILING_OVER, FAILOVERS, 
 from lxdnode.node.failover.replication import Replication, host_volume
 from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.instances import intents, states
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes import backup_paths
 from lxdnode.node.locks import Action
@@ -98,7 +98,7 @@ class DivergedData:
     async def send(self, id: str, volume: VolumeRef, socket: Socket) -> None:
         """Send the files of one of a container's volumes to its new member. This member's database may be stale."""
         local_state = self._node.local_state
-        if id in intents.containers_with_intents(local_state) or volume_snapshots.has_intents(local_state, volume.id):
+        if id in intents.instances_with_intents(local_state) or volume_snapshots.has_intents(local_state, volume.id):
             raise NodeError("An interrupted operation has left the container's files in an unknown state")
         driver = self._storage.driver(volume.pool)
 
@@ -141,7 +141,7 @@ class DivergedData:
                 request=f"{action} data of container {divergence.name}",
             )
         if not is_redundant:
-            logger.warning("keeping diverged data (see lxd-node adopt and forget)", container=divergence.name)
+            logger.warning("keeping diverged data (see lxd-node adopt and forget)", instance=divergence.name)
         await self._replication.forget(id)
 
     async def _wait_for_takeover(self, id: str) -> bool:
@@ -149,18 +149,16 @@ class DivergedData:
         node = self._node
 
         def is_finished() -> bool:
-            container = node.store.view().get(CONTAINERS, id)
-            return container is None or container.operation != FAILING_OVER
+            instance = node.store.view().get(INSTANCES, id)
+            return instance is None or instance.operation != FAILING_OVER
 
-        if container := node.store.view().get(CONTAINERS, id):
+        if instance := node.store.view().get(INSTANCES, id):
             await run_until(
-                partial(node.log.wait_until, is_finished), partial(node.peers.wait_offline, container.member)
+                partial(node.log.wait_until, is_finished), partial(node.peers.wait_offline, instance.member)
             )
-        container = node.store.view().get(CONTAINERS, id)
+        instance = node.store.view().get(INSTANCES, id)
         return (
-            container is not None
-            and is_finished()
-            and container.member in {one.number for one in node.members.online()}
+            instance is not None and is_finished() and instance.member in {one.number for one in node.members.online()}
         )
 
     def _is_left(self, volume: VolumeRef) -> bool:
@@ -183,7 +181,7 @@ class DivergedData:
                 if not await self._replication.is_unchanged(divergence.container, volume, divergence.copies[volume.id]):
                     return False
         except (DriverError, OSError) as error:
-            logger.info("cannot compare with the replica", container=divergence.name, error=error_message(error))
+            logger.info("cannot compare with the replica", instance=divergence.name, error=error_message(error))
             return False
         return True
 

@@ -21,7 +21,7 @@ from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, Expanded, check_created, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, check_created, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
@@ -44,7 +44,7 @@ def plan(node: Node, id: str, reason: str, *, accepts_loss: bool, exclude: Colle
     """
     view = node.store.view()
     instance = expand(view, id)
-    source = instance.container.member
+    source = instance.record.member
     others = {other: handover.target for other, handover in view.all(HANDOVERS) if not handover.error}
     try:
         if obstacle := db.handover_obstacle(view, id, source):
@@ -79,7 +79,7 @@ async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
     view = node.store.view
 
     def is_started() -> bool:
-        return view().get(CONTAINERS, id) is None or not db.unstarted_on(view(), expand(view(), id))
+        return view().get(INSTANCES, id) is None or not db.unstarted_on(view(), expand(view(), id))
 
     await node.log.wait_until(lambda: not pending_handover(view(), id))
     name = expand(view(), id).name
@@ -127,7 +127,7 @@ class Releases:
         self,
         node: Node,
         storage: Storage,
-        containers: Lifecycle,
+        instances: Lifecycle,
         replication: Replication,
         reports: StatusWriter,
         lease: LeaseHolder,
@@ -136,7 +136,7 @@ class Releases:
         self._reports = reports
         self._lease = lease
         self._storage = storage
-        self._containers = containers
+        self._instances = instances
         self._replication = replication
 
     async def release(self, id: str, handover: Handover) -> db.Release:
@@ -145,7 +145,7 @@ class Releases:
         Raises:
             NodeError, DriverError, OSError: The container may still be running.
         """
-        runner = self._containers.runner
+        runner = self._instances.runner
         await runner.wait_until_discovered()
         await self._node.store.confirm()
         instance = self._pending(id, handover)
@@ -181,20 +181,20 @@ class Releases:
 
     async def _release_cleanly(self, id: str, handover: Handover) -> float:
         """Shut a container down, and return the result of `_flush`."""
-        runner = self._containers.runner
-        if failure := await self._containers.pool_failure(id):
+        runner = self._instances.runner
+        if failure := await self._instances.pool_failure(id):
             raise NodeError(failure)
         if runner.live(id):  # This shortens the outage, and causes none if the replication does not work.
             await self._flush(id, handover)
-        async with self._containers.queued(id, Action.STOP):
+        async with self._instances.queued(id, Action.STOP):
             instance = self._pending(id, handover)
-            check_created(instance.container)
+            check_created(instance.record)
             if live := runner.live(id):
                 with suppress(Unavailable):  # It tells the next daemon process that the guest did not stop by itself.
                     mark = partial(evacuation_db.set_stopped_for, id=id, member=self._node.member)
                     await self._reports.transact(f"release container {instance.qualified_name}", mark)
                 with trio.CancelScope(shield=True):  # A guest that stops later would count as shut down from inside.
-                    await self._containers.stop_temporarily(id, live, shutdown_timeout(instance))
+                    await self._instances.stop_temporarily(id, live, shutdown_timeout(instance))
                     await self._lease.kill(instance, None)  # It then starts again if the handover is aborted.
         return await self._flush(id, handover)
 

@@ -25,12 +25,12 @@ from lxdnode.node.instances.intents import has_replicated_move
 from lxdnode.node.instances.lifecycle.autostart import int_config
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import (
-    CONTAINERS,
+    INSTANCES,
     SNAPSHOTS,
     STATUS,
     STOPPED,
     expand,
-    local_containers,
+    local_instances,
     profile_users,
 )
 from lxdnode.node.instances.running.status_writer import StatusWriter
@@ -51,8 +51,8 @@ _FIRST_RETRY, _LAST_RETRY = 1.0, 30.0
 _MAX_TAKEOVERS = 4
 _SHUTDOWN_TIMEOUT = 60.0
 """Seconds for the last replication before the host shuts down."""
-_GROUPED_BY_CONTAINER = (SNAPSHOTS.name, REPLICAS.name)
-_KEYED_BY_CONTAINER = (CONTAINERS.name, STATUS.name)
+_GROUPED_BY_INSTANCE = (SNAPSHOTS.name, REPLICAS.name)
+_KEYED_BY_INSTANCE = (INSTANCES.name, STATUS.name)
 _MEMBERSHIP = (CLUSTERS.name, MEMBERS.name, MEMBER_SETTINGS.name)
 _GLOBAL = (PROFILES.name, SETTINGS.name, *_MEMBERSHIP)
 _OTHERS = (LEASES.name, HANDOVERS.name, DIVERGENCES.name)
@@ -109,23 +109,23 @@ class Failover:
         self,
         node: Node,
         storage: Storage,
-        containers: Lifecycle,
+        instances: Lifecycle,
         reports: StatusWriter,
         lease: LeaseHolder,
         maas: Registration,
     ) -> None:
         self._node = node
         self._reports = reports
-        self._containers = containers
-        self._runner = containers.runner
+        self._instances = instances
+        self._runner = instances.runner
         self.lease = lease
-        self.replication = Replication(node, storage, containers.runner, reports)
+        self.replication = Replication(node, storage, instances.runner, reports)
         self.standby = Standby(node, storage)
         self.planned_moves = PlannedMoves(node, storage, self.replication)
-        self.move_recovery = MoveRecovery(node, storage, containers, self.planned_moves)
-        self.releases = Releases(node, storage, containers, self.replication, reports, lease)
-        self.diverged = DivergedData(node, storage, containers.runner, self.replication)
-        self._takeovers = Takeovers(node, storage, containers, self.standby, self.diverged, reports, lease, maas)
+        self.move_recovery = MoveRecovery(node, storage, instances, self.planned_moves)
+        self.releases = Releases(node, storage, instances, self.replication, reports, lease)
+        self.diverged = DivergedData(node, storage, instances.runner, self.replication)
+        self._takeovers = Takeovers(node, storage, instances, self.standby, self.diverged, reports, lease, maas)
         self._limiter = trio.CapacityLimiter(_MAX_TAKEOVERS)
         self._jobs: _Jobs | None = None
         self._eligible: dict[str, object] = {}
@@ -137,7 +137,7 @@ class Failover:
 
     async def run(self, raft: RaftNode) -> None:
         """Follow the database until cancelled."""
-        tables = (*_GROUPED_BY_CONTAINER, *_KEYED_BY_CONTAINER, *_GLOBAL, *_OTHERS)
+        tables = (*_GROUPED_BY_INSTANCE, *_KEYED_BY_INSTANCE, *_GLOBAL, *_OTHERS)
         async with trio.open_nursery() as nursery, raft.watch(*tables) as changes:
             self._jobs, self._eligible = (jobs := _Jobs(nursery)), {}
             self.lease.on_fenced = self._on_fenced
@@ -161,7 +161,7 @@ class Failover:
         before = set(self._eligible)
         for id in self._affected(view, change):
             try:
-                self._follow_container(jobs, view, id)
+                self._follow_instance(jobs, view, id)
             except Exception as error:  # One container's records must not crash the daemon at every start.
                 logger.error("failed to check the failover of a container", id=id, exc_info=error)
         if change is None or before != self._eligible.keys() or tables & {SETTINGS.name, CLUSTERS.name}:
@@ -171,7 +171,7 @@ class Failover:
                 id for _key, lease in view.all(LEASES) for id in lease.targets if db.is_assigned(view, id, member)
             ]
             handed = (id for id, one in view.all(HANDOVERS) if one.target == member and not one.error)
-            assigned += [id for id in handed if view.get(CONTAINERS, id)]
+            assigned += [id for id in handed if view.get(INSTANCES, id)]
             for id in sorted(assigned, key=lambda id: -int_config(expand(view, id), "boot.autostart.priority")):
                 jobs.request("take over", id, self._take_over)
         if DIVERGENCES.name in tables:
@@ -187,19 +187,19 @@ class Failover:
         if change is None or any(table == SETTINGS.name for table, _group, _name in change.keys):
             ids |= self._moved
         if change is None:
-            return ids | local_containers(self._node.log).keys()
+            return ids | local_instances(self._node.log).keys()
         for table, group, name in change.keys:
-            if table in _KEYED_BY_CONTAINER + _GROUPED_BY_CONTAINER:
-                ids.add(name if table in _KEYED_BY_CONTAINER else group)
+            if table in _KEYED_BY_INSTANCE + _GROUPED_BY_INSTANCE:
+                ids.add(name if table in _KEYED_BY_INSTANCE else group)
             elif table == PROFILES.name and (users := set(profile_users(view, name))):
-                ids |= users & {*local_containers(self._node.log), *view.state.groups(REPLICAS.name)}
+                ids |= users & {*local_instances(self._node.log), *view.state.groups(REPLICAS.name)}
         return ids
 
-    def _follow_container(self, jobs: _Jobs, view: View, id: str) -> None:
-        container, member = view.get(CONTAINERS, id), self._node.member
+    def _follow_instance(self, jobs: _Jobs, view: View, id: str) -> None:
+        instance, member = view.get(INSTANCES, id), self._node.member
         is_failing_over = db.is_failing_over(view, id, member)
         is_requested = (
-            container is not None and container.member == member and failover_policy.is_requested(view, container)
+            instance is not None and instance.member == member and failover_policy.is_requested(view, instance)
         )
         (self._requested.add if is_requested or is_failing_over else self._requested.discard)(id)
         if is_requested and failover_policy.is_eligible(view, id):
@@ -216,10 +216,10 @@ class Failover:
 
     def _follow_move(self, jobs: _Jobs, view: View, id: str) -> None:
         """Have the replicas and parent copies of a move deleted when they are no longer useful."""
-        container = view.get(CONTAINERS, id)
-        is_involved = container is not None and any(
-            self._node.member in (int(member), container.member)
-            and (replica.state == "cached" or container.phase == "moving")
+        instance = view.get(INSTANCES, id)
+        is_involved = instance is not None and any(
+            self._node.member in (int(member), instance.member)
+            and (replica.state == "cached" or instance.phase == "moving")
             for member, replica in view.all(REPLICAS, id)
         )
         if is_involved or id in self._moved:
@@ -264,7 +264,7 @@ class Failover:
             raise NodeError(f'Storage pool "{pool}" has failed')
         if self.lease.is_handing_over(id):  # The release replicates, and the target must get exactly that replica.
             return _FIRST_RETRY
-        if instance.container.phase == "created":  # Otherwise the end of its move calls for the next replication.
+        if instance.record.phase == "created":  # Otherwise the end of its move calls for the next replication.
             try:
                 await self.replication.replicate(id)
             except Interrupted:
@@ -297,7 +297,7 @@ class Failover:
         return {id for _action, id in self._jobs.errors} if self._jobs else set()
 
     @property
-    def has_replicated_containers(self) -> bool:
+    def has_replicated_instances(self) -> bool:
         """Whether `shut_down` will have other members fetch data from this one."""
         return any(map(self._is_replicated, self._eligible))
 
@@ -324,12 +324,12 @@ class Failover:
             Their IDs, for `db.keep_stopped`.
         """
         view = self._node.store.view()
-        local = local_containers(self._node.log)
+        local = local_instances(self._node.log)
         ids = [id for id in local if id in self.lease.listed() or failover_policy.is_protected(view, id)]
         ids = [id for id in ids if self._runner.state(id) == STOPPED]
         for id in ids:
             self.lease.forget(id)
-            logger.warning("container may have failed over, and will not start by itself", container=local[id].name)
+            logger.warning("container may have failed over, and will not start by itself", instance=local[id].name)
             if self._runner.discovered.is_set():  # A queued report may say that it should run.
                 await self._reports.report(id, STOPPED)
         return ids
@@ -340,7 +340,7 @@ class Failover:
 
         async def replicate(id: str) -> None:
             with suppress(NodeError, DriverError, OSError):
-                if not await self._containers.pool_failure(id):
+                if not await self._instances.pool_failure(id):
                     await self.replication.replicate(id)
                     replicated.add(id)
 
@@ -360,4 +360,4 @@ def _facts(view: View, id: str, members: Members) -> object:
     volumes = db.replicated_volumes(view, instance)
     settings = (instance.config.get(FAILOVER_STANDBY), status.interval(instance))
     standbys = db.standby_obstacles(view, instance, members)
-    return volumes, settings, standbys, instance.container.phase, instance.status.state == STOPPED
+    return volumes, settings, standbys, instance.record.phase, instance.status.state == STOPPED

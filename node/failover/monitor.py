@@ -23,7 +23,7 @@ from lxdnode.node.failover.targets import choose_target
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.fencing import lease_db
 from lxdnode.node.instances.fencing.lease import SILENT_AFTER
-from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.peers import OFFLINE_AFTER
 from lxdnode.node.members.records import settings_of
@@ -125,8 +125,8 @@ def _assign(tx: Tx, member: int, planned: Lease) -> None:
         return
     tx.put(LEASES, str(member), planned)
     for id in planned.targets:
-        container = tx.get(CONTAINERS, id)
-        if container and container.phase == "moving" and container.operation != FAILING_OVER:
+        instance = tx.get(INSTANCES, id)
+        if instance and instance.phase == "moving" and instance.operation != FAILING_OVER:
             move_db.roll_back(tx, id, member)  # The target of that move then deletes what it has received.
 
 
@@ -135,8 +135,8 @@ def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease
     view, reachable = node.store.view(), node.members.reachable()
     targets, problems = dict(lease.targets), dict[str, str]()
     for id in lease.containers:
-        container = view.get(CONTAINERS, id)
-        if container is None or container.member != member or targets.get(id) in reachable:
+        record = view.get(INSTANCES, id)
+        if record is None or record.member != member or targets.get(id) in reachable:
             continue
         targets.pop(id, None)
         if failover_policy.is_protected(view, id):
@@ -156,7 +156,7 @@ def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease
 def _reason_to_wait(node: Node, instance: Expanded, lease: Lease, cold_start: ColdStart) -> str:
     """Return why a fenced container waits for its member although it could fail over, or ""."""
     view = node.store.view()
-    member = instance.container.member
+    member = instance.record.member
     if settings_of(view, member).evacuated and (mode := instance.config.get("cluster.evacuate")) in STOP_MODES:
         return f"it is evacuated, and the container has cluster.evacuate={mode}"
     if not failover_policy.needs_replica(view, instance):

@@ -16,7 +16,7 @@ from lxdnode.node.failover.replication import SENT, Replication, all_replicas, h
 from lxdnode.node.failover.standby import RECEIVED
 from lxdnode.node.history.queries import REPLICATION
 from lxdnode.node.instances import failover_policy
-from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
@@ -112,10 +112,10 @@ class PlannedMoves:
             Seconds until the next check, or None if there are none.
         """
         view = self._node.store.view()
-        container = view.get(CONTAINERS, id)
+        instance = view.get(INSTANCES, id)
         delay = None
         for member, replica in db.cached_replicas(view, id):
-            if container and self._node.member in (member, container.member):
+            if instance and self._node.member in (member, instance.member):
                 delay = _POLL_INTERVAL
                 is_used = _pools(replica) <= failover_policy.pools_of(expand(view, id))
                 if not (is_used and await self._is_affordable(replica)):

@@ -26,7 +26,7 @@ from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.instances import failover_policy, intents
 from lxdnode.node.instances.config.instance_keys import FAILOVER_STANDBY, PLACEMENT_GROUP
 from lxdnode.node.instances.placement import placement, placement_groups
-from lxdnode.node.instances.records import CONTAINERS, Expanded, check_created, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, check_created, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
@@ -195,8 +195,8 @@ class Replication:
     def _cached_parents(self, id: str, pool: str) -> set[str]:
         """Return the names of the copies in a pool from which a container's move back can start."""
         view = self._node.store.view()
-        container = view.get(CONTAINERS, id)
-        if container is None or container.member != self._node.member:
+        instance = view.get(INSTANCES, id)
+        if instance is None or instance.member != self._node.member:
             return set()
         origin = expand(view, id).status.evacuated_from  # Its replica is cached once another is complete.
         kept = [*db.cached_replicas(view, id), *(pair for pair in replicas_of(view, id) if pair[0] == origin)]
@@ -339,7 +339,7 @@ def _preferred_standbys(view: View, instance: Expanded, candidates: Set[int], *,
         return set(candidates)
     peers = Counter[int]()
     for id, member in placement_groups.locations(view, group).items():
-        if member != instance.container.member:
+        if member != instance.record.member:
             peers[member] += 1
         # Of two containers whose standbys conflict, only one must change. Otherwise they could swap forever.
         elif id < instance.id or (id != instance.id and not has_standby):

@@ -13,7 +13,7 @@ from lxdnode.node.failover.records import FAILING_OVER, REPLICAS, Copy, Replica,
 from lxdnode.node.failover.replication import ReplicaRequest, host_volume, prune_all, replicas_in
 from lxdnode.node.history.queries import REPLICATION
 from lxdnode.node.instances import failover_policy
-from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -66,8 +66,8 @@ class Standby:
             await self._prune(id, pools, request.replica)
 
     def _owner(self, id: str) -> int | None:
-        container = self._node.store.view().get(CONTAINERS, id)
-        return container.member if container else None
+        instance = self._node.store.view().get(INSTANCES, id)
+        return instance.member if instance else None
 
     async def _fetch(self, id: str, request: ReplicaRequest) -> bool:
         for copy in (copy for copy in request.replica.copies if copy.name in request.parents):
@@ -119,15 +119,15 @@ class Standby:
 
     def is_obsolete(self, view: View, id: str) -> bool:
         """Return whether this member has a replica that `dispose` would remove."""
-        replica, container = view.get(REPLICAS, str(self._node.member), id), view.get(CONTAINERS, id)
-        if replica is None or (container and container.operation == FAILING_OVER):
+        replica, instance = view.get(REPLICAS, str(self._node.member), id), view.get(INSTANCES, id)
+        if replica is None or (instance and instance.operation == FAILING_OVER):
             return False
-        if replica.state == "discarded" or container is None:
+        if replica.state == "discarded" or instance is None:
             return True
-        if replica.state == "cached" or container.phase == "moving":
+        if replica.state == "cached" or instance.phase == "moving":
             return False
         return not (
-            failover_policy.is_requested(view, container) and failover_policy.needs_replica(view, expand(view, id))
+            failover_policy.is_requested(view, instance) and failover_policy.needs_replica(view, expand(view, id))
         )
 
     async def dispose(self, id: str) -> None:
@@ -170,7 +170,7 @@ class Standby:
             if not await self._storage.driver(pool).has_volume(volume):
                 await replicas_in(self._storage, pool).promote(RECEIVED + id, copy.name, volume)
             if volume.kind is Kind.CONTAINER:
-                logger.warning("keeping the replica of a lost container (see lxd-node adopt)", container=volume.name)
+                logger.warning("keeping the replica of a lost container (see lxd-node adopt)", instance=volume.name)
 
     async def _transact(self, func: Callable[[Tx], bool | None]) -> bool | None:
         return await self._node.store.transact(func, requestor=REPLICATION, request="update a replica")

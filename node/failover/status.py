@@ -18,7 +18,7 @@ from lxdnode.node.failover.records import (
 )
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.config.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER_INTERVAL
-from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
@@ -80,18 +80,18 @@ def interval(instance: Expanded) -> int:
 
 def requested(view: View, member: int | None = None) -> Iterator[Expanded]:
     """Yield the containers that ask for failover, optionally only those of one member."""
-    for id, container in view.all(CONTAINERS):
+    for id, instance in view.all(INSTANCES):
         if (
-            member in (None, container.member)
-            and container.phase != "pending"
-            and failover_policy.is_requested(view, container)
+            member in (None, instance.member)
+            and instance.phase != "pending"
+            and failover_policy.is_requested(view, instance)
         ):
             yield expand(view, id)
 
 
 def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatus:
     """Return the protection of a container that asks for failover."""
-    owner = instance.container.member
+    owner = instance.record.member
     status = FailoverStatus(instance.name, instance.project, name_of(view, owner))
     replicas = [(member, replica) for member, replica in replicas_of(view, instance.id) if member != owner]
     complete = [pair for pair in replicas if pair[1].copies and not db.missing_volume(view, instance, pair[1])]
@@ -128,15 +128,15 @@ def is_late(instance: Expanded, status: FailoverStatus) -> bool:
 
 def is_down(view: View, instance: Expanded, members: Members) -> bool:
     """Return whether a container should run, but has been fenced, has lost its pool or has yet to start elsewhere."""
-    owner = instance.container.member
+    owner = instance.record.member
     is_lost = db.is_fenced(view, instance.id) or failover_policy.failed_pool(instance, members, owner)
     return failover_policy.should_run(instance) and bool(is_lost or db.unstarted_on(view, instance))
 
 
 def _progress(view: View, instance: Expanded) -> str:
     """Describe the step of a failover that is in progress, or return ""."""
-    lease = view.get(LEASES, str(instance.container.member))
-    if instance.container.operation == FAILING_OVER and not db.is_fenced(view, instance.id):
+    lease = view.get(LEASES, str(instance.record.member))
+    if instance.record.operation == FAILING_OVER and not db.is_fenced(view, instance.id):
         return "its new member is preparing the volumes"
     if lease and instance.id in lease.targets:
         return f"{name_of(view, lease.targets[instance.id])} is taking over"
@@ -149,7 +149,7 @@ def _progress(view: View, instance: Expanded) -> str:
 
 def _failure(view: View, instance: Expanded, members: Members) -> str:
     """Describe the failure of a container's member or pool, or return ""."""
-    owner = instance.container.member
+    owner = instance.record.member
     lease = view.get(LEASES, str(owner))
     if lease and lease.state != "active":
         return "its member has lost its lease" if lease.state == "expired" else "its member does not renew its lease"
@@ -159,13 +159,13 @@ def _failure(view: View, instance: Expanded, members: Members) -> str:
 
 def _why_unprotected(view: View, instance: Expanded, standbys: list[int], members: Members) -> str:
     """Return why a container would not fail over, given the IDs of the members that have a complete replica."""
-    lease = view.get(LEASES, str(instance.container.member))
+    lease = view.get(LEASES, str(instance.record.member))
     if lease and instance.id in lease.problems:
         return lease.problems[instance.id]
     if lease and instance.id in lease.awaited:
         return "its daemon was stopped on purpose, so it waits for that daemon"
     aborted = view.get(HANDOVERS, instance.id)
-    if aborted and aborted.error and failover_policy.failed_pool(instance, members, instance.container.member):
+    if aborted and aborted.error and failover_policy.failed_pool(instance, members, instance.record.member):
         return f"its failover was aborted: {aborted.error}"
     if reason := failover_policy.obstacle(view, instance) or failover_policy.cluster_obstacle(view, instance):
         return reason

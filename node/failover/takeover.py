@@ -19,7 +19,7 @@ from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
@@ -42,7 +42,7 @@ class Takeovers:
         self,
         node: Node,
         storage: Storage,
-        containers: Lifecycle,
+        instances: Lifecycle,
         standby: Standby,
         diverged: DivergedData,
         reports: StatusWriter,
@@ -54,7 +54,7 @@ class Takeovers:
         self._lease = lease
         self._maas = maas
         self._storage = storage
-        self._containers = containers
+        self._instances = instances
         self._standby = standby
         self._diverged = diverged
         self._failed_starts = Counter[str]()
@@ -73,7 +73,7 @@ class Takeovers:
                 return False
             await node.watermark.advance()
             instance = expand(node.store.view(), id)
-            await self._containers.root_volumes.remove_stale_logs(instance.qualified_name)
+            await self._instances.root_volumes.remove_stale_logs(instance.qualified_name)
             fetched = await self._create_volumes(instance)
             await self._provide_volumes(instance)
             finish = partial(db.finish, id=id, member=node.member, fetched=fetched)
@@ -94,9 +94,9 @@ class Takeovers:
     async def _commit(self, id: str, release: db.Release | None) -> None:
         view = self._node.store.view()
         instance = expand(view, id)
-        request = f"fail over container {instance.qualified_name} from {name_of(view, instance.container.member)}"
-        await self._transact(partial(db.take_over, id=id, host=self._containers.host, release=release), request)
-        logger.warning("taking over container", container=instance.qualified_name)
+        request = f"fail over container {instance.qualified_name} from {name_of(view, instance.record.member)}"
+        await self._transact(partial(db.take_over, id=id, host=self._instances.host, release=release), request)
+        logger.warning("taking over container", instance=instance.qualified_name)
 
     async def _create_volumes(self, instance: Expanded) -> Divergence | None:
         """Create a container's local volumes with the newest data available, and return what the old member gave."""
@@ -106,7 +106,7 @@ class Takeovers:
         except (NodeError, DriverError, OSError) as error:
             logger.warning(
                 "cannot fetch the newest data from the old member: using the replica",
-                container=instance.qualified_name,
+                instance=instance.qualified_name,
                 error=error_message(error),
             )
         await self._standby.promote(instance)
@@ -129,10 +129,10 @@ class Takeovers:
             elif volume.kind is Kind.CUSTOM:
                 await apply_size(driver, volumes_db.locate(view, volume.id)[1])
             else:
-                await self._containers.root_volumes.apply_quota(instance)
-        pool, name = instance.container.pool, instance.qualified_name
+                await self._instances.root_volumes.apply_quota(instance)
+        pool, name = instance.record.pool, instance.qualified_name
         if failover_policy.is_replicated(view, pool):
-            await self._containers.root_volumes.sync_to_disk(pool, name, ())
+            await self._instances.root_volumes.sync_to_disk(pool, name, ())
         storage.link_all(pool, name)
 
     async def start(self, id: str) -> None:
@@ -154,14 +154,14 @@ class Takeovers:
         del self._failed_starts[id]
 
     async def _start(self, id: str) -> None:
-        node, runner = self._node, self._containers.runner
+        node, runner = self._node, self._instances.runner
         if id in self._lease.fence.fenced() and (live := runner.live(id)):
             await live.running.kill()  # A frozen container has yet to be thawed.
             await live.ended.wait()
         await node.log.wait_until(lambda: not self._lease.is_handing_over(id))
         async with node.locks.hold(id, Action.START):
-            container = node.store.view().get(CONTAINERS, id)
-            if container and (container.member, container.phase) == (node.member, "created") and not runner.live(id):
+            record = node.store.view().get(INSTANCES, id)
+            if record and (record.member, record.phase) == (node.member, "created") and not runner.live(id):
                 self._lease.fence.disarm(id)
                 instance = self._reports.expand_with_pending(id)
                 is_evacuated = instance.status.stopped_for and settings_of(node.store.view(), node.member).evacuated

@@ -7,7 +7,7 @@ from lxdnode.node.failover import db
 from lxdnode.node.failover.records import replicas_of
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node
 
@@ -22,9 +22,9 @@ def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], ex
     view = node.store.view()
     if reason := failover_policy.volume_obstacle(view, instance):
         raise NodeError(reason)
-    reachable = node.members.reachable() - {instance.container.member}
+    reachable = node.members.reachable() - {instance.record.member}
     if not failover_policy.needs_replica(view, instance):
-        waiting = (id for id in targets if (other := view.get(CONTAINERS, id)) and other.member != targets[id])
+        waiting = (id for id in targets if (other := view.get(INSTANCES, id)) and other.member != targets[id])
         return placement.choose_member(
             view,
             node,
@@ -37,7 +37,7 @@ def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], ex
     reasons = []
     obstacles = db.standby_obstacles(view, instance, node.members) | dict.fromkeys(exclude, "has failed to start it")
     for member, replica in replicas_of(view, instance.id):
-        if member == instance.container.member or not replica.copies:
+        if member == instance.record.member or not replica.copies:
             continue
         if name := db.missing_volume(view, instance, replica):
             reasons.append(f'the replica on {name_of(view, member)} lacks the volume "{name}"')

@@ -104,7 +104,7 @@ class HealthMonitor:
             if (tx.get(HEALTH, live.id) or Health()).status == health.status:
                 return
             instance = expand(tx, live.id)
-            if instance.container.member != member or instance.status.state == STOPPED or live.ended.is_set():
+            if instance.record.member != member or instance.status.state == STOPPED or live.ended.is_set():
                 return
             if health.status == STARTING:
                 tx.delete(HEALTH, live.id)

@@ -13,7 +13,7 @@ import msgspec
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES
 from lxdnode.node.errors import Invalid, NotFound, PreconditionFailed
 from lxdnode.node.images.records import IMAGES
-from lxdnode.node.instances.records import CONTAINERS, PLACEMENT_GROUPS
+from lxdnode.node.instances.records import INSTANCES, PLACEMENT_GROUPS
 from lxdnode.node.members.records import MEMBER_SETTINGS, MEMBERS, MemberSettings
 from lxdnode.node.networks.records import ACLS, NETWORKS
 from lxdnode.node.profiles.records import PROFILES
@@ -50,7 +50,7 @@ _COMMON = ("description", "config")
 _KINDS = {
     kind.table.name: kind
     for kind in (
-        _Kind(CONTAINERS, "instance", "instances", (*_COMMON, "devices", "profiles", "ephemeral")),
+        _Kind(INSTANCES, "instance", "instances", (*_COMMON, "devices", "profiles", "ephemeral")),
         _Kind(PROFILES, "profile", "profiles", (*_COMMON, "devices")),
         _Kind(NETWORKS, "network", "networks", (*_COMMON, "parts")),
         _Kind(ACLS, "network ACL", "network-acls", (*_COMMON, "ingress", "egress")),

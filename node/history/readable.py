@@ -10,7 +10,7 @@ from lxdnode.node.auth.records import GROUPS, IDENTITIES, OIDC
 from lxdnode.node.certificates.records import CERTIFICATES
 from lxdnode.node.history.edits import describe, name_of
 from lxdnode.node.history.queries import Entry, RecordChange
-from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, STATUS
+from lxdnode.node.instances.records import BACKUPS, INSTANCES, SNAPSHOTS, STATUS
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.records import PORT_BACKLOG, PORT_CURSORS, PORT_INDEX
 from lxdnode.node.profiles.records import PROFILES
@@ -71,9 +71,9 @@ def _subject(view: View, change: RecordChange) -> str | None:
     table, group, id = change.key.split("/", 2)
     record = next((side for side in (change.after, change.before) if isinstance(side, dict)), {})
     if table == STATUS.name:
-        return f"instance {name_of(view, CONTAINERS.name, id) or id}"
+        return f"instance {name_of(view, INSTANCES.name, id) or id}"
     if table in (SNAPSHOTS.name, BACKUPS.name):
-        return f"{table.removesuffix('s')} {name_of(view, CONTAINERS.name, group) or group}/{record.get('name', id)}"
+        return f"{table.removesuffix('s')} {name_of(view, INSTANCES.name, group) or group}/{record.get('name', id)}"
     if table == IDENTITIES.name and group == OIDC:
         return f"identity {record.get('email') or record.get('name') or record.get('subject', id)}"
     if table == IDENTITIES.name:

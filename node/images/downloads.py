@@ -292,7 +292,7 @@ class Downloads:
             uploaded_at=image.uploaded_at,
         )
 
-    async def for_container(
+    async def for_instance(
         self, project: str, source: Remote, requestor: str, report: ProgressCallback, *, secret: str = ""
     ) -> str:
         """Return the fingerprint of the remote image from which to create a container, downloading it if necessary.

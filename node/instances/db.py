@@ -27,11 +27,11 @@ from lxdnode.node.failover.records import FAILOVERS, HANDOVERS, REPLICAS, replic
 from lxdnode.node.instances import failover_policy, name_reservations, snapshot_db
 from lxdnode.node.instances.addresses import ip_allocations, ports
 from lxdnode.node.instances.config import applicability, cloud_init, unsupported_keys, validation, volatile
-from lxdnode.node.instances.config.instance_keys import CONTAINER_KEYS
+from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
 from lxdnode.node.instances.records import (
-    CONTAINERS,
     FROZEN,
     HEALTH,
+    INSTANCES,
     KIND,
     READY_KEY,
     RUNNING,
@@ -130,7 +130,7 @@ def find(view: View, project: str, name: str) -> str:
     Raises:
         NotFound: There is no such container.
     """
-    if (id := view.find(CONTAINERS.kind, name, project)) is None or view.get(CONTAINERS, id) is None:
+    if (id := view.find(INSTANCES.kind, name, project)) is None or view.get(INSTANCES, id) is None:
         raise NotFound("Instance not found")  # Ansible's connection plugins compare this text.
     return id
 
@@ -182,7 +182,7 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
     else:
         volatile_keys |= volatile.new_generation()
     pool = validation.root_disk_pool(devices)
-    container = Instance(
+    instance = Instance(
         name=wanted.name,
         type=wanted.type,
         project=project,
@@ -202,16 +202,16 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
         created_at=time.time() if wanted.created_at is None else wanted.created_at,
     )
     tx.register_name(KIND, wanted.name, id, project=project)
-    tx.put(CONTAINERS, id, container)
+    tx.put(INSTANCES, id, instance)
     tx.put(STATUS, id, Status(volatile=volatile_keys))
-    _update_references(tx, id, set(), _references(tx, container))
+    _update_references(tx, id, set(), _references(tx, instance))
     if wanted.is_restored:
         tx.restored.add(id)
     if wanted.overlay_addresses:
         ports.prefer(tx, id, wanted.overlay_addresses)
     if wanted.source_config == validation.EMPTY_LOCAL_CONFIG:  # A backup or a replica must be restorable anywhere.
         failover_policy.check(tx, id)
-    return container
+    return instance
 
 
 def mark_created(
@@ -226,14 +226,14 @@ def mark_created(
     Raises:
         NotFound: Another member has aborted the creation.
     """
-    container = _get(tx, id)
-    if container.phase != "pending":
-        raise NotFound(f"Creation of container '{container.name}' was aborted")
+    instance = _get(tx, id)
+    if instance.phase != "pending":
+        raise NotFound(f"Creation of container '{instance.name}' was aborted")
     tx.put(
-        CONTAINERS,
+        INSTANCES,
         id,
         msgspec.structs.replace(
-            container, phase="created", operation="", incarnation=0, volume={**container.volume, **volume}
+            instance, phase="created", operation="", incarnation=0, volume={**instance.volume, **volume}
         ),
     )
     if volatile:
@@ -259,9 +259,9 @@ def update(
         **fields: New values for `description`, `ephemeral` and `architecture`.
     """
     old = expand(tx, id)
-    check_created(old.container)
+    check_created(old.record)
     profile_records = validation.find_profiles_for_update(tx, old.project, profiles)
-    validation.check_inherited_root_disk(old.container.devices, devices, [profile for _, profile in profile_records])
+    validation.check_inherited_root_disk(old.record.devices, devices, [profile for _, profile in profile_records])
     own, volatile_keys = volatile.split(without_empty(config))
     local = {name: without_empty(entry) for name, entry in devices.items()}
     # What a snapshot has stored must stay restorable, so only its profiles count then.
@@ -269,23 +269,23 @@ def update(
     bounds.check(
         f'Container "{old.name}" with its profiles',
         bounds.measure(*added, (profile for _, profile in profile_records)),
-        bounds.measure(old.local, old.container.devices, (tx.get(PROFILES, one) for one in old.container.profiles)),
+        bounds.measure(old.local, old.record.devices, (tx.get(PROFILES, one) for one in old.record.profiles)),
     )
-    validation.check_root_disk(old.container, local)  # Before the error that the other pool does not exist.
-    previous = (own, local) if is_restored else (old.container.config, old.container.devices)
+    validation.check_root_disk(old.record, local)  # Before the error that the other pool does not exist.
+    previous = (own, local) if is_restored else (old.record.config, old.record.devices)
     expanded, expanded_devices = validation.validate_and_expand(
         tx, old.project, own, local, [profile for _, profile in profile_records], previous, host.pools
     )
     applicability.check_local(old.type, own, local)
     applicability.check_expanded(old.type, expanded, expanded_devices)
-    validation.check_root_disk(old.container, expanded_devices)
+    validation.check_root_disk(old.record, expanded_devices)
     volatile_keys = volatile.with_own_macs(
         tx.peek, old.project, old.status.volatile, volatile_keys, is_restored=is_restored
     )
     if not is_restored:
         validation.check_volatile(volatile_keys, old.status.volatile)
         unsupported_keys.check_none_added(old, expanded, expanded_devices)
-        validation.check_addresses(tx, old.container, expanded_devices, old.devices)
+        validation.check_addresses(tx, old.record, expanded_devices, old.devices)
         nic_acls.check_changed(tx, old.project, expanded_devices, old.devices)
         ports.check_new_macs(tx, id, volatile_keys)
     volatile_keys = volatile.fill(tx, id, volatile.merge_update(old.status.volatile, volatile_keys), expanded_devices)
@@ -296,24 +296,24 @@ def update(
     if cloud_init.differs(old, expanded, expanded_devices):
         volatile_keys |= cloud_init.new_id()
     if old.type == CONTAINER and any(old.config.get(key) != expanded.get(key) for key in volatile.IDMAP_KEYS):
-        volatile.set_idmap(tx, id, old.container.member, host.range, expanded, volatile_keys)
+        volatile.set_idmap(tx, id, old.record.member, host.range, expanded, volatile_keys)
     changed = msgspec.structs.replace(
-        old.container,
+        old.record,
         config=own,
         devices=local,
         profiles=[profile_id for profile_id, _ in profile_records],
         **fields,
     )
-    if changed == old.container and volatile_keys == old.status.volatile:
+    if changed == old.record and volatile_keys == old.status.volatile:
         return
-    put(tx, id, old.container, changed)
+    put(tx, id, old.record, changed)
     if volatile_keys != old.status.volatile:
         tx.put(STATUS, id, msgspec.structs.replace(old.status, volatile=volatile_keys))
 
 
 def put(tx: Tx, id: str, old: Instance, new: Instance) -> None:
     """Store a container record and update its references to profiles, pools and networks."""
-    tx.put(CONTAINERS, id, new)
+    tx.put(INSTANCES, id, new)
     _update_references(tx, id, _references(tx, old), _references(tx, new))
 
 
@@ -355,7 +355,7 @@ def check_with_profiles(view: View, id: str, host: Host) -> None:
     profiles = [
         profile for _, profile in validation.find_profiles_for_update(view, instance.project, instance.profiles)
     ]
-    own, devices = instance.container.config, instance.container.devices
+    own, devices = instance.record.config, instance.record.devices
     validation.validate_and_expand(view, instance.project, own, devices, profiles, (own, devices), host.pools)
 
 
@@ -363,7 +363,7 @@ def check_volatile(old: Expanded, config: Mapping[str, str]) -> None:
     """Raise Invalid if an update adds an invalid `volatile.*` key. Existing keys from a newer server may stay."""
     _, volatile_keys = volatile.split(config)
     try:
-        CONTAINER_KEYS.validate({key: value for key, value in volatile_keys.items() if key not in old.status.volatile})
+        INSTANCE_KEYS.validate({key: value for key, value in volatile_keys.items() if key not in old.status.volatile})
     except ValueError as error:
         raise Invalid(f"Invalid config: {error}") from None
 
@@ -375,22 +375,22 @@ def roll_back_update(tx: Tx, old: Expanded, new: Expanded, host: Host) -> None:
     member has taken over is left unchanged.
     """
     now = expand(tx, old.id)
-    if now.container.member != host.member:
+    if now.record.member != host.member:
         return
     volatile_keys = _revert_changed_keys(old.status.volatile, new.status.volatile, now.status.volatile)
     volatile.restore_claims(tx, old.id, host.member, host.range, old.config, volatile_keys, now.status.volatile)
-    fields = _revert_changed_keys(*(msgspec.structs.asdict(instance.container) for instance in (old, new, now)))
-    fields["devices"] = _revert_changed_keys(*(instance.container.devices for instance in (old, new, now)))
-    put(tx, old.id, now.container, _without_deleted_profiles(tx, Instance(**fields)))
+    fields = _revert_changed_keys(*(msgspec.structs.asdict(instance.record) for instance in (old, new, now)))
+    fields["devices"] = _revert_changed_keys(*(instance.record.devices for instance in (old, new, now)))
+    put(tx, old.id, now.record, _without_deleted_profiles(tx, Instance(**fields)))
     tx.put(STATUS, old.id, msgspec.structs.replace(now.status, volatile=volatile_keys))
 
 
-def _without_deleted_profiles(view: View, container: Instance) -> Instance:
+def _without_deleted_profiles(view: View, instance: Instance) -> Instance:
     """Return a container record without its deleted profiles, making sure that it keeps a root disk."""
-    left = {id: profile for id in container.profiles if (profile := view.get(PROFILES, id)) is not None}
-    expanded = apply_profiles(list(left.values()), {}, container.devices)[1]
-    devices = snapshot_db.with_root_pool(container.devices, expanded, container.pool)
-    return msgspec.structs.replace(container, profiles=list(left), devices=devices)
+    left = {id: profile for id in instance.profiles if (profile := view.get(PROFILES, id)) is not None}
+    expanded = apply_profiles(list(left.values()), {}, instance.devices)[1]
+    devices = snapshot_db.with_root_pool(instance.devices, expanded, instance.pool)
+    return msgspec.structs.replace(instance, profiles=list(left), devices=devices)
 
 
 def _revert_changed_keys(old: Mapping[str, Any], new: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, Any]:
@@ -409,7 +409,7 @@ def restore_snapshot(tx: Tx, id: str, snapshot: str, host: Host, *, stateful: bo
         stateful: The snapshot's checkpoint is restored too.
     """
     record = snapshot_db.get(tx, id, snapshot)
-    instance = snapshot_db.as_container(tx, id, record)
+    instance = snapshot_db.as_instance(tx, id, record)
     update(
         tx,
         id,
@@ -422,8 +422,8 @@ def restore_snapshot(tx: Tx, id: str, snapshot: str, host: Host, *, stateful: bo
         ephemeral=record.ephemeral,
         architecture=record.architecture,
     )
-    volatile_keys = {"volume": instance.container.volume, "volume_description": instance.container.volume_description}
-    tx.put(CONTAINERS, id, msgspec.structs.replace(_get(tx, id), **volatile_keys))
+    volatile_keys = {"volume": instance.record.volume, "volume_description": instance.record.volume_description}
+    tx.put(INSTANCES, id, msgspec.structs.replace(_get(tx, id), **volatile_keys))
     # The on-disk ID map comes with the snapshot's files, and `update` never changes it.
     disk_map = instance.status.volatile.get("volatile.last_state.idmap", "[]")
     set_disk_idmap(tx, id, disk_map)
@@ -449,18 +449,18 @@ def rename(tx: Tx, id: str, new: str, project: str = "", reconfigure: Reconfigur
 
     The next start applies the `rename` template trigger, unless another trigger is already pending.
     """
-    container = _get(tx, id)
-    renamed = msgspec.structs.replace(container, name=new, project=project or container.project)
+    instance = _get(tx, id)
+    renamed = msgspec.structs.replace(instance, name=new, project=project or instance.project)
     validation.check_name(new)
     name_reservations.check_free(tx, renamed.qualified_name, id)
     if is_running(tx, id):
         raise NodeError(RENAME_RUNNING_ERROR)
-    tx.release_name(KIND, container.name, container.project)
+    tx.release_name(KIND, instance.name, instance.project)
     name_reservations.release(tx, id)
     tx.register_name(KIND, new, id, project=renamed.project)
-    snapshot_db.rename_parent(tx, id, container, renamed)
-    if renamed.project == container.project:
-        tx.put(CONTAINERS, id, renamed)
+    snapshot_db.rename_parent(tx, id, instance, renamed)
+    if renamed.project == instance.project:
+        tx.put(INSTANCES, id, renamed)
     else:
         _change_project(tx, expand(tx, id), renamed, reconfigure)
     if "volatile.apply_template" not in (tx.get(STATUS, id) or Status()).volatile:
@@ -475,29 +475,29 @@ def _change_project(tx: Tx, old: Expanded, moved: Instance, reconfigure: Reconfi
     """
     project = get_project(tx, moved.project).name
     if reconfigure:
-        put(tx, old.id, old.container, moved)
+        put(tx, old.id, old.record, moved)
         reconfigure(tx)
         old = expand(tx, old.id)
-        moved = old.container
+        moved = old.record
     profiles = dict(validation.find_profiles_for_create(tx, project, old.profiles))
     records = list(profiles.values())
     bounds.check(f'Container "{moved.name}" with its profiles', bounds.measure(moved.config, moved.devices, records))
     devices = snapshot_db.with_root_pool(moved.devices, apply_profiles(records, {}, moved.devices)[1], moved.pool)
     validation.validate_and_expand(tx, project, moved.config, devices, records, (moved.config, devices), None)
     for id, snapshot in list(tx.all(SNAPSHOTS, old.id)):
-        ids = validation.profile_ids(tx, project, snapshot_db.as_container(tx, old.id, snapshot).profiles)
+        ids = validation.profile_ids(tx, project, snapshot_db.as_instance(tx, old.id, snapshot).profiles)
         tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, profiles=ids), old.id)
-    put(tx, old.id, old.container, msgspec.structs.replace(moved, profiles=list(profiles), devices=devices))
+    put(tx, old.id, old.record, msgspec.structs.replace(moved, profiles=list(profiles), devices=devices))
     snapshot_db.change_pool(tx, old.id, moved.pool)
 
 
 def add_to_trash(tx: Tx, id: str, requestor: str) -> None:
     """Have the deletion that this transaction begins keep a container in the trash, unless it is ephemeral."""
     instance = expand(tx, id)
-    if not instance.container.ephemeral:
+    if not instance.record.ephemeral:
         held = (tx.get(HELD_ALLOCATIONS, id) or HeldAllocation()).amounts
-        allocations = limits.with_held(limits.of_container(instance), held)
-        trash.add(tx, id, instance.container, instance.container.pool, allocations, requestor)
+        allocations = limits.with_held(limits.of_instance(instance), held)
+        trash.add(tx, id, instance.record, instance.record.pool, allocations, requestor)
 
 
 def _trash_contents(view: View, id: str) -> trash.Contents:
@@ -505,7 +505,7 @@ def _trash_contents(view: View, id: str) -> trash.Contents:
     disks = failover_policy.volume_disks(instance)
     volumes = {name: failover_policy.attached_volume(view, instance, disk) for name, disk in disks}
     return trash.Contents(
-        instance=instance.container,
+        instance=instance.record,
         status=instance.status,
         profiles=instance.profiles,
         volumes={name: volume for name, volume in volumes.items() if volume},
@@ -522,26 +522,26 @@ def mark_deleting(tx: Tx, id: str) -> None:
     instance = expand(tx, id)
     if is_true(instance.config.get("security.protection.delete")):
         raise NodeError(with_remedy("Container is protected", "Unset security.protection.delete first"))
-    tx.put(CONTAINERS, id, msgspec.structs.replace(instance.container, phase="deleting"))
+    tx.put(INSTANCES, id, msgspec.structs.replace(instance.record, phase="deleting"))
     for member, replica in list(replicas_of(tx, id)):
         tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="discarded"), id)
 
 
 def delete_records(tx: Tx, id: str) -> None:
     """Delete all records of a container, if there are any, after its data was removed or moved to the trash."""
-    container = tx.get(CONTAINERS, id)
-    if container is None:
+    instance = tx.get(INSTANCES, id)
+    if instance is None:
         return
     snapshot_db.delete_all_records(tx, id)
     trash.settle(tx, id, lambda: _trash_contents(tx.peek, id))
     backup_db.instances.delete_all_records(tx, id)
     status = tx.get(STATUS, id) or Status()
-    volatile.release(tx, id, status.volatile, container.member)
+    volatile.release(tx, id, status.volatile, instance.member)
     ip_allocations.release(tx, id, status)
-    _update_references(tx, id, _references(tx, container), set())
-    tx.release_name(KIND, container.name, container.project)
+    _update_references(tx, id, _references(tx, instance), set())
+    tx.release_name(KIND, instance.name, instance.project)
     name_reservations.release(tx, id)
-    tx.delete(CONTAINERS, id)
+    tx.delete(INSTANCES, id)
     tx.delete(STATUS, id)
     if tx.peek.get(HANDOVERS, id):
         tx.delete(HANDOVERS, id)
@@ -580,7 +580,7 @@ def transition(
         host_names: The host interfaces of the running container's NICs, by device. None leaves them unchanged.
         **changed: Volatile keys to set, with `__` in place of dots, as in `last_state__power`. None removes a key.
     """
-    container, status = _get(tx, id), tx.get(STATUS, id) or Status()
+    instance, status = _get(tx, id), tx.get(STATUS, id) or Status()
     keys = {f"volatile.{name.replace('__', '.')}": value for name, value in changed.items()}
     volatile_keys = {key: value for key, value in (status.volatile | keys).items() if value is not None}
     if state == STOPPED or host_names is not None:
@@ -599,7 +599,7 @@ def transition(
     if (state == STOPPED or used_at is not None) and tx.get(HEALTH, id):
         tx.delete(HEALTH, id)
     if event:
-        tx.event(event, lifecycle_events.url("instances", container.name, project=container.project))
+        tx.event(event, lifecycle_events.url("instances", instance.name, project=instance.project))
 
 
 def fill_volatile(tx: Tx, id: str, host: Host) -> None:
@@ -621,20 +621,20 @@ def is_running(view: View, id: str) -> bool:
 
 
 def _get(view: View, id: str) -> Instance:
-    container = view.get(CONTAINERS, id)
-    if container is None:
+    instance = view.get(INSTANCES, id)
+    if instance is None:
         raise NotFound
-    return container
+    return instance
 
 
-def _references(view: View, container: Instance) -> set[str]:
+def _references(view: View, instance: Instance) -> set[str]:
     """Return references to a container's profiles, its root disk's pool and the networks of its local NICs."""
-    targets = {PROFILES.reference(id) for id in container.profiles}
-    if container.pool:
-        targets.add(POOLS.reference(view.get_by_name(POOLS, container.pool)[0]))
-    for device in container.devices.values():
+    targets = {PROFILES.reference(id) for id in instance.profiles}
+    if instance.pool:
+        targets.add(POOLS.reference(view.get_by_name(POOLS, instance.pool)[0]))
+    for device in instance.devices.values():
         if device.get("type") == "nic" and (
-            network := find_network_id(view, expand_network(device).get("parent", ""), container.project)
+            network := find_network_id(view, expand_network(device).get("parent", ""), instance.project)
         ):
             targets.add(NETWORKS.reference(network))
     return targets
@@ -642,9 +642,9 @@ def _references(view: View, container: Instance) -> set[str]:
 
 def _update_references(tx: Tx, id: str, old: set[str], new: set[str]) -> None:
     for target in sorted(new - old):
-        tx.add_reference(target, CONTAINERS.reference(id))
+        tx.add_reference(target, INSTANCES.reference(id))
     for target in sorted(old - new):
-        tx.remove_reference(target, CONTAINERS.reference(id))
+        tx.remove_reference(target, INSTANCES.reference(id))
 
 
 def check_stopped(instance: Expanded) -> None:

@@ -11,7 +11,7 @@ from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances.config.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import CONTAINERS, Expanded, Instance, expand, expanded_value
+from lxdnode.node.instances.records import INSTANCES, Expanded, Instance, expand, expanded_value
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import Members
 from lxdnode.node.networks.records import find_nic_network
@@ -23,15 +23,15 @@ from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx, View
 
 
-def is_requested(view: View, container: Instance) -> bool:
+def is_requested(view: View, instance: Instance) -> bool:
     """Return whether a container's expanded configuration asks for failover. This is cheaper than expanding it."""
-    return is_true(expanded_value(view, container, FAILOVER))
+    return is_true(expanded_value(view, instance, FAILOVER))
 
 
 def is_eligible(view: View, id: str) -> bool:
     """Return whether a container exists, asks for failover and could start elsewhere. It is then replicated."""
-    container = view.get(CONTAINERS, id)
-    if container is None or container.phase in ("pending", "deleting") or not is_requested(view, container):
+    instance = view.get(INSTANCES, id)
+    if instance is None or instance.phase in ("pending", "deleting") or not is_requested(view, instance):
         return False
     return member_db.is_clustered(view) and not obstacle(view, expand(view, id))
 
@@ -66,7 +66,7 @@ def volume_disks(instance: Expanded) -> Iterator[tuple[str, Mapping[str, str]]]:
 
 def pools_of(instance: Expanded) -> set[str]:
     """Return the names of the pools that have a container's root disk and attached volumes."""
-    return {instance.container.pool, *(disk["pool"] for _name, disk in volume_disks(instance))}
+    return {instance.record.pool, *(disk["pool"] for _name, disk in volume_disks(instance))}
 
 
 def failed_pool(instance: Expanded, members: Members, member: int) -> str:
@@ -87,15 +87,15 @@ def needs_replica(view: View, instance: Expanded) -> bool:
 def workload(instance: Expanded) -> placement.Workload:
     """Return what a container needs from the member that it fails over to. Its volumes come along."""
     return placement.Workload(
-        instance.project, instance.container.architecture, instance.config, id=instance.id, type=instance.type
+        instance.project, instance.record.architecture, instance.config, id=instance.id, type=instance.type
     )
 
 
 def obstacle(view: View, instance: Expanded) -> str:
     """Return what ties a container to its host, or "" if nothing does."""
-    if instance.container.ephemeral:
+    if instance.record.ephemeral:
         return "it is ephemeral"
-    if reason := _pool_obstacle(view, instance.container.pool):
+    if reason := _pool_obstacle(view, instance.record.pool):
         return f"its root disk {reason}"
     for name, device in instance.devices.items():
         if reason := _device_obstacle(view, instance.project, device):
@@ -146,7 +146,7 @@ def cluster_obstacle(view: View, instance: Expanded) -> str:
     members = member_db.members(view)
     if not member_db.has_three_voters(view):
         return "the cluster needs three voters to keep its quorum when a member fails (a witness can be the third)"
-    others = [member for member in members if member.number != instance.container.member]
+    others = [member for member in members if member.number != instance.record.member]
     reasons = {member.name: placement.unsuitable(view, member, workload(instance)) for member in others}
     if not needs_replica(view, instance):  # Only a standby can be named explicitly.
         reasons = {member.name: placement.unscheduled(view, member.number) or reasons[member.name] for member in others}
@@ -170,7 +170,7 @@ def attached_volume(view: View, instance: Expanded, disk: Mapping[str, str]) -> 
     """Return the ID of the custom volume that a container's disk device refers to, or None."""
     ids = volumes_db.ids_for_disk(view, instance.project, disk)
     is_shared = bool(ids) and registry.find(pool_driver(view, disk["pool"])).is_shared
-    return next(iter(ids.values())) if is_shared else ids.get(instance.container.member)
+    return next(iter(ids.values())) if is_shared else ids.get(instance.record.member)
 
 
 def volume_users(view: View, id: str) -> Iterator[Expanded]:
@@ -185,13 +185,13 @@ def check(tx: Tx, id: str) -> None:
     """Raise Invalid if a container asks for failover, but could not start on another member."""
     view = tx.preview()
     instance = expand(view, id)
-    if not is_requested(view, instance.container):
+    if not is_requested(view, instance.record):
         return
     if reason := cluster_obstacle(view, instance) or obstacle(view, instance) or volume_obstacle(view, instance):
         raise Invalid(f'Container "{instance.name}" cannot have {FAILOVER}=true: {reason}')
     standby = instance.config.get(FAILOVER_STANDBY)
     # A standby that has since been renamed or removed must not block other changes.
-    old = expand(tx.peek, id).config.get(FAILOVER_STANDBY) if tx.peek.get(CONTAINERS, id) else None
+    old = expand(tx.peek, id).config.get(FAILOVER_STANDBY) if tx.peek.get(INSTANCES, id) else None
     if standby and standby != old and standby not in {member.name for member in member_db.hosts(view)}:
         raise Invalid(f'Invalid {FAILOVER_STANDBY}: "{standby}" is not a cluster member that can run containers')
 
@@ -204,35 +204,35 @@ def check_transaction(tx: Tx) -> None:
     Raises:
         Invalid: A container that asks for failover could no longer start on another member.
     """
-    ids = {id for table, _group, id in tx.written_keys if table == CONTAINERS.name}
+    ids = {id for table, _group, id in tx.written_keys if table == INSTANCES.name}
     for table, _group, id in tx.written_keys:
         if table == PROFILES.name:
             users = (user.partition(":") for user in tx.peek.users(PROFILES.reference(id)))
-            ids.update(user for kind, _, user in users if kind == CONTAINERS.kind)
+            ids.update(user for kind, _, user in users if kind == INSTANCES.kind)
     view = tx.preview()
     for id in sorted(ids):
-        if (container := view.get(CONTAINERS, id)) is None:
+        if (instance := view.get(INSTANCES, id)) is None:
             continue
-        is_own = is_requested(view, container)
-        if not is_own and not _may_have_volumes(view, container):
+        is_own = is_requested(view, instance)
+        if not is_own and not _may_have_volumes(view, instance):
             continue
-        old, new = expand(tx.peek, id) if tx.peek.get(CONTAINERS, id) else None, expand(view, id)
+        old, new = expand(tx.peek, id) if tx.peek.get(INSTANCES, id) else None, expand(view, id)
         if is_own and old and _relevant(old) != _relevant(new):
             check(tx, id)
         elif old is None or dict(volume_disks(old)) != dict(volume_disks(new)):
             _check_volumes_unprotected(view, new)
 
 
-def _may_have_volumes(view: View, container: Instance) -> bool:
-    profiles = (profile for id in container.profiles if (profile := view.get(PROFILES, id)))
-    device_sets = (container.devices, *(profile.devices for profile in profiles))
+def _may_have_volumes(view: View, instance: Instance) -> bool:
+    profiles = (profile for id in instance.profiles if (profile := view.get(PROFILES, id)))
+    device_sets = (instance.devices, *(profile.devices for profile in profiles))
     devices = (device for device_set in device_sets for device in device_set.values())
     return any(device.get("pool") and device.get("source") for device in devices)
 
 
 def _relevant(instance: Expanded) -> object:
     keys = (instance.config.get(key) for key in (FAILOVER, FAILOVER_STANDBY))
-    return (*keys, instance.devices, instance.container.pool, instance.container.ephemeral)
+    return (*keys, instance.devices, instance.record.pool, instance.record.ephemeral)
 
 
 def _check_volumes_unprotected(view: View, instance: Expanded) -> None:
@@ -240,7 +240,7 @@ def _check_volumes_unprotected(view: View, instance: Expanded) -> None:
     for _name, disk in volume_disks(instance):
         id = attached_volume(view, instance, disk)
         for user in volume_users(view, id) if id else ():
-            if user.id != instance.id and is_requested(view, user.container):
+            if user.id != instance.id and is_requested(view, user.record):
                 raise Invalid(
                     f'Cannot attach volume "{disk["source"]}" to container "{instance.name}": it fails over together '
                     f'with container "{user.name}". Detach it there, or unset {FAILOVER}'

@@ -13,7 +13,7 @@ import msgspec
 
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.failover.records import VolumeRef
-from lxdnode.node.instances.records import CONTAINERS, Instance, expand
+from lxdnode.node.instances.records import INSTANCES, Instance, expand
 from lxdnode.node.local_state import LocalState, N, StateKind, log_recovery_errors
 from lxdnode.node.state import Node
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
@@ -169,7 +169,7 @@ def _owners(local_state: LocalState, kind: IntentKind[N]) -> dict[str, str]:
     return {id: id for id in local_state.names(kind)}
 
 
-def containers_with_intents(local_state: LocalState) -> set[str]:
+def instances_with_intents(local_state: LocalState) -> set[str]:
     """Return the IDs of the containers that have intent records left by a previous daemon process."""
     return {id for kind in _KINDS for id in _owners(local_state, kind).values()}
 
@@ -178,7 +178,7 @@ async def drop_taken_over_intents(local_state: LocalState, view: View, member: i
     """Delete the obsolete intent records of containers that were taken over while this member was offline."""
     for kind in (kind for kind in _KINDS if not kind.survives_takeover):
         for name, id in _owners(local_state, kind).items():
-            if (container := view.get(CONTAINERS, id)) is not None and container.member != member:
+            if (instance := view.get(INSTANCES, id)) is not None and instance.member != member:
                 await local_state.delete(kind, name, durably=True)
 
 
@@ -186,7 +186,7 @@ async def drop_orphaned_intents(local_state: LocalState, view: View) -> None:
     """Delete the intent records whose recovery would remove the volumes of containers that `view` lacks."""
     for kind in (kind for kind in _KINDS if kind.deletes_volume):
         for name, id in _owners(local_state, kind).items():
-            if view.get(CONTAINERS, id) is None:
+            if view.get(INSTANCES, id) is None:
                 await local_state.delete(kind, name, durably=True)
 
 
@@ -228,10 +228,10 @@ def current(node: Node, id: str) -> Instance:
         NotFound: The container has been deleted.
         NodeError: The container is on another member now.
     """
-    container = expand(node.store.view(), id).container
-    if container.member != node.member:
-        raise NodeError(f"Container '{container.name}' has just moved to another member. Repeat the command")
-    return container
+    instance = expand(node.store.view(), id).record
+    if instance.member != node.member:
+        raise NodeError(f"Container '{instance.name}' has just moved to another member. Repeat the command")
+    return instance
 
 
 def readable(node: Node, id: str) -> Instance:
@@ -249,7 +249,7 @@ def readable(node: Node, id: str) -> Instance:
 
 def check_no_pending_intent(local_state: LocalState, id: str) -> None:
     """Raise Unavailable if a container has an interrupted operation, whose recovery requires quorum."""
-    if id in containers_with_intents(local_state):
+    if id in instances_with_intents(local_state):
         raise Unavailable(
             "An operation on this container was interrupted when the daemon stopped. Recovering it requires "
             "cluster quorum. Start the other members before starting the container"
@@ -274,7 +274,7 @@ def is_receiving(node: Node) -> bool:
     """Return whether a move to this member is in progress. Nothing is locked here between its passes."""
     view = node.store.view()
     return any(
-        (container := view.get(CONTAINERS, id)) and container.operation == intent.operation
+        (instance := view.get(INSTANCES, id)) and instance.operation == intent.operation
         for id, intent in node.local_state.all(MOVES)
         if intent.operation
     )

@@ -18,7 +18,7 @@ from lxdnode.drivers.oci.config import is_application
 from lxdnode.node.budgets import LOGS
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver.handle import InstancePaths
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.projects import record_budget
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.state import Node
@@ -52,7 +52,7 @@ def check_dedicated_directory(logs: Path) -> None:
 def usage(directory: Path, view: View, project: str) -> int:
     """Return the bytes that the logs of a project's containers count in a state directory. This call blocks."""
     total = 0
-    for name in view.raw_records(NAMES.name, names_group(CONTAINERS.kind, project)):
+    for name in view.raw_records(NAMES.name, names_group(INSTANCES.kind, project)):
         for file in InstancePaths(directory, qualify(project, name)).logs.glob("*"):
             with suppress(FileNotFoundError):
                 total += LOGS.overhead + file.lstat().st_size
@@ -86,7 +86,7 @@ class LogBudget:
 
 async def remove_expired(node: Node) -> None:
     """Remove the expired logs of this member's instances."""
-    known = {one.qualified_name: one for _, one in node.store.view().all(CONTAINERS) if one.member == node.member}
+    known = {one.qualified_name: one for _, one in node.store.view().all(INSTANCES) if one.member == node.member}
     applications = {name for name, one in known.items() if is_application(one.config)}
     await trio.to_thread.run_sync(expire, node.directory / "logs", known, time.time(), applications)
 

@@ -53,6 +53,6 @@ def release(tx: Tx, id: str) -> None:
         tx.release_name(_RESERVED_NAME_BY_ID, id)
 
 
-def containers_with_reservations(view: View) -> set[str]:
+def instances_with_reservations(view: View) -> set[str]:
     """Return the IDs of the containers that have a name reservation."""
     return set(view.raw_records(NAMES.name, names_group(_RESERVED_NAME_BY_ID)))

@@ -221,7 +221,7 @@ class UpdateState(Record, frozen=True):
 HEALTH = Table("instance_health", Health)
 UPDATES = Table("instance_updates", UpdateState)
 PLACEMENT_GROUPS = Table("placement_groups", PlacementGroup, "placement_group")
-CONTAINERS = Table("containers", Instance, KIND)
+INSTANCES = Table("containers", Instance, KIND)
 STATUS = Table("status", Status)
 SNAPSHOTS = Table("snapshots", Snapshot)
 BACKUPS = Table("backups", Backup)
@@ -243,7 +243,7 @@ class Expanded:
     """
 
     id: str
-    container: Instance
+    record: Instance
     status: Status
     local: Config
     profiles: list[str]
@@ -254,22 +254,22 @@ class Expanded:
     @property
     def name(self) -> str:
         """The container's name within its project."""
-        return self.container.name
+        return self.record.name
 
     @property
     def type(self) -> str:
         """The instance type."""
-        return self.container.type
+        return self.record.type
 
     @property
     def project(self) -> str:
         """The container's project."""
-        return self.container.project
+        return self.record.project
 
     @property
     def qualified_name(self) -> str:
         """The name that is unique across projects. Use it for everything on the host, and in the log."""
-        return self.container.qualified_name
+        return self.record.qualified_name
 
     @property
     def effective_devices(self) -> Devices:
@@ -291,12 +291,12 @@ class Expanded:
         return decode(self.status.volatile.get("volatile.idmap.next", ""))
 
 
-def check_created(container: Instance) -> None:
+def check_created(instance: Instance) -> None:
     """Raise NodeError while a container is being created, moved or deleted."""
-    if container.phase == "moving":
+    if instance.phase == "moving":
         raise instance_busy("move")
-    if container.phase != "created":
-        raise instance_busy("create" if container.phase == "pending" else "delete")
+    if instance.phase != "created":
+        raise instance_busy("create" if instance.phase == "pending" else "delete")
 
 
 def update_error(view: View, id: str, instance: Instance) -> str:
@@ -317,17 +317,17 @@ def expand(view: View, id: str) -> Expanded:
     Raises:
         NotFound: The container does not exist.
     """
-    container = view.get(CONTAINERS, id)
-    if container is None:
+    instance = view.get(INSTANCES, id)
+    if instance is None:
         raise NotFound
     status = view.get(STATUS, id) or Status()
     profile_records = [
-        profile for profile_id in container.profiles if (profile := view.get(PROFILES, profile_id)) is not None
+        profile for profile_id in instance.profiles if (profile := view.get(PROFILES, profile_id)) is not None
     ]
-    local = container.config | status.volatile
-    config, devices = apply_profiles(profile_records, local, container.devices)
+    local = instance.config | status.volatile
+    config, devices = apply_profiles(profile_records, local, instance.devices)
     names = [profile.name for profile in profile_records]
-    return Expanded(id, container, status, local, names, config, devices, inherited_settings(view, container, devices))
+    return Expanded(id, instance, status, local, names, config, devices, inherited_settings(view, instance, devices))
 
 
 def inherited_settings(view: View, instance: Instance, devices: Devices) -> Devices:
@@ -417,10 +417,10 @@ class ChangedInstances:
         view, changes = View(log.state), log.changes_since(self._index) if log is self._log else None
         keys = {key for change in changes or () for key in change.keys}
         if changes is None or any(table in self._shared_tables for table, _group, _name in keys):
-            self._pending.update(known, view.raw_records(CONTAINERS.name, ""))
+            self._pending.update(known, view.raw_records(INSTANCES.name, ""))
             self._profiles = dict(view.all(PROFILES))
         for table, group, name in keys:
-            if table in (CONTAINERS.name, STATUS.name, SNAPSHOTS.name, BACKUPS.name):
+            if table in (INSTANCES.name, STATUS.name, SNAPSHOTS.name, BACKUPS.name):
                 self._pending.add(group or name)
             elif table == PROFILES.name and self._update_profile(name, view.get(PROFILES, name)):
                 self._pending.update(profile_users(view, name))
@@ -441,7 +441,7 @@ class ChangedInstances:
 
 
 class _LocalInstances:
-    """The cache behind `local_containers`."""
+    """The cache behind `local_instances`."""
 
     def __init__(self) -> None:
         self._changed = ChangedInstances(profile_settings=lambda _profile: None)
@@ -450,22 +450,22 @@ class _LocalInstances:
     def current(self, log: RaftNode) -> dict[str, Instance]:
         view = View(log.state)
         for id in self._changed.take(log, self._records):
-            if (container := view.get(CONTAINERS, id)) and container.member == log.identity.member:
-                self._records[id] = container
+            if (instance := view.get(INSTANCES, id)) and instance.member == log.identity.member:
+                self._records[id] = instance
             else:
                 self._records.pop(id, None)
         return dict(self._records)
 
 
-_local_containers = _LocalInstances()
+_local_instances = _LocalInstances()
 
 
-def local_containers(log: RaftNode) -> dict[str, Instance]:
+def local_instances(log: RaftNode) -> dict[str, Instance]:
     """Return the records of this member's containers in the latest database state, by ID in arbitrary order.
 
     Only changed records are read. With a scan, work that all members do at once would grow with members x containers.
     """
-    return _local_containers.current(log)
+    return _local_instances.current(log)
 
 
 def displayed_state(instance: Expanded, state: str) -> str:

@@ -14,7 +14,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.node.errors import AlreadyExists, NodeError, NotFound
 from lxdnode.node.instances.config.volatile import split
 from lxdnode.node.instances.records import (
-    CONTAINERS,
+    INSTANCES,
     SNAPSHOTS,
     STATUS,
     Devices,
@@ -38,44 +38,44 @@ KIND = "snapshot"
 """Name index for snapshots. Names have the form `CONTAINER/SNAPSHOT`."""
 
 
-def list_snapshots(view: View, container: str) -> list[tuple[str, Snapshot]]:
+def list_snapshots(view: View, instance: str) -> list[tuple[str, Snapshot]]:
     """Return (ID, record) for each completed snapshot of the container with the given ID, oldest first."""
-    matches = [(id, snapshot) for id, snapshot in view.all(SNAPSHOTS, container) if snapshot.phase == "created"]
+    matches = [(id, snapshot) for id, snapshot in view.all(SNAPSHOTS, instance) if snapshot.phase == "created"]
     return sorted(matches, key=lambda pair: (pair[1].created_at, pair[1].name))
 
 
-def find(view: View, container: str, name: str) -> tuple[str, Snapshot]:
+def find(view: View, instance: str, name: str) -> tuple[str, Snapshot]:
     """Return (ID, record) of a container's snapshot, given the container ID and the snapshot's short name.
 
     Raises:
         NotFound: There is no such snapshot.
     """
-    for id, snapshot in list_snapshots(view, container):
+    for id, snapshot in list_snapshots(view, instance):
         if snapshot.name == name:
             return id, snapshot
-    owner = view.get(CONTAINERS, container)
+    owner = view.get(INSTANCES, instance)
     place = f' of instance "{owner.name}" in project "{owner.project}"' if owner else ""
     raise NotFound(f'Failed to fetch snapshot "{name}"{place}: InstanceSnapshot not found')
 
 
 def unfinished(view: View, member: int) -> Iterator[tuple[str, Instance, str, Snapshot]]:
     """Yield (container ID, container, snapshot ID, snapshot) for a member's snapshots being created or deleted."""
-    for container_id in sorted(view.state.groups(SNAPSHOTS.name)):
-        container = view.get(CONTAINERS, container_id)
-        if container is None or container.member != member:
+    for instance_id in sorted(view.state.groups(SNAPSHOTS.name)):
+        instance = view.get(INSTANCES, instance_id)
+        if instance is None or instance.member != member:
             continue
-        for id, snapshot in view.all(SNAPSHOTS, container_id):
+        for id, snapshot in view.all(SNAPSHOTS, instance_id):
             if snapshot.phase != "created":
-                yield container_id, container, id, snapshot
+                yield instance_id, instance, id, snapshot
 
 
-def as_container(view: View, container: str, snapshot: Snapshot) -> Expanded:
+def as_instance(view: View, instance: str, snapshot: Snapshot) -> Expanded:
     """Return a snapshot in the form of a container named `CONTAINER/SNAPSHOT`, with its profiles applied.
 
     Raises:
         NotFound: The container no longer exists.
     """
-    owner = view.get(CONTAINERS, container)
+    owner = view.get(INSTANCES, instance)
     if owner is None:
         raise NotFound
     config, kept = split(snapshot.config)
@@ -95,17 +95,17 @@ def as_container(view: View, container: str, snapshot: Snapshot) -> Expanded:
     profiles = [profile for profile_id in snapshot.profiles if (profile := view.get(PROFILES, profile_id)) is not None]
     expanded = apply_profiles(profiles, snapshot.config, snapshot.devices)
     status = Status(volatile=kept, last_used_at=snapshot.last_used_at, stateful=snapshot.stateful)
-    return Expanded(container, as_instance, status, snapshot.config, [profile.name for profile in profiles], *expanded)
+    return Expanded(instance, as_instance, status, snapshot.config, [profile.name for profile in profiles], *expanded)
 
 
-def reserve(tx: Tx, container: str, id: str, name: str, *, stateful: bool = False, expires_at: float = 0.0) -> None:
+def reserve(tx: Tx, instance: str, id: str, name: str, *, stateful: bool = False, expires_at: float = 0.0) -> None:
     """Insert a pending snapshot record with the container's current configuration.
 
     Raises:
         NodeError: The name is already in use.
     """
     check_name(name)
-    owner, status = _parent_container(tx, container), tx.get(STATUS, container) or Status()
+    owner, status = _parent_instance(tx, instance), tx.get(STATUS, instance) or Status()
     restrictions.check_action(tx, owner.project, restrictions.SNAPSHOTS)
     snapshot = Snapshot(
         name=name,
@@ -123,10 +123,10 @@ def reserve(tx: Tx, container: str, id: str, name: str, *, stateful: bool = Fals
         volume_description=owner.volume_description,
         expires_at=expires_at,
     )
-    _put_new(tx, container, id, owner, snapshot)
+    _put_new(tx, instance, id, owner, snapshot)
 
 
-def _put_new(tx: Tx, container: str, id: str, owner: Instance, snapshot: Snapshot) -> None:
+def _put_new(tx: Tx, instance: str, id: str, owner: Instance, snapshot: Snapshot) -> None:
     full = f"{owner.name}/{snapshot.name}"
     try:
         tx.register_name(KIND, full, id, project=owner.project)
@@ -135,7 +135,7 @@ def _put_new(tx: Tx, container: str, id: str, owner: Instance, snapshot: Snapsho
             f'Failed creating instance snapshot record "{snapshot.name}": Add snapshot info to the database: '
             'This "instances_snapshots" entry already exists'
         ) from None
-    tx.put(SNAPSHOTS, id, snapshot, container)
+    tx.put(SNAPSHOTS, id, snapshot, instance)
 
 
 def within_bounds(view: View, snapshot: Snapshot) -> Snapshot:
@@ -147,20 +147,20 @@ def within_bounds(view: View, snapshot: Snapshot) -> Snapshot:
     return snapshot
 
 
-def add(tx: Tx, container: str, snapshot: Snapshot, id: str = "") -> None:
+def add(tx: Tx, instance: str, snapshot: Snapshot, id: str = "") -> None:
     """Insert the record of a snapshot that is copied or imported, under `id` or a new ID."""
-    owner = tx.get(CONTAINERS, container)
+    owner = tx.get(INSTANCES, instance)
     if owner is None or owner.phase != "pending":
-        owner = _parent_container(tx, container)
+        owner = _parent_instance(tx, instance)
     profiles = [profile for profile_id in snapshot.profiles if (profile := tx.get(PROFILES, profile_id)) is not None]
     devices = with_root_pool(snapshot.devices, apply_profiles(profiles, {}, snapshot.devices)[1], owner.pool)
-    _put_new(tx, container, id or str(uuid.uuid4()), owner, msgspec.structs.replace(snapshot, devices=devices))
+    _put_new(tx, instance, id or str(uuid.uuid4()), owner, msgspec.structs.replace(snapshot, devices=devices))
 
 
-def add_all(tx: Tx, container: str, snapshots: Iterable[Snapshot]) -> None:
+def add_all(tx: Tx, instance: str, snapshots: Iterable[Snapshot]) -> None:
     """Insert the records of the snapshots with which a container is created."""
     for snapshot in snapshots:
-        add(tx, container, snapshot)
+        add(tx, instance, snapshot)
 
 
 def batches_to_add(snapshots: Iterable[Snapshot]) -> list[list[Snapshot]]:
@@ -177,11 +177,11 @@ def batches_to_add(snapshots: Iterable[Snapshot]) -> list[list[Snapshot]]:
     return batches
 
 
-def change_pool(tx: Tx, container: str, pool: str) -> None:
+def change_pool(tx: Tx, instance: str, pool: str) -> None:
     """Point the root disks of all snapshots of a container at the pool to which the container has moved."""
-    for id, snapshot in list(tx.all(SNAPSHOTS, container)):
-        devices = with_root_pool(snapshot.devices, as_container(tx, container, snapshot).devices, pool)
-        tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, devices=devices), container)
+    for id, snapshot in list(tx.all(SNAPSHOTS, instance)):
+        devices = with_root_pool(snapshot.devices, as_instance(tx, instance, snapshot).devices, pool)
+        tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, devices=devices), instance)
 
 
 def with_root_pool(devices: Devices, expanded: Devices, pool: str) -> Devices:
@@ -197,13 +197,13 @@ def with_root_pool(devices: Devices, expanded: Devices, pool: str) -> Devices:
     return devices | {name: disk | {"pool": pool}}
 
 
-def mark_created(tx: Tx, container: str, id: str) -> None:
+def mark_created(tx: Tx, instance: str, id: str) -> None:
     """Mark a pending snapshot as created."""
-    _parent_container(tx, container)
-    tx.put(SNAPSHOTS, id, msgspec.structs.replace(get(tx, container, id), phase="created"), container)
+    _parent_instance(tx, instance)
+    tx.put(SNAPSHOTS, id, msgspec.structs.replace(get(tx, instance, id), phase="created"), instance)
 
 
-def rename(tx: Tx, container: str, id: str, new: str) -> None:
+def rename(tx: Tx, instance: str, id: str, new: str) -> None:
     """Rename a snapshot record.
 
     Raises:
@@ -211,19 +211,19 @@ def rename(tx: Tx, container: str, id: str, new: str) -> None:
         AlreadyExists: The new name is in use.
     """
     check_name(new)
-    owner, snapshot = _parent_container(tx, container), get(tx, container, id)
+    owner, snapshot = _parent_instance(tx, instance), get(tx, instance, id)
     old_name, new_name = f"{owner.name}/{snapshot.name}", f"{owner.name}/{new}"
     check_name_available(tx, owner.project, new_name)
     tx.release_name(KIND, old_name, owner.project)
     tx.register_name(KIND, new_name, id, project=owner.project)
-    tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, name=new), container)
+    tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, name=new), instance)
 
 
-def set_expiry(tx: Tx, container: str, id: str, expires_at: float) -> None:
+def set_expiry(tx: Tx, instance: str, id: str, expires_at: float) -> None:
     """Set the Unix time at which a snapshot expires. 0 means never."""
-    snapshot = get(tx, container, id)
+    snapshot = get(tx, instance, id)
     if snapshot.expires_at != expires_at:
-        tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, expires_at=expires_at), container)
+        tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, expires_at=expires_at), instance)
 
 
 def check_name_available(view: View, project: str, full: str) -> None:
@@ -232,72 +232,72 @@ def check_name_available(view: View, project: str, full: str) -> None:
         raise AlreadyExists(f"Name '{full}' already in use")
 
 
-def mark_deleting(tx: Tx, container: str, id: str) -> None:
+def mark_deleting(tx: Tx, instance: str, id: str) -> None:
     """Mark a snapshot as being deleted, so that its volume is removed even if the daemon crashes."""
-    snapshot = get(tx, container, id)
-    tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, phase="deleting"), container)
+    snapshot = get(tx, instance, id)
+    tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, phase="deleting"), instance)
 
 
-def delete_record(tx: Tx, container: str, id: str) -> None:
+def delete_record(tx: Tx, instance: str, id: str) -> None:
     """Delete a snapshot's records, if they exist, after its volume was removed."""
-    owner, snapshot = tx.get(CONTAINERS, container), tx.get(SNAPSHOTS, id, container)
+    owner, snapshot = tx.get(INSTANCES, instance), tx.get(SNAPSHOTS, id, instance)
     if owner is None or snapshot is None:
         return
     full = f"{owner.name}/{snapshot.name}"
     tx.release_name(KIND, full, owner.project)
-    tx.delete(SNAPSHOTS, id, container)
+    tx.delete(SNAPSHOTS, id, instance)
 
 
-def delete_all_records(tx: Tx, container: str) -> None:
+def delete_all_records(tx: Tx, instance: str) -> None:
     """Delete all snapshot records of a container that is being deleted."""
-    ids = sorted(tx.raw_records(SNAPSHOTS.name, container))
-    _delete_with_container(tx, container, ids)
+    ids = sorted(tx.raw_records(SNAPSHOTS.name, instance))
+    _delete_with_instance(tx, instance, ids)
 
 
-def _delete_with_container(tx: Tx, container: str, ids: Iterable[str]) -> None:
+def _delete_with_instance(tx: Tx, instance: str, ids: Iterable[str]) -> None:
     """Delete snapshot records, or only release their names if the container goes to the trash."""
-    owner = tx.get(CONTAINERS, container)
-    if owner is None or tx.get(trash.TRASH, container) is None:
+    owner = tx.get(INSTANCES, instance)
+    if owner is None or tx.get(trash.TRASH, instance) is None:
         for id in ids:
-            delete_record(tx, container, id)
+            delete_record(tx, instance, id)
         return
-    for snapshot in filter(None, (tx.peek.get(SNAPSHOTS, id, container) for id in ids)):
+    for snapshot in filter(None, (tx.peek.get(SNAPSHOTS, id, instance) for id in ids)):
         if tx.peek.find(KIND, full := f"{owner.name}/{snapshot.name}", owner.project):
             tx.release_name(KIND, full, owner.project)
 
 
-def batched_deletions(view: View, container: str, last: Callable[[Tx], None]) -> Iterator[Callable[[Tx], None]]:
+def batched_deletions(view: View, instance: str, last: Callable[[Tx], None]) -> Iterator[Callable[[Tx], None]]:
     """Yield transaction functions that delete a container's snapshot records in batches, followed by `last`.
 
     Each must run in its own transaction. One batch is left for `last` to delete with `delete_all_records`.
     """
-    for ids in in_batches(view.raw_records(SNAPSHOTS.name, container))[1:]:
-        yield partial(_delete_with_container, container=container, ids=ids)
+    for ids in in_batches(view.raw_records(SNAPSHOTS.name, instance))[1:]:
+        yield partial(_delete_with_instance, instance=instance, ids=ids)
     yield last
 
 
-def rename_parent(tx: Tx, container: str, old: Instance, new: Instance) -> None:
+def rename_parent(tx: Tx, instance: str, old: Instance, new: Instance) -> None:
     """Update the full names of a container's snapshots after the container is renamed."""
-    for id, snapshot in list(tx.all(SNAPSHOTS, container)):
+    for id, snapshot in list(tx.all(SNAPSHOTS, instance)):
         tx.release_name(KIND, f"{old.name}/{snapshot.name}", old.project)
         tx.register_name(KIND, f"{new.name}/{snapshot.name}", id, project=new.project)
 
 
-def _parent_container(tx: Tx, container: str) -> Instance:
-    owner = tx.get(CONTAINERS, container)
+def _parent_instance(tx: Tx, instance: str) -> Instance:
+    owner = tx.get(INSTANCES, instance)
     if owner is None:
         raise NotFound
     check_created(owner)
     return owner
 
 
-def get(view: View, container: str, id: str) -> Snapshot:
+def get(view: View, instance: str, id: str) -> Snapshot:
     """Return a snapshot record by ID.
 
     Raises:
         NotFound: There is no such snapshot.
     """
-    snapshot = view.get(SNAPSHOTS, id, container)
+    snapshot = view.get(SNAPSHOTS, id, instance)
     if snapshot is None:
         raise NotFound
     return snapshot

@@ -31,7 +31,7 @@ from lxdnode.node.instances.records import (
     Instance,
     displayed_state,
     expand,
-    local_containers,
+    local_instances,
 )
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.state import Node
@@ -115,7 +115,7 @@ async def _disk(runner: Runner, instance: Expanded) -> dict[str, Any]:
     if used is None:
         return {}
     name, device = root_disk(instance.devices)
-    quota = parse_size(device.get("size", "")) or parse_size(instance.container.volume.get("size", ""))
+    quota = parse_size(device.get("size", "")) or parse_size(instance.record.volume.get("size", ""))
     total = vm_disks.disk_size(instance) if instance.type == VIRTUAL_MACHINE else quota
     return {name: {"usage": used, "total": total}}
 
@@ -146,8 +146,8 @@ def _interface(interface: Interface, host_interfaces: dict[int, str]) -> dict[st
 
 async def local_states(node: Node, runner: Runner, project: str | None) -> States:
     """Return the states of this member's containers in a project or, given None, in all projects."""
-    view, local = node.store.view(), local_containers(node.log)
-    ids = [id for id, container in local.items() if project in (None, container.project)]
+    view, local = node.store.view(), local_instances(node.log)
+    ids = [id for id, instance in local.items() if project in (None, instance.project)]
     return await _read_states(runner, view, ids)
 
 
@@ -180,10 +180,10 @@ async def read_each(ids: Iterable[str], read_one: Callable[[str], Awaitable[T]])
                 results[id] = await read_one(id)
         except trio.TooSlowError:
             logger.warning(
-                "omitting container state from listing", container=id, error=f"no response in {timeout:.0f} s"
+                "omitting container state from listing", instance=id, error=f"no response in {timeout:.0f} s"
             )
         except (OSError, DriverError, NodeError) as error:
-            logger.info("omitting container state from listing", container=id, error=str(error))
+            logger.info("omitting container state from listing", instance=id, error=str(error))
         done.set()
 
     async def work() -> None:
@@ -199,16 +199,16 @@ async def read_each(ids: Iterable[str], read_one: Callable[[str], Awaitable[T]])
 
 
 async def states_by_member(
-    node: Node, runner: Runner, view: View, containers: Mapping[str, Instance], project: str | None = None
+    node: Node, runner: Runner, view: View, instances: Mapping[str, Instance], project: str | None = None
 ) -> dict[int, States]:
     """Query members in parallel for container states. Members that are or become unreachable are omitted.
 
     Args:
-        containers: The records of the wanted containers, by ID. Other members also return the rest of `project`.
+        instances: The records of the wanted containers, by ID. Other members also return the rest of `project`.
         project: The project of all these containers, or None.
     """
     by_member: dict[int, States] = {}
-    members = {container.member for container in containers.values()}
+    members = {instance.member for instance in instances.values()}
 
     async def query(number: int) -> None:
         try:
@@ -222,7 +222,7 @@ async def states_by_member(
         for number in members & node.members.reachable() - {node.member}:
             nursery.start_soon(query, number)
         if node.member in members:
-            local = [id for id, container in containers.items() if container.member == node.member]
+            local = [id for id, instance in instances.items() if instance.member == node.member]
             with suppress(Unavailable):  # Like those of an offline member, their state is unknown.
                 by_member[node.member] = await _read_states(runner, view, local)
     return by_member

@@ -17,7 +17,7 @@ from lxdnode.node.cluster.health import unready_reason
 from lxdnode.node.errors import NodeError
 from lxdnode.node.failover import status as failover_status
 from lxdnode.node.failover.records import LEASES
-from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STOPPED, expand, local_containers
+from lxdnode.node.instances.records import FROZEN, INSTANCES, RUNNING, STOPPED, expand, local_instances
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import EVACUATED, ONLINE, daemon_version, member_status
@@ -131,7 +131,7 @@ class Metrics:
         samples.add("lxd_node_info", 1, member_db.name_of(view, node.member), VERSION)
         samples.add("lxd_node_ready", not unready_reason(node, self._storage))
         samples.add_histogram("lxd_node_event_loop_lag_seconds", node.log.loop_lag)
-        states = Counter(map(self._runner.state, local_containers(node.log)))
+        states = Counter(map(self._runner.state, local_instances(node.log)))
         for state in (RUNNING, FROZEN, STOPPED) if self._runner.discovered.is_set() else ():
             samples.add("lxd_node_instances", states[state], state.lower())
         samples.add("lxd_node_operations_running", sum(not operation.is_final for operation in node.operations.all()))
@@ -187,7 +187,7 @@ class Metrics:
                 samples.add("lxd_node_failover_replica_late", failover_status.is_late(instance, status), *labels)
         # A dead member cannot report its own containers.
         leased = {id for _member, lease in view.all(LEASES) for id in lease.containers if self._node.log.is_leader}
-        for instance in (expand(view, id) for id in sorted(leased) if view.get(CONTAINERS, id)):
+        for instance in (expand(view, id) for id in sorted(leased) if view.get(INSTANCES, id)):
             is_down = failover_status.is_down(view, instance, members)
             samples.add("lxd_node_failover_down", is_down, instance.name, instance.project)
 

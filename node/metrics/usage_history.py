@@ -17,7 +17,7 @@ from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.linux.blocking_io import run_blocking, run_until_blocked
 from lxdnode.drivers.linux.usage import Usage
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.states import read_each
 from lxdnode.node.metrics import usage_file
@@ -107,7 +107,7 @@ class UsageRecorder:
         self._directory.mkdir(mode=0o700, exist_ok=True)
         oldest = (now - SLOTS) * SLOT_SECONDS
         for path in self._directory.iterdir():
-            if path.name not in current and (not view.get(CONTAINERS, path.name) or path.stat().st_mtime < oldest):
+            if path.name not in current and (not view.get(INSTANCES, path.name) or path.stat().st_mtime < oldest):
                 path.unlink()
         for subject in current.keys() & previous.keys():
             usage_file.write(self._directory / subject, minutes, current[subject].since(previous[subject], seconds))

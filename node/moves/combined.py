@@ -67,12 +67,12 @@ class CombinedMove:
         id = self._id
         old = self._old
         now = self._current()
-        if now.container.member != self._node.member:
+        if now.record.member != self._node.member:
             raise NodeError("the instance has left its member")
         if now.qualified_name != old.qualified_name:
             await self._lifecycle.rename(id, old.name, self._requestor, old.project, self._restore_settings)
-        if now.container.pool != old.container.pool:
-            await self._source.change_pool(id, old.container.pool, self._operation, self._requestor)
+        if now.record.pool != old.record.pool:
+            await self._source.change_pool(id, old.record.pool, self._operation, self._requestor)
         await self._lifecycle.update(id, self._requestor, lambda _now: None, self._old_settings)
         await self._node.store.transact(
             self._restore_first_boot_keys, requestor=self._requestor, request=f"undo move of {old.qualified_name}"
@@ -82,10 +82,10 @@ class CombinedMove:
         """Return the settings without the move's changes. Other requests may have made edits between its steps."""
         old = self._old
         planned = self._planned
-        pool = now.container.pool
-        devices = _revert(*(_in_pool(instance.container.devices, pool) for instance in (old, planned, now)))
+        pool = now.record.pool
+        devices = _revert(*(_in_pool(instance.record.devices, pool) for instance in (old, planned, now)))
         for name, device in _in_pool(old.devices, pool).items():
-            if is_root(device) and name not in old.container.devices and devices.get(name) == device:
+            if is_root(device) and name not in old.record.devices and devices.get(name) == device:
                 del devices[name]  # The change of the pool has copied it from a profile.
         return {
             "config": _revert(old.local, planned.local, now.local) | now.status.volatile,
@@ -105,10 +105,10 @@ class CombinedMove:
     def _describe(self) -> str:
         view = self._node.store.view()
         now = self._current()
-        text = f'instance "{now.name}" is in project "{now.project}" and pool "{now.container.pool}"'
+        text = f'instance "{now.name}" is in project "{now.project}" and pool "{now.record.pool}"'
         if is_clustered(view):
-            text += f" on {name_of(view, now.container.member)}"
-        if self._old_settings(now) != {"config": now.local, "devices": now.container.devices, "profiles": now.profiles}:
+            text += f" on {name_of(view, now.record.member)}"
+        if self._old_settings(now) != {"config": now.local, "devices": now.record.devices, "profiles": now.profiles}:
             text += ", with the new settings"
         if self._snapshots and not self._lifecycle.root_volumes.snapshot_names(self._id):
             text += ". Its snapshots were deleted as requested"

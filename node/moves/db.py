@@ -13,7 +13,7 @@ from lxdnode.node.failover.records import LEASES
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import name_reservations, snapshot_db
 from lxdnode.node.instances.config import cloud_init, validation, volatile
-from lxdnode.node.instances.records import CONTAINERS, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
+from lxdnode.node.instances.records import INSTANCES, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.moves import volumes
@@ -55,36 +55,36 @@ def begin(
         restarts: The container may be running, and is stopped before the commit.
         is_abandoned: The container's member is offline, so the container is not treated as running.
     """
-    container = _get(tx, id)
+    instance = _get(tx, id)
     # The member that was moving it may be offline too. Anything that member writes later is rejected.
-    if not (is_abandoned and container.phase == "moving"):
-        check_created(container)
-    lease = tx.get(LEASES, str(container.member)) if is_abandoned else None
+    if not (is_abandoned and instance.phase == "moving"):
+        check_created(instance)
+    lease = tx.get(LEASES, str(instance.member)) if is_abandoned else None
     if lease and id in lease.containers and lease.state != "expired":
         raise NodeError(
-            f'Cannot move container "{container.name}": it may run on its offline member until the lease of that '
+            f'Cannot move container "{instance.name}": it may run on its offline member until the lease of that '
             "member expires. Wait for its failover"
         )
     if instance_db.is_running(tx, id) and not (live or restarts or is_abandoned):
         raise NodeError(RUNNING_ERROR)
-    if live and name != container.name:
-        raise NodeError(_STATEFUL_RENAME_ERROR.format(container.name, name))
-    if name != container.name:
+    if live and name != instance.name:
+        raise NodeError(_STATEFUL_RENAME_ERROR.format(instance.name, name))
+    if name != instance.name:
         validation.check_name(name)
-        name_reservations.reserve(tx, id, qualify(container.project, name))
-    tx.put(CONTAINERS, id, msgspec.structs.replace(container, phase="moving", operation=operation))
+        name_reservations.reserve(tx, id, qualify(instance.project, name))
+    tx.put(INSTANCES, id, msgspec.structs.replace(instance, phase="moving", operation=operation))
 
 
 def roll_back(tx: Tx, id: str, member: int) -> bool:
     """Roll a move back to the source member. Return False if the target committed first or the container is gone."""
-    container = tx.get(CONTAINERS, id)
-    if container is None or container.member != member:
+    instance = tx.get(INSTANCES, id)
+    if instance is None or instance.member != member:
         return False
-    if container.phase == "moving":
-        container = msgspec.structs.replace(container, phase="created", operation="")
+    if instance.phase == "moving":
+        instance = msgspec.structs.replace(instance, phase="created", operation="")
         name_reservations.release(tx, id)
     # Write even if it is not moving, to fence off a `begin` with unknown outcome that nobody would finalize.
-    tx.put(CONTAINERS, id, container)
+    tx.put(INSTANCES, id, instance)
     return True
 
 
@@ -97,24 +97,24 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
         NodeError: The move was aborted, or it is live and the container would get a different ID map.
     """
     instance = expand(tx, id)
-    container = instance.container
-    _check_moving(container, operation)
+    record = instance.record
+    _check_moving(record, operation)
     member_db.check_not_witness(tx, host.member)
     kept = dict(instance.status.volatile)
-    if container.type == CONTAINER:
-        volatile.change_member(tx, id, container.member, host.member, host.range, instance.config, kept)
+    if record.type == CONTAINER:
+        volatile.change_member(tx, id, record.member, host.member, host.range, instance.config, kept)
     before, after = (volatile.get("volatile.idmap.next", "[]") for volatile in (instance.status.volatile, kept))
     if live and before != after:
-        raise NodeError(_IDMAP_MISMATCH.format(container.name, before, after))
+        raise NodeError(_IDMAP_MISMATCH.format(record.name, before, after))
     name_reservations.release(tx, id)
-    moved = msgspec.structs.replace(container, name=name, member=host.member, phase="created", operation="")
-    if name != container.name:
-        tx.release_name(KIND, container.name, container.project)
-        tx.register_name(KIND, name, id, f'Name "{name}" already in use', project=container.project)
-        snapshot_db.rename_parent(tx, id, container, moved)
+    moved = msgspec.structs.replace(record, name=name, member=host.member, phase="created", operation="")
+    if name != record.name:
+        tx.release_name(KIND, record.name, record.project)
+        tx.register_name(KIND, name, id, f'Name "{name}" already in use', project=record.project)
+        snapshot_db.rename_parent(tx, id, record, moved)
         kept |= cloud_init.new_id()
     backup_db.instances.delete_all_records(tx, id)
-    tx.put(CONTAINERS, id, moved)
+    tx.put(INSTANCES, id, moved)
     status = tx.get(STATUS, id) or Status()
     tx.put(STATUS, id, msgspec.structs.replace(status, volatile=kept, state=status.state if live else STOPPED))
 
@@ -148,31 +148,31 @@ def change_pool(tx: Tx, id: str, pool: str, operation: str, container_only: bool
         NodeError: The move was aborted.
     """
     instance = expand(tx, id)
-    container = instance.container
-    _check_moving(container, operation)
+    record = instance.record
+    _check_moving(record, operation)
     driver = tx.get_by_name(POOLS, pool)[1].driver
     moved = msgspec.structs.replace(
-        container,
+        record,
         pool=pool,
-        devices=snapshot_db.with_root_pool(container.devices, instance.devices, pool),
-        volume=known_volume_keys(driver, container.volume),
+        devices=snapshot_db.with_root_pool(record.devices, instance.devices, pool),
+        volume=known_volume_keys(driver, record.volume),
         phase="created",
         operation="",
     )
-    instance_db.put(tx, id, container, moved)
+    instance_db.put(tx, id, record, moved)
     if container_only:
         snapshot_db.delete_all_records(tx, id)
     else:
         snapshot_db.change_pool(tx, id, pool)
 
 
-def _check_moving(container: Instance, operation: str) -> None:
-    if container.phase != "moving" or container.operation != operation:
-        raise MoveAborted(container.name)
+def _check_moving(instance: Instance, operation: str) -> None:
+    if instance.phase != "moving" or instance.operation != operation:
+        raise MoveAborted(instance.name)
 
 
 def _get(tx: Tx, id: str) -> Instance:
-    container = tx.get(CONTAINERS, id)
-    if container is None:
+    instance = tx.get(INSTANCES, id)
+    if instance is None:
         raise NotFound
-    return container
+    return instance

@@ -38,7 +38,7 @@ def check_not_frozen(live: InstanceHandle) -> None:
 
 @asynccontextmanager
 async def live_cutover(
-    containers: Lifecycle,
+    instances: Lifecycle,
     instance: Expanded,
     live: InstanceHandle,
     directory: Path | None = None,
@@ -54,14 +54,14 @@ async def live_cutover(
         predumps: Page counts of the memory pre-dumps taken while the container was running.
     """
     check_not_frozen(live)
-    checkpoints = containers.runner.checkpoints(live.type)
+    checkpoints = instances.runner.checkpoints(live.type)
     is_written = False
     has_left = False
     live.busy = True
     try:
         written = checkpoints.checkpointed(instance.id, live, stop=True, predumps=predumps, directory=directory)
         with ExitStack() as stack:
-            stack.enter_context(containers.transfers.checkpointing(instance.id))
+            stack.enter_context(instances.transfers.checkpointing(instance.id))
             async with written, _frozen(live.running):
                 stack.close()
                 is_written = True
@@ -73,7 +73,7 @@ async def live_cutover(
         if not has_left:
             raise
         logger.warning(
-            "killing the source processes of a migrated container", container=instance.qualified_name, error=str(error)
+            "killing the source processes of a migrated container", instance=instance.qualified_name, error=str(error)
         )
         await live.running.kill()
     finally:
@@ -82,7 +82,7 @@ async def live_cutover(
             with trio.CancelScope(shield=True):
                 await live.running.freeze(False)
     await live.ended.wait()
-    await containers.runner.checkpoint_store.clear_intent(instance.id)
+    await instances.runner.checkpoint_store.clear_intent(instance.id)
 
 
 @asynccontextmanager

@@ -11,7 +11,7 @@ from lxdnode.node.failover.records import has_diverged
 from lxdnode.node.instances import name_reservations
 from lxdnode.node.instances.intents import MOVES, MoveIntent
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, Instance
+from lxdnode.node.instances.records import INSTANCES, Instance
 from lxdnode.node.instances.volumes.backup_paths import remove as remove_backups
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
@@ -31,9 +31,9 @@ _RETRY_INTERVAL = 2.0
 
 def get_instance(node: Node, id: str) -> Instance:
     """Return a container's record, whichever member has it, or raise NotFound."""
-    if (container := node.store.view().get(CONTAINERS, id)) is None:
+    if (instance := node.store.view().get(INSTANCES, id)) is None:
         raise NotFound
-    return container
+    return instance
 
 
 async def transact(node: Node, requestor: str, func: Callable[[Tx], T]) -> T:
@@ -47,12 +47,12 @@ class MoveRecovery:
     Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
     """
 
-    def __init__(self, node: Node, storage: Storage, containers: Lifecycle, replicator: Replicator) -> None:
+    def __init__(self, node: Node, storage: Storage, instances: Lifecycle, replicator: Replicator) -> None:
         self.replicator = replicator
         self._node = node
         self._storage = storage
-        self._containers = containers
-        self._root_volumes = containers.root_volumes
+        self._instances = instances
+        self._root_volumes = instances.root_volumes
         self._nursery: trio.Nursery
         self.first_pass_received: dict[str, str] = {}
         """Maps container ID to the move operation whose first pass this daemon process received."""
@@ -105,17 +105,13 @@ class MoveRecovery:
             return True
         member = self._node.member
         if intent.side in ("receive", "take"):
-            container = self._node.store.view().get(CONTAINERS, id)
+            instance = self._node.store.view().get(INSTANCES, id)
             # Even if it is not moving: that transaction may still commit.
-            if intent.side == "take" and container is not None:
-                await self._roll_back(id, container.member)
-                container = self._node.store.view().get(CONTAINERS, id)
-            has_stayed = container is not None and container.member == member
-            if (
-                container
-                and container.phase == "moving"
-                and (has_stayed or intent.operation in ("", container.operation))
-            ):
+            if intent.side == "take" and instance is not None:
+                await self._roll_back(id, instance.member)
+                instance = self._node.store.view().get(INSTANCES, id)
+            has_stayed = instance is not None and instance.member == member
+            if instance and instance.phase == "moving" and (has_stayed or intent.operation in ("", instance.operation)):
                 raise Unavailable("the container's move to another member is still in progress")
         else:
             has_stayed = await self._roll_back(id)
@@ -128,7 +124,7 @@ class MoveRecovery:
                 await self._root_volumes.acquire_shared(get_instance(self._node, id), intent.snapshots)
             if intent.side == "receive" and intent.is_replicated:
                 await self.replicator.arrived(id)
-            await self._containers.runner.resume_after_move(id)
+            await self._instances.runner.resume_after_move(id)
         await self.clear_intent(id)
         return has_stayed
 
@@ -137,13 +133,13 @@ class MoveRecovery:
 
         If the container has no record any more, both copies are kept, because either could be the valid one.
         """
-        container = self._node.store.view().get(CONTAINERS, id)
-        if container is None:
+        instance = self._node.store.view().get(INSTANCES, id)
+        if instance is None:
             return True
-        is_kept = container.pool == intent.pool
+        is_kept = instance.pool == intent.pool
         if not self._is_name_reused(id, intent.name):
             left = intent.target if is_kept else intent.pool
-            await self._root_volumes.delete_from_pool(left, intent.name, intent.snapshots, container)
+            await self._root_volumes.delete_from_pool(left, intent.name, intent.snapshots, instance)
         return is_kept
 
     async def remove_local_data(self, id: str, intent: MoveIntent) -> None:
@@ -152,7 +148,7 @@ class MoveRecovery:
         if not has_failed_over and intent.side == "send" and intent.is_replicated:
             await self.replicator.left(id)
         if not self._is_name_reused(id, intent.name) and not has_failed_over:
-            await self._containers.runner.kill_by_name(intent.name)
+            await self._instances.runner.kill_by_name(intent.name)
             created = Instance(name=intent.name, member=self._node.member, pool=intent.pool)
             await self._root_volumes.release(created, intent.snapshots)
         if not (has_failed_over or self._is_only_copy(id, intent)):
@@ -163,7 +159,7 @@ class MoveRecovery:
         """Return whether a container that has left was dropped together with its new member."""
         view = self._node.store.view()
         is_removed = intent.side == "send" and all(member.number != intent.receiver for member in members(view))
-        return is_removed and view.get(CONTAINERS, id) is None
+        return is_removed and view.get(INSTANCES, id) is None
 
     async def _remove_volumes(self, intent: MoveIntent) -> None:
         """Delete the local copies of a move's custom volumes, except what this member has a record for."""
@@ -179,7 +175,7 @@ class MoveRecovery:
         """Return whether a name belongs to a different container on this member."""
         view = self._node.store.view()
         other = name_reservations.find_owner(view, name)
-        owner = view.get(CONTAINERS, other) if other else None
+        owner = view.get(INSTANCES, other) if other else None
         return other != id and owner is not None and owner.member == self._node.member
 
     async def roll_back_until_committed(self, id: str) -> bool:

@@ -21,7 +21,7 @@ from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.interface import LiveMigrationDriver
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_no_pending_shift
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Instance, expand
+from lxdnode.node.instances.records import BACKUPS, INSTANCES, Instance, expand
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import db as move_db
@@ -50,11 +50,11 @@ class MoveSource:
     Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
     """
 
-    def __init__(self, node: Node, storage: Storage, containers: Lifecycle, recovery: MoveRecovery) -> None:
+    def __init__(self, node: Node, storage: Storage, instances: Lifecycle, recovery: MoveRecovery) -> None:
         self._node = node
         self._storage = storage
-        self._containers = containers
-        self._root_volumes = containers.root_volumes
+        self._instances = instances
+        self._root_volumes = instances.root_volumes
         self._recovery = recovery
 
     async def send(
@@ -77,16 +77,16 @@ class MoveSource:
                 failure.
         """
         await self._node.wait_until_ready()
-        async with self._containers.exclusive(id, Action.MOVE), AsyncExitStack() as locks:
+        async with self._instances.exclusive(id, Action.MOVE), AsyncExitStack() as locks:
             check_no_pending_shift(self._node.local_state, id)
-            live = self._containers.runner.live(id)
+            live = self._instances.runner.live(id)
             if live is not None and not (live_migration or stop):
                 raise NodeError(move_db.RUNNING_ERROR)
             if live is not None and self.is_shared(id):
                 # Its processes would keep the volume busy, and the target needs it.
                 raise NodeError(move_db.RUNNING_ERROR)
             is_live = live is not None and live_migration
-            migration = self._containers.runner.checkpoints(live.type).live_migration if live and is_live else None
+            migration = self._instances.runner.checkpoints(live.type).live_migration if live and is_live else None
             handover = HandoverRequest(
                 self._node.member,
                 name,
@@ -150,12 +150,12 @@ class MoveSource:
         point_of_no_return()
 
     async def _begin(self, id: str, target: int, handover: HandoverRequest, requestor: str) -> None:
-        container = get_instance(self._node, id)
+        instance = get_instance(self._node, id)
         backups = [backup_id for backup_id, _ in self._node.store.view().all(BACKUPS, id)]
         intent = MoveIntent(
             "send",
-            container.pool,
-            container.qualified_name,
+            instance.pool,
+            instance.qualified_name,
             self._root_volumes.snapshot_names(id),
             backups,
             volumes=handover.parts,
@@ -182,7 +182,7 @@ class MoveSource:
         peers = self._node.peers
         path = f"/internal/containers/{id}/receive"
         request = partial(peers.request, target, "POST", path, handover)
-        with self._containers.transfers.sender(id) as sender:
+        with self._instances.transfers.sender(id) as sender:
             try:
                 response = await run_until(request, partial(peers.wait_offline, target))
             except ConnectionBroken:
@@ -241,29 +241,29 @@ class MoveSource:
         self, id: str, live: InstanceHandle, target: int, handover: HandoverRequest, *, may_fail: bool
     ) -> bool:
         """Checkpoint a container and complete its live move. With `may_fail`, return False if CRIU cannot dump it."""
-        checkpoints = self._containers.runner.checkpoints(live.type)
+        checkpoints = self._instances.runner.checkpoints(live.type)
         instance = expand(self._node.store.view(), id)
         predumps = list[int]()
         try:
             try:
-                with self._containers.transfers.checkpointing(id):
+                with self._instances.transfers.checkpointing(id):
                     predumps = await checkpoints.predump(id, live, instance.config)
             except DriverError as error:
                 raise CheckpointFailed(instance.name, error) from None
             if predumps:
                 await self._precopy(id, target, handover)
             point_of_no_return()
-            async with live_cutover(self._containers, instance, live, predumps=predumps):
+            async with live_cutover(self._instances, instance, live, predumps=predumps):
                 if handover.is_replicated:  # A ZFS snapshot lacks what was written through mmap and not yet flushed.
-                    await fsutil.sync(self._storage.container_path(instance.container.pool, instance.qualified_name))
+                    await fsutil.sync(self._storage.instance_path(instance.record.pool, instance.qualified_name))
                 await self._final_pass(id, target, handover)
         except (DriverError, NodeError) as error:
             if predumps:
-                await self._containers.runner.checkpoint_store.delete(id)
-                await self._containers.runner.checkpoint_store.clear_intent(id)
+                await self._instances.runner.checkpoint_store.delete(id)
+                await self._instances.runner.checkpoint_store.clear_intent(id)
             if not (may_fail and isinstance(error, CheckpointFailed)):
                 raise
-            logger.info("container cannot be checkpointed, stopping it to move it", container=instance.qualified_name)
+            logger.info("container cannot be checkpointed, stopping it to move it", instance=instance.qualified_name)
             return False
         return True
 
@@ -331,16 +331,12 @@ class MoveSource:
 
     async def _needs_tar(self, id: str, *, is_running: bool) -> bool:
         """Return whether rsync would spend more time on the holes of sparse files than it saves on snapshots."""
-        container = get_instance(self._node, id)
+        instance = get_instance(self._node, id)
         snapshots = self._root_volumes.snapshot_names(id)
-        if (
-            not snapshots
-            or self.is_shared(id)
-            or failover_policy.is_replicated(self._node.store.view(), container.pool)
-        ):
+        if not snapshots or self.is_shared(id) or failover_policy.is_replicated(self._node.store.view(), instance.pool):
             return False
         for snapshot in snapshots if is_running else ["", *snapshots]:
-            async with self._mounted(container, snapshot) as volume:
+            async with self._mounted(instance, snapshot) as volume:
                 if await fsutil.hollow_files(volume):
                     return True
         return False
@@ -356,8 +352,8 @@ class MoveSource:
         await self._node.log.wait_until(partial(self._has_ended, id, handover))
 
     def _has_ended(self, id: str, handover: HandoverRequest) -> bool:
-        container = self._node.store.view().get(CONTAINERS, id)
-        return container is None or container.operation != handover.operation
+        instance = self._node.store.view().get(INSTANCES, id)
+        return instance is None or instance.operation != handover.operation
 
     async def _precopy(self, id: str, target: int, handover: HandoverRequest) -> float:
         """Copy a running container's data to the target before the final pass, and return the seconds taken."""
@@ -372,7 +368,7 @@ class MoveSource:
         A forced stop aborts the copy, because container root can stall it. So does a rollback by another member.
         """
         is_aborted = partial(self._has_ended, id, handover)
-        with self._containers.transfers.outgoing(id) as scope, interruptible():
+        with self._instances.transfers.outgoing(id) as scope, interruptible():
             await run_until(send, partial(self._node.log.wait_until, is_aborted))
         if scope.cancelled_caught:
             raise NodeError("The container was force-stopped while its files were being transferred")
@@ -389,55 +385,55 @@ class MoveSource:
     ) -> None:
         """Send one rsync pass of a moving container's volume or snapshot. See `live_sync` for the arguments."""
         files = self._outgoing_files(id, snapshot, custom)
-        with self._containers.transfers.sending(id):
+        with self._instances.transfers.sending(id):
             async with files as volume:
                 await live_sync.send(volume, socket, is_last=is_last, in_place=in_place, no_disk=no_disk)
 
     def _outgoing_files(self, id: str, snapshot: str, custom: str) -> AbstractAsyncContextManager[Path]:
-        container = self._get_outgoing(id)
+        instance = self._get_outgoing(id)
         if not custom:
-            return self._mounted(container, snapshot)
+            return self._mounted(instance, snapshot)
         intent = self._node.local_state.get(MOVES, id)
         for part in intent.volumes if intent else ():
             if part.id == (snapshot or custom):
                 return self._storage.driver(part.pool).mounted(Volume(part.kind, part.name))
-        raise move_db.MoveAborted(container.name)
+        raise move_db.MoveAborted(instance.name)
 
     async def _report_failure(self, id: str, source: AsyncGenerator[bytes, None]) -> AsyncIterator[bytes]:
         """Yield the blocks of a stream, and report its failure to the move that it belongs to."""
-        with self._containers.transfers.sending(id):
+        with self._instances.transfers.sending(id):
             async with aclosing(source):
                 async for block in source:
                     yield block
 
     def _get_outgoing(self, id: str) -> Instance:
-        container = get_instance(self._node, id)
-        if container.phase != "moving" or container.member != self._node.member:
-            raise NodeError(f"Container '{container.name}' is not being moved from this member")
-        return container
+        instance = get_instance(self._node, id)
+        if instance.phase != "moving" or instance.member != self._node.member:
+            raise NodeError(f"Container '{instance.name}' is not being moved from this member")
+        return instance
 
-    def _mounted(self, container: Instance, snapshot: str) -> AbstractAsyncContextManager[Path]:
-        return self._storage.mounted(container.pool, f"{container.qualified_name}/{snapshot}".rstrip("/"))
+    def _mounted(self, instance: Instance, snapshot: str) -> AbstractAsyncContextManager[Path]:
+        return self._storage.mounted(instance.pool, f"{instance.qualified_name}/{snapshot}".rstrip("/"))
 
     async def change_pool(
         self, id: str, pool: str, operation: str, requestor: str, *, container_only: bool = False
     ) -> None:
         """Move a stopped container to another pool on this member. With `container_only`, its snapshots are deleted."""
         await self._node.wait_until_ready()
-        async with self._containers.exclusive(id, Action.MOVE):
+        async with self._instances.exclusive(id, Action.MOVE):
             check_no_pending_shift(self._node.local_state, id)
-            if self._containers.runner.live(id) is not None:  # Its start may not be recorded in the database yet.
+            if self._instances.runner.live(id) is not None:  # Its start may not be recorded in the database yet.
                 raise NodeError(move_db.RUNNING_ERROR)
             instance = expand(self._node.store.view(), id)
             snapshots = self._root_volumes.snapshot_names(id)
-            container = instance.container
+            record = instance.record
             copied = [] if container_only else snapshots
-            await self._root_volumes.check_no_orphans(pool, container.qualified_name, copied)
+            await self._root_volumes.check_no_orphans(pool, record.qualified_name, copied)
             await self._node.local_state.put(
-                MOVES, id, MoveIntent("pool", container.pool, container.qualified_name, snapshots, target=pool)
+                MOVES, id, MoveIntent("pool", record.pool, record.qualified_name, snapshots, target=pool)
             )
             try:
-                await transact(self._node, requestor, lambda tx: move_db.begin(tx, id, container.name, operation))
+                await transact(self._node, requestor, lambda tx: move_db.begin(tx, id, record.name, operation))
                 with interruptible():
                     await self._root_volumes.copy_to_pool(instance, pool, copied)
                 point_of_no_return()

@@ -90,13 +90,13 @@ class MoveTarget:
     """
 
     def __init__(
-        self, node: Node, storage: Storage, containers: Lifecycle, recovery: MoveRecovery, maas: Registration
+        self, node: Node, storage: Storage, instances: Lifecycle, recovery: MoveRecovery, maas: Registration
     ) -> None:
         self._node = node
         self._maas = maas
         self._storage = storage
-        self._containers = containers
-        self._root_volumes = containers.root_volumes
+        self._instances = instances
+        self._root_volumes = instances.root_volumes
         self._recovery = recovery
 
     async def take_from_offline_member(self, id: str, name: str, operation: str, requestor: str) -> None:
@@ -181,12 +181,12 @@ class MoveTarget:
 
     async def _rename(self, id: str, name: str, requestor: str) -> None:
         if name != get_instance(self._node, id).name:
-            await self._containers.rename(id, name, requestor)
+            await self._instances.rename(id, name, requestor)
 
     async def _receive(self, id: str, request: HandoverRequest) -> None:
         async with self._node.locks.hold(id, Action.MOVE), Rollback() as undo:
             instance = expand(self._node.store.view(), id)
-            if instance.container.phase != "moving" or instance.container.operation != request.operation:
+            if instance.record.phase != "moving" or instance.record.operation != request.operation:
                 raise move_db.MoveAborted(instance.name)
             undo.add("finalize the move", self._recovery.finalize_in_background, id)
             if request.machine is None:
@@ -200,12 +200,12 @@ class MoveTarget:
             await self._commit_and_resume(instance, request)
         await self._recovery.clear_intent(id)
         self._maas.schedule_sync(instance)
-        if request.machine and self._containers.runner.live(id) is None:  # QEMU has exited during the commit.
-            await self._containers.runner.reattacher.report_stopped()
+        if request.machine and self._instances.runner.live(id) is None:  # QEMU has exited during the commit.
+            await self._instances.runner.reattacher.report_stopped()
 
     async def _start_machine(self, id: str, machine: MachineDescription) -> None:
         """Start a virtual machine that waits for the disks and memory of a live move."""
-        runner = self._containers.runner
+        runner = self._instances.runner
         self._live_migration(id)  # Raises for a container.
         await runner.start(id, event="", stateful=True, held=True, incoming=machine)
         if live := runner.live(id):
@@ -216,14 +216,14 @@ class MoveTarget:
         return await self._live_migration(id).accept(self._waiting_machine(id, move), channel)
 
     def _waiting_machine(self, id: str, move: str) -> InstanceHandle:
-        live = self._containers.runner.live(id)
+        live = self._instances.runner.live(id)
         if live is None or not live.held or self._recovery.first_pass_received.get(id) != move:
             raise NodeError("The daemon or QEMU on the target member exited during the move. Retry the move")
         return live
 
     def _live_migration(self, id: str) -> LiveMigrationDriver[InstanceHandle]:
         instance = get_instance(self._node, id)
-        if (migration := self._containers.runner.checkpoints(instance.type).live_migration) is None:
+        if (migration := self._instances.runner.checkpoints(instance.type).live_migration) is None:
             raise NodeError(f'Instance "{instance.name}" is not a virtual machine')
         return migration
 
@@ -248,7 +248,7 @@ class MoveTarget:
         if earlier is not None:  # Left by a move that failed.
             await self._recovery.remove_local_data(id, earlier)
             await self._recovery.clear_intent(id)
-        await self._check_can_receive(id, request, instance.container.pool, self._root_volumes.snapshot_names(id))
+        await self._check_can_receive(id, request, instance.record.pool, self._root_volumes.snapshot_names(id))
         await self._write_intent(id, "receive", self._new_volume_name(id, request), request)
         await self._root_volumes.remove_stale_logs(self._new_volume_name(id, request))
 
@@ -266,10 +266,10 @@ class MoveTarget:
 
     async def _fetch_root_volume(self, instance: Expanded, request: HandoverRequest, *, is_first: bool) -> None:
         id = instance.id
-        pool = instance.container.pool
+        pool = instance.record.pool
         name = self._new_volume_name(id, request)
         snapshots = self._root_volumes.snapshot_names(id)
-        renamed = msgspec.structs.replace(instance.container, name=request.name)
+        renamed = msgspec.structs.replace(instance.record, name=request.name)
         if self._is_in_replica(pool, request):
             if not request.ahead:
                 self._storage.link_all(pool, name)
@@ -281,7 +281,7 @@ class MoveTarget:
             await self._root_volumes.set_quota(renamed, root_size(instance))
         elif layout_of(instance.type).has_disk:
             source = _MemberSource(self._node.peers, id, request, snapshots, self._storage.driver(pool))
-            await source.fetch_with_disk("", Destination(self._storage.container_path(pool, name)))
+            await source.fetch_with_disk("", Destination(self._storage.instance_path(pool, name)))
         else:
             async with self._storage.mounted(pool, name) as volume:
                 await live_sync.receive(self._node.peers, request.member, id, volume, is_last=not request.ahead)
@@ -322,7 +322,7 @@ class MoveTarget:
     async def _commit_and_resume(self, instance: Expanded, request: HandoverRequest) -> None:
         """Commit the move of a container whose data is on disk, and resume its processes if the move is live."""
         id = instance.id
-        runner = self._containers.runner
+        runner = self._instances.runner
         if request.machine:
             await self._live_migration(id).finish(self._waiting_machine(id, request.operation))
         elif request.live:
@@ -340,7 +340,7 @@ class MoveTarget:
         await self._root_volumes.check_no_orphans(pool, self._new_volume_name(id, request), snapshots)
         if request.live:
             kind = expand(self._node.store.view(), id).type
-            self._containers.runner.require_checkpoints(kind, "Unable to perform container live migration.")
+            self._instances.runner.require_checkpoints(kind, "Unable to perform container live migration.")
         self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
 
     def _check_not_restarted(self, id: str, request: HandoverRequest) -> None:
@@ -358,7 +358,7 @@ class MoveTarget:
         return qualify(get_instance(self._node, id).project, request.name)
 
     def _complete(self, tx: Tx, id: str, request: HandoverRequest) -> None:
-        host = self._containers.host
+        host = self._instances.host
         move_db.check_target(tx, id, host.member)
         if request.volumes:
             move_db.carry_volumes(tx, id, host.member, request.volumes)
@@ -372,7 +372,7 @@ class MoveTarget:
         except Unavailable:
             raise  # The transaction may have committed anyway. `MoveRecovery` finds out.
         except NodeError:
-            await self._containers.runner.kill_by_name(
+            await self._instances.runner.kill_by_name(
                 self._new_volume_name(id, request)
             )  # The processes resume on the source.
             raise
@@ -385,7 +385,7 @@ class MoveTarget:
         size = root_size(expand(self._node.store.view(), id))
         has_disk = layout_of(get_instance(self._node, id).type).has_disk
         source = _MemberSource(self._node.peers, id, request, snapshots, storage.driver(pool), has_disk=has_disk)
-        await storage.receive_container(pool, name, snapshots, size, source, validate_trusted)
+        await storage.receive_instance(pool, name, snapshots, size, source, validate_trusted)
 
 
 @dataclass(frozen=True)

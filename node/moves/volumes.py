@@ -44,14 +44,14 @@ def carried(view: View, instance: Expanded, target: int, *, needs_all: bool = Fa
     Raises:
         Invalid: A volume can neither move nor stay.
     """
-    needs_all = needs_all or failover_policy.is_requested(view, instance.container)
+    needs_all = needs_all or failover_policy.is_requested(view, instance.record)
     groups = {}
     for name, disk, id in local_disks(view, instance):
         pool, volume = volumes_db.locate(view, id)
         label = f'volume "{volume.name}" of pool "{pool}"'
         others = [user for user in failover_policy.volume_users(view, id) if user.id != instance.id]
         if volumes_db.find(view, instance.project, disk, target):
-            if needs_all or (name in instance.container.devices and not others):
+            if needs_all or (name in instance.record.devices and not others):
                 raise Invalid(f"{name_of(view, target)} has its own {label}. Rename or delete one of the two")
             continue
         if others:
@@ -68,7 +68,7 @@ def obstacles(view: View, instance: Expanded, *, needs_all: bool = False) -> dic
     errors = {}
     for member in members(view):
         try:
-            if member.number != instance.container.member:
+            if member.number != instance.record.member:
                 carried(view, instance, member.number, needs_all=needs_all)
         except Invalid as error:
             errors[member.number] = str(error)

@@ -8,13 +8,13 @@ import msgspec
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.network import keys
-from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.external.records import LOAD_BALANCERS
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.networks.records import FORWARDS, NETWORKS, OVERLAY, PORTS, Network, network_project
-from lxdnode.node.projects.records import container_url, get_project, with_project
+from lxdnode.node.projects.records import get_project, instance_url, with_project
 from lxdnode.node.projects.restrictions import allows_network
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.node.trio_util import Sliced
@@ -75,7 +75,7 @@ async def of_project(networks: Networks, view: View, project: str, *, is_admin: 
     found: list[NetworkAllocation] = []
     owners = {
         (nic.parent, nic.hwaddr): instance.name
-        async for id, instance in Sliced(view.in_project(CONTAINERS, project))
+        async for id, instance in Sliced(view.in_project(INSTANCES, project))
         for nic in used_by.nics_of(expand(view, id))
     }
     for id, network in view.in_project(NETWORKS, network_project(view, project)):
@@ -88,7 +88,7 @@ async def of_project(networks: Networks, view: View, project: str, *, is_admin: 
             if lease["type"] != "gateway":
                 # On a bridge, the host name may be the guest's choice, and a DHCPv6 lease may lack the MAC address.
                 name = owners.get((network.name, lease["hwaddr"]), lease["hostname"])
-                url = container_url(project, name) if view.find(CONTAINERS.kind, name, project) else ""
+                url = instance_url(project, name) if view.find(INSTANCES.kind, name, project) else ""
                 found.append(_internal(network, lease["address"], url, "instance", lease["hwaddr"]))
     return found
 

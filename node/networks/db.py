@@ -178,7 +178,7 @@ def _is_used(tx: Tx, network: Network) -> bool:
     view = used_by.guarded_view(tx)
     if network.type == OVERLAY:
         return any(nic.get("network") == network.name for _url, nic in used_by.configured_nics(view, network.project))
-    return bool(used_by.containers(view, network.name) or used_by.profiles(view, network.name))
+    return bool(used_by.instances(view, network.name) or used_by.profiles(view, network.name))
 
 
 def rename(tx: Tx, name: str, new: str, project: str = DEFAULT_PROJECT) -> str:

@@ -17,7 +17,7 @@ from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import NETWORK
 from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.records import CONTAINERS, find_qualified
+from lxdnode.node.instances.records import INSTANCES, find_qualified
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.records import FAN_LEASES, FanLease, FanLeases
@@ -56,7 +56,7 @@ class FanNames:
 
     async def run(self, raft: RaftNode) -> None:
         """Update the names whenever a lease or a container changes, until cancelled."""
-        async with trio.open_nursery() as nursery, raft.watch(FAN_LEASES.name, CONTAINERS.name, MEMBERS.name) as events:
+        async with trio.open_nursery() as nursery, raft.watch(FAN_LEASES.name, INSTANCES.name, MEMBERS.name) as events:
             nursery.start_soon(self._update_when_needed)
             async for _ in events:
                 self._wakeup.set()
@@ -107,9 +107,9 @@ class FanNames:
         own, departed = {}, set()
         for lease in fan.dhcp_server().leases:
             id = find_qualified(view, names[lease.hwaddr]) if lease.hwaddr in names else None
-            if id is None or (container := view.get(CONTAINERS, id)) is None:
+            if id is None or (instance := view.get(INSTANCES, id)) is None:
                 continue
-            if container.member == self._node.member:
+            if instance.member == self._node.member:
                 own[lease.address] = FanLease(container=id, hostname=lease.hostname)
             else:
                 departed.add(lease.hwaddr)
@@ -131,8 +131,8 @@ def _remote_names(view: View, fan: Bridge, member: int) -> Iterator[tuple[str, s
     is_managed = NETWORK.value(fan.config, "dns.mode") == "managed"
     for publisher, leases in view.all(FAN_LEASES):
         for address, lease in leases.by_address.items():
-            container = view.get(CONTAINERS, lease.container)
-            if container is not None and container.member == int(publisher) != member:
-                name = dns_label(container.qualified_name) if is_managed else lease.hostname
+            instance = view.get(INSTANCES, lease.container)
+            if instance is not None and instance.member == int(publisher) != member:
+                name = dns_label(instance.qualified_name) if is_managed else lease.hostname
                 if name != "*":  # The client sent no name.
                     yield address, name

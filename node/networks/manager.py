@@ -28,7 +28,7 @@ from lxdnode.drivers.network.port_ranges import parse_port_ranges
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, expand, pause_between_scans
+from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, expand, pause_between_scans
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import acls, db, forwards, nic_acls, used_by
 from lxdnode.node.networks.external import db as external_db
@@ -48,7 +48,7 @@ logger = structlog.get_logger(__name__)
 
 _MIN_LEASE_WRITE_INTERVAL = 0.25
 """Minimum seconds between rewrites of the static leases, so that creating many containers causes only a few."""
-_TRIGGERS = frozenset({CONTAINERS.name, STATUS.name, PROFILES.name})
+_TRIGGERS = frozenset({INSTANCES.name, STATUS.name, PROFILES.name})
 
 
 class Networks(ResourceReconciler[Network]):
@@ -175,18 +175,18 @@ class Networks(ResourceReconciler[Network]):
         await self.enforce_nic_acls(instance)
         await self.overlays.prepare(instance.id)
 
-    async def write_static_leases(self, container: Expanded) -> None:
+    async def write_static_leases(self, instance: Expanded) -> None:
         """Ensure that a local container's static DHCP leases are written, before it requests an address."""
-        for nic in used_by.nics_of(container):
+        for nic in used_by.nics_of(instance):
             host, known = used_by.host_of(nic), self._hosts.get(nic.parent)
             if host is not None and known is not None and host not in known:
                 await self._write_hosts()
                 return
 
-    async def enforce_nic_acls(self, container: Expanded) -> None:
+    async def enforce_nic_acls(self, instance: Expanded) -> None:
         """Put the ACLs of a local container's bridged NICs into effect, or raise NodeError or DriverError."""
-        nic_acls.check(self._node.store.view(), container.project, container.devices)
-        bridges = nic_acls.filtered_bridges(container)
+        nic_acls.check(self._node.store.view(), instance.project, instance.devices)
+        bridges = nic_acls.filtered_bridges(instance)
         for name in bridges - self._running.keys():  # It is in the middle of an update, or has failed.
             await self.reconcile(db.find_id(self._node.store.view(), name) or "")
         if bridges or any(bridge.policy.nics for bridge in self._running.values()):
@@ -244,9 +244,9 @@ class Networks(ResourceReconciler[Network]):
 
         return [allowed(host) if projects[host.hwaddr] in restricted else host async for host in Sliced(hosts)]
 
-    async def check_not_leased(self, container: Expanded) -> None:
+    async def check_not_leased(self, instance: Expanded) -> None:
         """Raise DriverError if a restricted project's container has a static address that another project leases."""
-        for nic in used_by.nics_of(container):
+        for nic in used_by.nics_of(instance):
             host = used_by.host_of(nic)
             if host and (host.ipv4 or host.ipv6) and (bridge := self._running.get(nic.parent)):
                 *_, allowed = await self._without_foreign_leases(bridge, [*self._hosts.get(nic.parent, []), host])
@@ -363,8 +363,8 @@ class Networks(ResourceReconciler[Network]):
         subnets = (config.get(f"ipv{version}.address", "") for version in (4, 6))
         gateways = [Lease(f"{name}.gw", "", one.partition("/")[0], "gateway") for one in subnets if "/" in one]
         static = [
-            _render_lease(Lease(nic.container, nic.hwaddr, address, "static"), project, name_of(view, container.member))
-            async for id, container in Sliced(view.in_project(CONTAINERS, project))
+            _render_lease(Lease(nic.instance, nic.hwaddr, address, "static"), project, name_of(view, instance.member))
+            async for id, instance in Sliced(view.in_project(INSTANCES, project))
             for nic in used_by.nics_of(expand(view, id))
             if nic.parent == name and nic.type == "bridged"
             for address in filter(None, (nic.ipv4, nic.ipv6))

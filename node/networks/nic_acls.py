@@ -8,7 +8,7 @@ from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
 from lxdnode.drivers.network import acl
 from lxdnode.drivers.network.allocation import eui64
 from lxdnode.node.errors import Invalid, error_context
-from lxdnode.node.instances.records import CONTAINERS, ChangedInstances, Devices, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, ChangedInstances, Devices, Expanded, expand
 from lxdnode.node.networks import acls, used_by
 from lxdnode.node.networks.records import OVERLAY, find_acl, find_nic_network, network_project
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
@@ -75,7 +75,7 @@ class NicAcls:
         """Return the rules in the latest database state by bridge. Calls must not overlap."""
         view = View(log.state)
         async for id in Sliced(self._changed.take(log, self._nics)):
-            record = view.get(CONTAINERS, id)
+            record = view.get(INSTANCES, id)
             # An instance that arrives in a live move starts before its record names this member.
             is_local = record and (record.member == log.identity.member or record.phase == "moving")
             if is_local and (nics := list(_filtered_nics(expand(view, id)))):

@@ -33,7 +33,7 @@ _BACKOFF_RESET = 60.0
 """Seconds without damage, after the backoff has ended, that reset a network's backoff."""
 
 
-class RunningContainers(Protocol):
+class RunningInstances(Protocol):
     """The view of this member's running containers that network repair needs."""
 
     discovered: trio.Event
@@ -84,21 +84,21 @@ class NetworkRepairer:
         """Request a check of the bridges' ports. A check during a container's start does not know its ports yet."""
         self._wakeup.set()
 
-    async def run(self, containers: RunningContainers) -> None:
+    async def run(self, instances: RunningInstances) -> None:
         """Detect and repair external changes to networks, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_notifications, netlink_monitor.watch_links(), False)
             nursery.start_soon(self._watch_notifications, netlink_monitor.watch_rules(), True)
-            nursery.start_soon(self._wake_when_discovered, containers.discovered)
+            nursery.start_soon(self._wake_when_discovered, instances.discovered)
             while True:
                 await self._wait_for_trigger()
                 await trio.sleep(_DEBOUNCE)
                 self._wakeup = trio.Event()
                 try:
-                    await self._check(containers)
+                    await self._check(instances)
                 except (DriverError, OSError) as error:
                     logger.warning("failed to inspect the host's networks", error=str(error))
-                await trio.sleep(_PAUSE_PER_PORT * sum(1 for _ in containers.bridged()))
+                await trio.sleep(_PAUSE_PER_PORT * sum(1 for _ in instances.bridged()))
 
     async def _watch_notifications(self, notices: AsyncIterator[None], of_rules: bool) -> None:
         async for _ in notices:
@@ -131,7 +131,7 @@ class NetworkRepairer:
     def _is_in_backoff(self, name: str) -> bool:
         return name in self._backoff and self._backoff[name][0] > trio.current_time()
 
-    async def _check(self, containers: RunningContainers) -> None:
+    async def _check(self, instances: RunningInstances) -> None:
         turns = [until for until, _ in self._backoff.values() if until > trio.current_time()]
         self._due = min(turns, default=math.inf)
         # Networks in backoff will need to check the rules too.
@@ -146,9 +146,9 @@ class NetworkRepairer:
                 await self._repair_if_damaged(name)
             elif bridge.has_external:
                 await self._add_external_interfaces(name, bridge)
-        await self._reconnect_containers(containers, interfaces)
+        await self._reconnect_instances(instances, interfaces)
         forwarding = {name for name, bridge in self._running.items() if bridge.policy.forwarded}
-        if looped := [nic.host_name for _name, nic in containers.bridged() if nic.link in forwarding]:
+        if looped := [nic.host_name for _name, nic in instances.bridged() if nic.link in forwarding]:
             await trio.to_thread.run_sync(ports.enable_hairpin, looped)
         await trio.to_thread.run_sync(host_routes.restore_all, self._node.directory / "devices")
         if listing is not None:
@@ -201,20 +201,20 @@ class NetworkRepairer:
         except DriverError as error:
             logger.warning("failed to add external interface to bridge", network=name, error=str(error))
 
-    async def _reconnect_containers(
-        self, containers: RunningContainers, interfaces: Mapping[str, netlink.Interface]
+    async def _reconnect_instances(
+        self, instances: RunningInstances, interfaces: Mapping[str, netlink.Interface]
     ) -> None:
         """Reconnect container NICs whose bridge, managed or not, was deleted and recreated."""
-        names = {nic.host_name: name for name, nic in containers.bridged()}
-        nics = [nic for _name, nic in containers.bridged()]
+        names = {nic.host_name: name for name, nic in instances.bridged()}
+        nics = [nic for _name, nic in instances.bridged()]
         for nic in await trio.to_thread.run_sync(hotplug.find_unbridged, nics, interfaces):
             name = names[nic.host_name]
             try:
                 await trio.to_thread.run_sync(hotplug.rejoin, nic)
             except DriverError as error:
-                logger.warning("failed to reconnect container to its bridge", container=name, error=str(error))
+                logger.warning("failed to reconnect container to its bridge", instance=name, error=str(error))
             else:
-                logger.info("reconnected container to its bridge", container=name, bridge=nic.link)
+                logger.info("reconnected container to its bridge", instance=name, bridge=nic.link)
 
     async def _restore_device_rules(self, listing: firewall.Ruleset) -> None:
         """Recreate the nftables tables of devices after the ruleset was flushed."""
@@ -224,5 +224,5 @@ class NetworkRepairer:
             if await trio.to_thread.run_sync(nftables.restore, problem):
                 logger.warning(
                     "restored the firewall rules of a device that another program has removed",
-                    container=problem.parent.name,
+                    instance=problem.parent.name,
                 )

@@ -16,10 +16,10 @@ from lxdnode.drivers.config import split_list
 from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.network.dnsmasq import StaticLease
-from lxdnode.node.instances.records import CONTAINERS, STOPPED, ChangedInstances, Expanded, devices_of, expand
+from lxdnode.node.instances.records import INSTANCES, STOPPED, ChangedInstances, Expanded, devices_of, expand
 from lxdnode.node.networks.records import Network, network_project
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import container_url, profile_url, project_names
+from lxdnode.node.projects.records import instance_url, profile_url, project_names
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.node.trio_util import Sliced, take_turn
 from lxdnode.raft.node import RaftNode
@@ -42,7 +42,7 @@ class Nic:
         network: The managed network or host interface that the NIC's configuration names.
     """
 
-    container: str
+    instance: str
     device: str
     type: str
     parent: str
@@ -54,7 +54,7 @@ class Nic:
 
 def nics(view: View) -> Iterator[Nic]:
     """Yield every NIC of every container on all members, ordered by container ID."""
-    for id, _container in view.all(CONTAINERS):
+    for id, _instance in view.all(INSTANCES):
         yield from nics_of(expand(view, id))
 
 
@@ -66,7 +66,7 @@ def nics_of(instance: Expanded) -> Iterator[Nic]:
             yield nic
 
 
-def describe(container: str, name: str, device: Mapping[str, str], hwaddr: str) -> Nic | None:
+def describe(instance: str, name: str, device: Mapping[str, str], hwaddr: str) -> Nic | None:
     """Return a device as a Nic with its addresses in canonical form, or None if it has no parent interface.
 
     Args:
@@ -79,7 +79,7 @@ def describe(container: str, name: str, device: Mapping[str, str], hwaddr: str) 
     if device["nictype"] == "bridged" and vlan in ("0", "1"):  # The VLAN of the bridge's own DHCP server.
         vlan = ""
     return Nic(
-        container=container,
+        instance=instance,
         device=name,
         type=device["nictype"],
         parent=f"{parent}.{vlan}" if vlan and device["nictype"] != "sriov" else parent,
@@ -97,9 +97,9 @@ def _canonical(address: str) -> str:
         return ""  # `none`, or a list.
 
 
-def containers(view: View, network: str) -> list[str]:
+def instances(view: View, network: str) -> list[str]:
     """Return the sorted names of the containers attached to a network."""
-    return sorted({nic.container for nic in nics(view) if network in (nic.parent, nic.network)})
+    return sorted({nic.instance for nic in nics(view) if network in (nic.parent, nic.network)})
 
 
 def profiles(view: View, network: str) -> list[tuple[str, str]]:
@@ -125,8 +125,8 @@ def configured_nics(view: View, owner: str) -> Iterator[tuple[str, Device]]:
     """Yield (URL of the instance or profile, NIC) for each NIC that can name the networks and ACLs of `owner`."""
     projects = _sharing(view, owner)
     for project in projects:
-        for _id, instance in view.in_project(CONTAINERS, project):
-            url = container_url(project, instance.name)
+        for _id, instance in view.in_project(INSTANCES, project):
+            url = instance_url(project, instance.name)
             yield from ((url, nic) for nic in devices_of(view, instance).values() if nic.get("type") == "nic")
     for project in projects:
         for _id, profile in view.in_project(PROFILES, project):
@@ -146,7 +146,7 @@ async def urls_by_name(view: View, owner: str, key: str) -> dict[str, list[str]]
 def overlay_instances(view: View, network: Network) -> Iterator[str]:
     """Yield the IDs of the instances with a NIC that names an overlay, whether or not it has a port."""
     for project in _sharing(view, network.project):
-        for id, instance in view.in_project(CONTAINERS, project):
+        for id, instance in view.in_project(INSTANCES, project):
             if any(nic.get("network") == network.name for nic in devices_of(view, instance).values()):
                 yield id
 
@@ -156,7 +156,7 @@ def guarded_view(tx: Tx) -> View:
 
     The thousands of records that a scan reads stay out of the transaction's read set.
     """
-    tx.raw_records(CONTAINERS.name, "")
+    tx.raw_records(INSTANCES.name, "")
     tx.raw_records(PROFILES.name, "")
     return tx.peek
 
@@ -166,7 +166,7 @@ async def by_network(view: View) -> dict[str, list[str]]:
     result: dict[str, set[str]] = {}
     async for nic in Sliced(nics(view)):
         for name in (nic.parent, nic.network):
-            result.setdefault(name, set()).add(nic.container)
+            result.setdefault(name, set()).add(nic.instance)
     return {parent: sorted(names) for parent, names in result.items()}
 
 
@@ -184,8 +184,8 @@ def _candidates(instance: Expanded, member: int) -> tuple[_Candidate, ...]:
 
     Running containers rank first, then this member's, then the most recently used, which may still hold the lease.
     """
-    container, status = instance.container, instance.status
-    rank = (status.state != STOPPED, container.member == member, status.last_used_at, -container.created_at)
+    record, status = instance.record, instance.status
+    rank = (status.state != STOPPED, record.member == member, status.last_used_at, -record.created_at)
     hosts = ((nic.parent, host_of(nic)) for nic in nics_of(instance))
     return tuple(_Candidate(instance.id, network, host, rank) for network, host in hosts if host)
 
@@ -234,7 +234,7 @@ class StaticLeases:
     def __init__(self) -> None:
         self._changed = ChangedInstances(profile_settings=lambda profile: profile.devices)
         self._lock = trio.Lock()
-        self._by_container: dict[str, tuple[_Candidate, ...]] = {}
+        self._by_instance: dict[str, tuple[_Candidate, ...]] = {}
         """Lease requests by container ID, as of the last Raft index read."""
         self._resolved: _Resolved | None = None
         """The last result, unless it may have changed since."""
@@ -248,9 +248,9 @@ class StaticLeases:
             return await self._update(log, held)
 
     async def _update(self, log: RaftNode, held: HeldAddresses) -> dict[str, list[StaticLease]]:
-        view, known, held = View(log.state), self._by_container, dict(held)
+        view, known, held = View(log.state), self._by_instance, dict(held)
         async for id in Sliced(self._changed.take(log, known)):
-            wanted = _candidates(expand(view, id), log.identity.member) if view.get(CONTAINERS, id) else ()
+            wanted = _candidates(expand(view, id), log.identity.member) if view.get(INSTANCES, id) else ()
             if not self._is_unaffected(known.pop(id, ()), wanted):
                 self._resolved = None
             if wanted:
@@ -273,4 +273,4 @@ def host_of(nic: Nic) -> StaticLease | None:
     """Return the dnsmasq static lease entry for a NIC, or None if it is not bridged or has no MAC address."""
     if nic.type != "bridged" or not nic.hwaddr:
         return None
-    return StaticLease(nic.container, nic.hwaddr, nic.ipv4, nic.ipv6)
+    return StaticLease(nic.instance, nic.hwaddr, nic.ipv4, nic.ipv6)

@@ -21,7 +21,7 @@ from lxdnode.node.cluster.restore_pools import is_in_state_directory
 from lxdnode.node.errors import Invalid, NodeError, error_message, first_exception
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.offsite_backups import catalog, manifest
 from lxdnode.node.offsite_backups.capture import Captured, Capturer
@@ -174,7 +174,7 @@ class Backups:
                 await output.write(frame)
         subjects = [one async for one in Sliced(all_subjects(view, node)) if one and one.kind in ("instance", "image")]
         objects = [SavedObject(one.kind, one.id, one.project, one.name) for one in subjects]
-        used = {(one.project, one.pool) async for _id, one in Sliced(view.all(CONTAINERS))}
+        used = {(one.project, one.pool) async for _id, one in Sliced(view.all(INSTANCES))}
         pools = []
         for id, pool in view.all(POOLS):
             async for volume_id, volume in Sliced(volumes_db.all_volumes(view, id)):

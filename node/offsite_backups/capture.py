@@ -132,8 +132,8 @@ class Capturer:
         if subject.kind == "volume":
             return Manifest(volumes=self._saved_volumes(view, [subject.id]))
         instance = expand(view, subject.id)
-        check_created(instance.container)
-        if instance.container.member != self._node.member:
+        check_created(instance.record)
+        if instance.record.member != self._node.member:
             raise NotFound(f'Instance "{instance.name}" has moved to another member. Repeat the command')
         disks = ({"pool": pool, "source": name} for pool, name in attached_volumes(instance.devices).values())
         ids = dict.fromkeys(volumes_db.find(view, instance.project, disk, self._node.member) for disk in disks)
@@ -154,13 +154,13 @@ class Capturer:
         driver = self._storage.driver
         parts = [_Part(one.id, one.tree, driver(one.pool), to_driver_volume(one.record)) for one in manifest.volumes]
         if manifest.instance:
-            root = root_volume(expand(self._node.store.view(), subject.id).container)
+            root = root_volume(expand(self._node.store.view(), subject.id).record)
             parts.insert(0, _Part(subject.id, INSTANCE_TREE, driver(manifest.instance.pool), root))
         return parts
 
 
 def _saved_instance(view: View, instance: Expanded) -> SavedInstance:
-    record = instance.container
+    record = instance.record
     return SavedInstance(
         own=to_backup_instance(view, instance),
         type=record.type,

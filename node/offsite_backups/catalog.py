@@ -13,7 +13,7 @@ from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.restic.repository import Snapshot
 from lxdnode.node.errors import Forbidden, NotFound, Unavailable, error_message, first_exception
 from lxdnode.node.images.records import IMAGES, image_group
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.offsite_backups import manifest, retention
 from lxdnode.node.offsite_backups.jobs import Session
 from lxdnode.node.offsite_backups.manifest import Entry
@@ -75,7 +75,7 @@ def project_of(view: View, series: Series) -> str:
 
 def name_of(view: View, series: Series) -> str:
     """Return the present name of a series' object, or its last one if it is no longer in that project."""
-    record = view.get(CONTAINERS, series.subject) or _volume(view, series.subject)
+    record = view.get(INSTANCES, series.subject) or _volume(view, series.subject)
     return record.name if record and record.project == project_of(view, series) else series.name
 
 
@@ -192,7 +192,7 @@ def _kept(view: View, series: Series, backups: Sequence[Backup]) -> set[str]:
 def _subject_exists(view: View, series: Series) -> bool:
     match series.kind:
         case "instance":
-            return view.get(CONTAINERS, series.subject) is not None
+            return view.get(INSTANCES, series.subject) is not None
         case "volume":
             return _volume(view, series.subject) is not None
         case "image":

@@ -9,7 +9,7 @@ from typing import Literal
 from lxdnode.drivers.devices.disk import volume_name
 from lxdnode.drivers.storage.snapshot_keys import find_next_due, is_never
 from lxdnode.node.images import db as image_db
-from lxdnode.node.instances.records import CONTAINERS, Devices, Instance, devices_of, expanded_value, local_containers
+from lxdnode.node.instances.records import INSTANCES, Devices, Instance, devices_of, expanded_value, local_instances
 from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.jobs import running_jobs
 from lxdnode.node.offsite_backups.records import (
@@ -166,7 +166,7 @@ def all_subjects(view: View, node: Node, *, only_local: bool = False) -> Iterato
     A volume without a schedule of its own is skipped if it is backed up with an instance.
     """
     covered = set()
-    instances = local_containers(node.log).items() if only_local else view.all(CONTAINERS)
+    instances = local_instances(node.log).items() if only_local else view.all(INSTANCES)
     for id, instance in instances:
         subject = instance_subject(view, id, instance)
         if not is_never(subject.schedule):

@@ -14,7 +14,7 @@ import msgspec
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.node.cluster.recovery import Recovery
 from lxdnode.node.errors import Invalid, NotFound
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import is_witness
 from lxdnode.node.offsite_backups import manifest
@@ -107,7 +107,7 @@ def _policy(target: Target) -> dict[str, str]:
 
 def _check_empty(view: View) -> None:
     volumes = (volume for id, _pool in view.all(POOLS) for _id, volume in volumes_db.all_volumes(view, id))
-    if view.raw_records(CONTAINERS.name, "") or any(volume.kind == "custom" for volume in volumes):
+    if view.raw_records(INSTANCES.name, "") or any(volume.kind == "custom" for volume in volumes):
         raise Invalid(
             "A disaster recovery replaces the database, and this server has instances or volumes. Use a newly "
             'installed server, or "lxd-node backup target add" and "lxd-node backup restore" for single objects'

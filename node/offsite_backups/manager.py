@@ -14,7 +14,7 @@ from lxdnode.node.cluster.recovery import Recovery
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES
 from lxdnode.node.instance_manager import InstanceManager
-from lxdnode.node.instances.records import CONTAINERS, expanded_value
+from lxdnode.node.instances.records import INSTANCES, expanded_value
 from lxdnode.node.offsite_backups import targets
 from lxdnode.node.offsite_backups.backups import Backups
 from lxdnode.node.offsite_backups.capture import Capturer
@@ -41,7 +41,7 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.node.tasks import Task
 from lxdnode.node.trio_util import Sliced
 
-_TABLES = (TARGETS, TARGET_STATES, SERIES, RECOVERY, SETTINGS, PROJECTS, PROFILES, CONTAINERS, VOLUMES, IMAGES)
+_TABLES = (TARGETS, TARGET_STATES, SERIES, RECOVERY, SETTINGS, PROJECTS, PROFILES, INSTANCES, VOLUMES, IMAGES)
 _MIN_INTERVAL = 30.0
 """Least seconds between two attempts at the same work, in case its outcome could not be recorded."""
 _CLEANUP_INTERVAL = 600.0
@@ -166,7 +166,7 @@ class Offsite:
             if coverage.job is None:
                 run: Run = partial(self.backups.run, subject, [series.target])
                 yield _Work(series.key, coverage.due, f"Backing up {subject.kind}", run, subject.url, subject.project)
-            instance = view.get(CONTAINERS, subject.id)
+            instance = view.get(INSTANCES, subject.id)
             if instance and coverage.last and expanded_value(view, instance, COMMAND):
                 config = {key: expanded_value(view, instance, key) for key in (COMMAND, TEST_SCHEDULE, TIMEOUT)}
                 # A failure is not retried early, which would restore all the data again.

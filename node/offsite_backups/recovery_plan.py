@@ -8,7 +8,7 @@ import msgspec
 from lxdnode.drivers.storage.base import ContentType
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.images import db as image_db
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.members import db as member_db
 from lxdnode.node.offsite_backups.manifest import Entry, SavedCluster, SavedObject, SavedPool
 from lxdnode.node.offsite_backups.records import Backup, Kind
@@ -168,7 +168,7 @@ class Planner:
         # A newer instance can have taken the name after the configuration was saved.
         name = self._unique(choice.object.name, backup.id, "instance", project)
         view = self._view
-        instance = view and view.get(CONTAINERS, view.find(CONTAINERS.kind, name, project) or "")
+        instance = view and view.get(INSTANCES, view.find(INSTANCES.kind, name, project) or "")
         step = self._step(choice, name, backup.location, bool(instance and instance.phase != "pending"))
         step.was_running = backup.was_running and name == choice.object.name
         for volume in _objects_in(choice.entry):

@@ -35,7 +35,7 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.config import applicability, volatile
 from lxdnode.node.instances.config.validation import find_profiles_for_create
 from lxdnode.node.instances.db import InstanceSpec
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, apply_profiles, expand
+from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, apply_profiles, expand
 from lxdnode.node.instances.volumes.source import FilesSource
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
@@ -178,7 +178,7 @@ class Restores:
             spec = replace(importer.with_new_name(spec, options.name), is_restored=False)
         profiles = [profile for _id, profile in find_profiles_for_create(view, spec.project, spec.profiles or [])]
         expanded = apply_profiles(profiles, {}, spec.devices)[1]
-        existing = view.get(CONTAINERS, view.find(CONTAINERS.kind, spec.name, spec.project) or "")
+        existing = view.get(INSTANCES, view.find(INSTANCES.kind, spec.name, spec.project) or "")
         pool = existing.pool if existing else _pool(view, options, saved.pool)
         devices = dict(spec.devices)
         if not any(disk.get("path") == "/" and disk.get("pool") == pool for disk in expanded.values()):
@@ -205,7 +205,7 @@ class Restores:
         """
         lifecycle = self._instances.lifecycle
         tree = _Tree(backup, INSTANCE_TREE, spec.config.get(DISK_IDMAP, "[]"), spec.type)
-        existing = self._node.store.view().find(CONTAINERS.kind, spec.name, spec.project)
+        existing = self._node.store.view().find(INSTANCES.kind, spec.name, spec.project)
         id = existing or str(uuid.uuid4())
         step: Step
         if existing is None:
@@ -226,7 +226,7 @@ class Restores:
 
     async def _check_replaceable(self, id: str, spec: InstanceSpec) -> None:
         view = self._node.store.view()
-        if (member := expand(view, id).container.member) != self._node.member:
+        if (member := expand(view, id).record.member) != self._node.member:
             raise Invalid(f'Instance "{spec.name}" is on {name_of(view, member)}: replace it there, or use --name')
         if expand(view, id).type != spec.type:
             raise Invalid(f'Cannot replace "{spec.name}" with an instance of type "{spec.type}". Use --name')

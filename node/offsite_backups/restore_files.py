@@ -145,8 +145,8 @@ class FileRestores:
             disk, path = _disk_at(instance.devices, path)
             if disk is None:
                 _check_has_files(instance.type)
-                driver = self._storage.driver(instance.container.pool)
-                return _Place(instance.id, driver, root_volume(instance.container), path, root_quota(instance))
+                driver = self._storage.driver(instance.record.pool)
+                return _Place(instance.id, driver, root_volume(instance.record), path, root_quota(instance))
         assert disk is not None
         id = volumes_db.find(view, options.project, {"pool": disk[0], "source": disk[1]}, self._node.member)
         if id is None:

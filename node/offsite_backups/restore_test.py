@@ -15,7 +15,7 @@ from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.instances.config import applicability
 from lxdnode.node.instances.config.validation import find_profiles_for_create
 from lxdnode.node.instances.db import InstanceSpec
-from lxdnode.node.instances.records import CONTAINERS, apply_profiles, expand
+from lxdnode.node.instances.records import INSTANCES, apply_profiles, expand
 from lxdnode.node.instances.sessions.execution import CommandRequest, ExecSession
 from lxdnode.node.local_state import StateKind, log_recovery_errors
 from lxdnode.node.offsite_backups import catalog
@@ -75,7 +75,7 @@ class RestoreTests:
         Raises:
             NodeError: The test has failed. The message has the end of the command's output.
         """
-        instance = self._node.store.view().get(CONTAINERS, found.series.subject)
+        instance = self._node.store.view().get(INSTANCES, found.series.subject)
         is_own = (
             instance and expand(self._node.store.view(), found.series.subject).config.get(COMMAND) == config[COMMAND]
         )
@@ -104,7 +104,7 @@ class RestoreTests:
                 with cancellation.step():
                     await self._restores.restore_instance(backup, spec, volumes, options, operation)
             operation.progress(PROGRESS)("Running the command")
-            id = self._node.store.view().find(CONTAINERS.kind, name, spec.project) or ""
+            id = self._node.store.view().find(INSTANCES.kind, name, spec.project) or ""
             await self._instances.lifecycle.start(id)
             with interruptible():
                 output = await self._run_command(id, config[COMMAND], int(config.get(TIMEOUT) or _DEFAULT_TIMEOUT))
@@ -139,7 +139,7 @@ class RestoreTests:
         """Remove the copies that a crash or an error has left."""
         for name in self._node.local_state.names(_COPIES):
             if name not in self._active:
-                with log_recovery_errors(container=name):
+                with log_recovery_errors(instance=name):
                     await self._remove(name)
 
     async def _remove(self, name: str) -> None:
@@ -150,8 +150,8 @@ class RestoreTests:
             await node.store.confirm()
             requestor = f"member:{node.member}"
             lifecycle = self._instances.lifecycle
-            id = node.store.view().find(CONTAINERS.kind, name, copy.project)
-            if id and expand(node.store.view(), id).container.member == node.member:
+            id = node.store.view().find(INSTANCES.kind, name, copy.project)
+            if id and expand(node.store.view(), id).record.member == node.member:
                 if self._instances.runner.live(id):
                     await lifecycle.stop(id, force=True)
                 await lifecycle.delete(id, requestor)

@@ -13,8 +13,8 @@ from lxdnode.drivers.devices.registry import root_disk, validate_devices, withou
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import acl
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
-from lxdnode.node.instances.config.instance_keys import CONTAINER_KEYS, validate_config
-from lxdnode.node.instances.records import CONTAINERS, Instance, expand, profile_users
+from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, validate_config
+from lxdnode.node.instances.records import INSTANCES, Instance, expand, profile_users
 from lxdnode.node.networks.records import find_nic_network, get_acl
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.records import DEFAULT, KIND, PROFILES, Profile
@@ -41,7 +41,7 @@ def check_content(profile: Profile, previous: Profile) -> None:
         ValueError: Validation failed. Messages match LXD's.
     """
     changed = {key: value for key, value in profile.config.items() if previous.config.get(key) != value}
-    validate_config(CONTAINER_KEYS.known(profile.config) | changed, profile=True)
+    validate_config(INSTANCE_KEYS.known(profile.config) | changed, profile=True)
     validate_devices(without_kept_keys(profile.devices, previous.devices))
 
 
@@ -108,10 +108,10 @@ def _check_bounds(tx: Tx, id: str, old: Profile, new: Profile) -> None:
     def inherited(*ids: str) -> bounds.Size:
         return bounds.measure({}, {}, (tx.get(PROFILES, one) for one in ids))
 
-    for _user, container in containers_using(tx, id):
-        size = bounds.measure(container.config, container.devices) + inherited(*container.profiles)
+    for _user, instance in instances_using(tx, id):
+        size = bounds.measure(instance.config, instance.devices) + inherited(*instance.profiles)
         # The client may have no access to another project that inherits the profile.
-        name = f'Container "{container.name}"' if container.project == new.project else "A container of another project"
+        name = f'Container "{instance.name}"' if instance.project == new.project else "A container of another project"
         bounds.check(f"{name} with its profiles", size + growth, size)
 
 
@@ -120,23 +120,23 @@ def _check_root_disks(tx: Tx, id: str) -> None:
 
     Containers with a local root disk are skipped. Their errors are reported after the change is saved.
     """
-    users = containers_using(tx, id)
+    users = instances_using(tx, id)
     distinct = {(repr(one.devices), one.pool, *one.profiles): (user, one) for user, one in users}
-    for user, container in distinct.values():
-        if any(is_root(device) for device in container.devices.values()):
+    for user, instance in distinct.values():
+        if any(is_root(device) for device in instance.devices.values()):
             continue
         try:
             pool = root_disk(expand(tx, user).devices)[1].get("pool", "")
         except ValueError:
             pool = ""
-        if pool != container.pool:
+        if pool != instance.pool:
             raise Invalid("At least one instance relies on this profile's root disk device")
 
 
-def containers_using(view: View, id: str) -> list[tuple[str, Instance]]:
+def instances_using(view: View, id: str) -> list[tuple[str, Instance]]:
     """Return (ID, record) for each container that uses a profile, sorted by project and name."""
-    containers = [(user, view.get(CONTAINERS, user)) for user in profile_users(view, id)]
-    existing = [(id, container) for id, container in containers if container is not None]
+    instances = [(user, view.get(INSTANCES, user)) for user in profile_users(view, id)]
+    existing = [(id, instance) for id, instance in instances if instance is not None]
     return sorted(existing, key=lambda pair: (pair[1].project, pair[1].name))
 
 

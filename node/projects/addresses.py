@@ -15,7 +15,7 @@ from lxdnode.drivers.config import split_list
 from lxdnode.drivers.network import fan
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.http.destinations import DestinationFilter, Subnet
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Devices, Instance, Status, devices_of, profile_users
+from lxdnode.node.instances.records import INSTANCES, STATUS, Devices, Instance, Status, devices_of, profile_users
 from lxdnode.node.members.db import members
 from lxdnode.node.networks.external.records import LOAD_BALANCERS
 from lxdnode.node.networks.records import FORWARDS, NETWORKS, OVERLAY, is_on_overlay
@@ -58,13 +58,11 @@ def are_separated(view: View, first: str, second: str) -> bool:
 
 def check_transaction(tx: Tx) -> None:
     """Raise Forbidden if a transaction gives a container an address of a project from which it is separated."""
-    changed = _changed_containers(tx)
+    changed = _changed_instances(tx)
     if not changed or not any(is_restricted(project) for _id, project in tx.peek.all(PROJECTS)):
         return
     gains = {
-        (container.project, address): (id, container, nic)
-        for id in changed
-        for container, nic, address in _gains(tx, id)
+        (instance.project, address): (id, instance, nic) for id in changed for instance, nic, address in _gains(tx, id)
     }
     if not gains:
         return
@@ -73,22 +71,22 @@ def check_transaction(tx: Tx) -> None:
     by_value = defaultdict(list)
     for gain in gains:
         by_value[gain[1].value].append(gain)
-    for other_id, other in tx.peek.all(CONTAINERS):
-        for held in _of_container(tx.peek, other_id, other):
+    for other_id, other in tx.peek.all(INSTANCES):
+        for held in _of_instance(tx.peek, other_id, other):
             for project, address in gains if held.is_range else (*by_value.get(held.value, ()), *ranges):
-                id, container, nic = gains[project, address]
+                id, instance, nic = gains[project, address]
                 if id != other_id and address.overlaps(held) and are_separated(tx.peek, project, other.project):
                     raise Forbidden(
-                        f'Invalid device "{nic}" on container "{container.name}" of project "{project}": {address} '
+                        f'Invalid device "{nic}" on container "{instance.name}" of project "{project}": {address} '
                         "already defined on another NIC, of a container in another project. Choose another address"
                     )
 
 
-def _changed_containers(tx: Tx) -> set[str]:
+def _changed_instances(tx: Tx) -> set[str]:
     """Return the IDs of the containers whose record, or whose profile's devices, a transaction writes."""
     changed = set()
     for table, _group, id in tx.written_keys:
-        if table == CONTAINERS.name:
+        if table == INSTANCES.name:
             changed.add(id)
         elif table == PROFILES.name:
             old = tx.peek.get(PROFILES, id)
@@ -100,28 +98,28 @@ def _changed_containers(tx: Tx) -> set[str]:
 def _gains(tx: Tx, id: str) -> Iterator[tuple[Instance, str, _Address]]:
     """Yield (container, NIC name, address) for each address that a client's change adds to a container's project."""
     after = tx.preview()
-    if (new := after.get(CONTAINERS, id)) is None:
+    if (new := after.get(INSTANCES, id)) is None:
         return
-    old = tx.peek.get(CONTAINERS, id)
-    kept = _of_container(tx.peek, id, old) if old and old.project == new.project else {}
-    for address, nic in _of_container(after, id, new).items():
+    old = tx.peek.get(INSTANCES, id)
+    kept = _of_instance(tx.peek, id, old) if old and old.project == new.project else {}
+    for address, nic in _of_instance(after, id, new).items():
         if address not in kept and address.value not in tx.generated:
             yield new, nic, address
 
 
-def _devices(view: View, container: Instance) -> Devices:
+def _devices(view: View, instance: Instance) -> Devices:
     """Return a container's expanded devices, except for NICs on overlays, whose ports have unique addresses."""
-    devices = devices_of(view, container).items()
-    return {name: device for name, device in devices if not is_on_overlay(view, device, container.project)}
+    devices = devices_of(view, instance).items()
+    return {name: device for name, device in devices if not is_on_overlay(view, device, instance.project)}
 
 
-def _of_container(view: View, id: str, container: Instance) -> dict[_Address, str]:
+def _of_instance(view: View, id: str, instance: Instance) -> dict[_Address, str]:
     """Return the configured, generated and allocated addresses of a container, each with the name of its NIC."""
     status = view.get(STATUS, id) or Status()
     found: dict[_Address, str] = {}
     for name, allocation in status.allocations.items():
         found |= dict.fromkeys(_of_nic({"network": allocation.network, **allocation.addresses}, ""), name)
-    for name, device in _devices(view, container).items():
+    for name, device in _devices(view, instance).items():
         if device.get("type") == "nic":
             found |= dict.fromkeys(_of_nic(device, status.volatile.get(f"volatile.{name}.hwaddr", "")), name)
     return found
@@ -150,17 +148,17 @@ def _subnet(text: str) -> Subnet | None:
 
 
 class _SubnetCache:
-    """The last result of `_container_subnets`, so that a burst of requests scans the containers only once."""
+    """The last result of `_instance_subnets`, so that a burst of requests scans the containers only once."""
 
     def __init__(self) -> None:
         self._tables: list[object] = []
         self._subnets = frozenset[Subnet]()
 
     def get(self, view: View) -> frozenset[Subnet]:
-        names = (CONTAINERS.name, PROFILES.name, NETWORKS.name, FORWARDS.name, LOAD_BALANCERS.name)
+        names = (INSTANCES.name, PROFILES.name, NETWORKS.name, FORWARDS.name, LOAD_BALANCERS.name)
         tables: list[object] = [view.state.tables.get(name) for name in names]
         if list(map(id, tables)) != list(map(id, self._tables)):
-            self._subnets = frozenset(filter(None, _container_subnets(view)))
+            self._subnets = frozenset(filter(None, _instance_subnets(view)))
             self._tables = tables
         return self._subnets
 
@@ -174,7 +172,7 @@ def destination_filter(view: View) -> DestinationFilter:
     return DestinationFilter(frozenset(filter(None, hosts)), _subnet_cache.get(view))
 
 
-def _container_subnets(view: View) -> Iterable[Subnet | None]:
+def _instance_subnets(view: View) -> Iterable[Subnet | None]:
     """Yield the subnets of managed networks, and the other addresses that are known to lead to a container."""
     for id, network in view.all(NETWORKS):
         if network.type != OVERLAY:  # Hosts have no route to its subnets, which a restricted client may choose.
@@ -183,8 +181,8 @@ def _container_subnets(view: View) -> Iterable[Subnet | None]:
         yield from map(_subnet, view.raw_records(LOAD_BALANCERS.name, id))
         if fan.is_fan(network.config):
             yield fan.overlay_of(network.config)
-    for _id, container in view.all(CONTAINERS):
-        for device in _devices(view, container).values():
+    for _id, instance in view.all(INSTANCES):
+        for device in _devices(view, instance).values():
             if device.get("type") == "proxy" and device.get("bind", "host") == "host":
                 yield _subnet(device.get("listen", "").partition(":")[2].rpartition(":")[0].strip("[]"))
             # An address on a managed network is in its subnet. Otherwise a client could block any server for all.

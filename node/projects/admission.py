@@ -12,7 +12,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.errors import Forbidden, Invalid
 from lxdnode.node.images.records import IMAGES
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Config, Devices, Expanded, apply_profiles, expand
+from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, Config, Devices, Expanded, apply_profiles, expand
 from lxdnode.node.networks.records import ACLS, NETWORKS
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects import (
@@ -102,11 +102,11 @@ class _Admission:
         written: dict[str, list[tuple[str, str]]] = defaultdict(list)
         for table_name, group, id in self._tx.written_keys:
             written[table_name].append((group, id))
-        containers = dict.fromkeys(id for _group, id in written[CONTAINERS.name])
+        instances = dict.fromkeys(id for _group, id in written[INSTANCES.name])
         for _group, id in written[PROFILES.name]:
-            containers |= dict.fromkeys(self._check_profile(id))
-        for id in containers:
-            self._check_container(id)
+            instances |= dict.fromkeys(self._check_profile(id))
+        for id in instances:
+            self._check_instance(id)
         for table, check in (
             (SNAPSHOTS, self._check_snapshot),
             (VOLUMES, self._check_volume),
@@ -136,37 +136,37 @@ class _Admission:
         if project := self._governed(new.project):
             self._restrict_profile(project, new)
         users = (user.partition(":") for user in self._tx.users(PROFILES.reference(id)))
-        return [user for kind, _, user in users if kind == CONTAINERS.kind]
+        return [user for kind, _, user in users if kind == INSTANCES.kind]
 
-    def _check_container(self, id: str) -> None:
-        record = self._tx.get(CONTAINERS, id)
+    def _check_instance(self, id: str) -> None:
+        record = self._tx.get(INSTANCES, id)
         if record is None and self._before.get(HELD_ALLOCATIONS, id):
             self._tx.delete(HELD_ALLOCATIONS, id)
         if record is None or (project := self._governed(record.project)) is None:
             return
-        previous, new = self._before.get(CONTAINERS, id), expand(self._tx, id)
+        previous, new = self._before.get(INSTANCES, id), expand(self._tx, id)
         old = expand(self._before, id) if previous and previous.project == project.name else None
         pool_id = self._before.find(POOLS.kind, record.pool) or ""
         self._restrict_volume(
-            project, f'container "{new.name}"', pool_id, old.container.volume if old else {}, record.volume
+            project, f'container "{new.name}"', pool_id, old.record.volume if old else {}, record.volume
         )
-        if old and _settings(old) == _settings(new) and old.container.pool == record.pool:
+        if old and _settings(old) == _settings(new) and old.record.pool == record.pool:
             return
         restrictions.check_pool(project, f'container "{new.name}"', record.pool)
-        self._restrict_container(project, f'container "{new.name}"', record.type, *_settings(new))
-        self._allocate_container(project, id, limits.of_container(old) if old else [], limits.of_container(new))
+        self._restrict_instance(project, f'container "{new.name}"', record.type, *_settings(new))
+        self._allocate_instance(project, id, limits.of_instance(old) if old else [], limits.of_instance(new))
 
-    def _check_snapshot(self, container: str, id: str) -> None:
+    def _check_snapshot(self, instance: str, id: str) -> None:
         """Check a snapshot that enters a project. One that is already there is checked when it is restored."""
-        owner, snapshot = self._tx.preview().get(CONTAINERS, container), self._tx.get(SNAPSHOTS, id, container)
+        owner, snapshot = self._tx.preview().get(INSTANCES, instance), self._tx.get(SNAPSHOTS, id, instance)
         if owner is None or snapshot is None or (project := self._governed(owner.project)) is None:
             return
-        previous_owner = self._before.get(CONTAINERS, container)
-        if self._before.get(SNAPSHOTS, id, container) and previous_owner and previous_owner.project == project.name:
+        previous_owner = self._before.get(INSTANCES, instance)
+        if self._before.get(SNAPSHOTS, id, instance) and previous_owner and previous_owner.project == project.name:
             return
         profiles = [profile for profile_id in snapshot.profiles if (profile := self._tx.get(PROFILES, profile_id))]
         config, devices = apply_profiles(profiles, _without_volatile(snapshot.config), snapshot.devices)
-        self._restrict_container(project, f'snapshot "{owner.name}/{snapshot.name}"', owner.type, config, devices)
+        self._restrict_instance(project, f'snapshot "{owner.name}/{snapshot.name}"', owner.type, config, devices)
         if snapshot.phase != "pending":  # It may be the stage of a refresh. Others are checked when they are reserved.
             restrictions.check_action(self._tx, project.name, restrictions.SNAPSHOTS)
 
@@ -214,7 +214,7 @@ class _Admission:
         if project is None or not policy or policy == previous:
             return
         # Writers in a project without limits take no lock, so any concurrent write must cause a conflict.
-        for table in (CONTAINERS, PROFILES, NETWORKS):
+        for table in (INSTANCES, PROFILES, NETWORKS):
             self._tx.raw_records(table.name, "")
         for pool_id in self._tx.raw_records(POOLS.name, ""):
             self._tx.raw_records(VOLUMES.name, pool_id)
@@ -228,11 +228,11 @@ class _Admission:
         view, maximums, totals = self._tx.preview(), limits.configured(project), Counter[str]()
         for _id, profile in view.in_project(PROFILES, project.name):
             self._restrict_profile(project, profile)
-        for id, container in view.in_project(CONTAINERS, project.name):
-            self._restrict_container(
-                project, f'container "{container.name}"', container.type, *_settings(expand(view, id))
+        for id, instance in view.in_project(INSTANCES, project.name):
+            self._restrict_instance(
+                project, f'container "{instance.name}"', instance.type, *_settings(expand(view, id))
             )
-            restrictions.check_pool(project, f'container "{container.name}"', container.pool)
+            restrictions.check_pool(project, f'container "{instance.name}"', instance.pool)
         for pool, volume in custom_volumes(view, project.name):
             restrictions.check_pool(project, f'custom volume "{volume.name}"', pool.name)
             restrictions.check_volume_schedule(project, volume.name, volume.config)
@@ -254,7 +254,7 @@ class _Admission:
             for root in filter(is_root, profile.devices.values()):
                 restrictions.check_pool(project, subject, root.get("pool", ""))
 
-    def _restrict_container(self, project: Project, subject: str, type: str, config: Config, devices: Devices) -> None:
+    def _restrict_instance(self, project: Project, subject: str, type: str, config: Config, devices: Devices) -> None:
         if restrictions.is_restricted(project):
             restrictions.check_config(project, subject, config)
             if type == CONTAINER:
@@ -269,10 +269,10 @@ class _Admission:
 
     # Limits
 
-    def _allocate_container(
+    def _allocate_instance(
         self, project: Project, id: str, old: list[limits.Allocation], new: list[limits.Allocation]
     ) -> None:
-        """Allocate for a container, and hold what it gives up until `instances/lifecycle/held_allocations.py` releases that."""
+        """Allocate for a container, and hold what it gives up until `held_allocations.py` releases that."""
         if old == new:
             return
         held = (self._tx.get(HELD_ALLOCATIONS, id) or HeldAllocation()).amounts

@@ -11,7 +11,7 @@ from lxdnode.drivers.config import InvalidKey, split_list, without_empty
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, error_context
 from lxdnode.node.images.records import IMAGES, REGISTRIES, image_group
-from lxdnode.node.instances.records import CONTAINERS, PLACEMENT_GROUPS
+from lxdnode.node.instances.records import INSTANCES, PLACEMENT_GROUPS
 from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP
 from lxdnode.node.networks.records import ACLS, NETWORKS
 from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
@@ -143,7 +143,7 @@ def remove(tx: Tx, name: str) -> None:
 
 def used_by(view: View, name: str) -> list[str]:
     """Return the URLs of a project's objects, including unfinished ones."""
-    paths = [f"/1.0/instances/{container}" for container in _names(view, CONTAINERS.kind, name)]
+    paths = [f"/1.0/instances/{instance}" for instance in _names(view, INSTANCES.kind, name)]
     paths += [f"/1.0/profiles/{quote(profile, safe='')}" for profile in _names(view, PROFILES.kind, name)]
     paths += [f"/1.0/placement-groups/{group}" for group in _names(view, PLACEMENT_GROUPS.kind, name)]
     paths += [f"/1.0/images/{id}" for id, image in view.all(IMAGES, image_group(name)) if image.phase == "created"]

@@ -13,7 +13,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.images.records import IMAGES, image_group
-from lxdnode.node.instances.records import CONTAINERS, Config, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Config, Expanded, expand
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.projects.records import HELD_ALLOCATIONS, Project, find_project
 from lxdnode.node.storage.records import Volume, custom_volumes
@@ -92,7 +92,7 @@ def format_amount(limit: str, amount: int) -> str:
     return f"{format_size(amount)} ({amount} bytes)" if limit.startswith(_SIZES) and amount >= 1000 else str(amount)
 
 
-def of_container(instance: Expanded) -> list[Allocation]:
+def of_instance(instance: Expanded) -> list[Allocation]:
     """Return what a container allocates from each limit."""
     is_vm = instance.type == VIRTUAL_MACHINE
     owner = f'{"virtual machine" if is_vm else "container"} "{instance.name}"'
@@ -105,7 +105,7 @@ def of_container(instance: Expanded) -> list[Allocation]:
     return [
         Allocation(owner, "limits.virtual-machines" if is_vm else "limits.containers"),
         Allocation(owner, "limits.instances"),
-        *_of_disk(owner, instance.container.pool, 'root disk "size"', size),
+        *_of_disk(owner, instance.record.pool, 'root disk "size"', size),
         *(_of_key(owner, limit, instance.config) for limit in _SUMS if limit not in skipped),
     ]
 
@@ -143,8 +143,8 @@ def of_network(name: str) -> Allocation:
 
 def of_project(view: View, project: str) -> Iterator[Allocation]:
     """Yield all allocations of a project, without reading the objects of other projects."""
-    for id, _container in view.in_project(CONTAINERS, project):
-        yield from of_container(expand(view, id))
+    for id, _instance in view.in_project(INSTANCES, project):
+        yield from of_instance(expand(view, id))
     yield from _of_other_objects(view, project)
 
 
@@ -159,13 +159,13 @@ def usage(view: View, project: str) -> dict[str, int]:
     totals = Counter[str]()
     held = {id: record.amounts for id, record in view.all(HELD_ALLOCATIONS)}
     alike: dict[object, list[str]] = {}
-    for id, container in view.in_project(CONTAINERS, project):
-        own = tuple(container.config.get(key) for key in (*_SUMS, _ENFORCE))
+    for id, instance in view.in_project(INSTANCES, project):
+        own = tuple(instance.config.get(key) for key in (*_SUMS, _ENFORCE))
         alike.setdefault(
-            (container.type, own, repr(container.devices), id in held and id, *container.profiles), []
+            (instance.type, own, repr(instance.devices), id in held and id, *instance.profiles), []
         ).append(id)
     for ids in alike.values():  # Each creation in a project with limits comes here, and expanding is the costly part.
-        for allocation in with_held(of_container(expand(view, ids[0])), held.get(ids[0], {})):
+        for allocation in with_held(of_instance(expand(view, ids[0])), held.get(ids[0], {})):
             totals[allocation.limit] += len(ids) * (allocation.amount or 0)
     for allocation in _of_other_objects(view, project):
         totals[allocation.limit] += allocation.amount or 0

@@ -8,7 +8,7 @@ from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.node.budgets import RECORDS, Budget
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.images.records import ALIASES, IMAGES, REGISTRIES, image_group
-from lxdnode.node.instances.records import BACKUPS, CONTAINERS, PLACEMENT_GROUPS, SNAPSHOTS, STATUS
+from lxdnode.node.instances.records import BACKUPS, INSTANCES, PLACEMENT_GROUPS, SNAPSHOTS, STATUS
 from lxdnode.node.networks.external.records import LOAD_BALANCERS
 from lxdnode.node.networks.records import ACLS, FORWARDS, NETWORKS
 from lxdnode.node.profiles.records import PROFILES
@@ -20,7 +20,7 @@ from lxdnode.raft.fsm.state import RawRecord
 
 _COUNTED: tuple[Table[Any], ...] = (
     *(NETWORKS, ACLS, FORWARDS, LOAD_BALANCERS),
-    *(CONTAINERS, SNAPSHOTS, BACKUPS, PLACEMENT_GROUPS),
+    *(INSTANCES, SNAPSHOTS, BACKUPS, PLACEMENT_GROUPS),
     *(VOLUMES, VOLUME_SNAPSHOTS, VOLUME_BACKUPS),
     *(PROFILES, IMAGES, ALIASES, REGISTRIES),
 )
@@ -57,10 +57,10 @@ def cost(record: RawRecord | None) -> int:
 
 def _records(view: View, project: str) -> Iterator[RawRecord | None]:
     yield from view.raw_records(IMAGES.name, image_group(project)).values()
-    for table in (NETWORKS, ACLS, PROFILES, ALIASES, REGISTRIES, PLACEMENT_GROUPS, CONTAINERS):
+    for table in (NETWORKS, ACLS, PROFILES, ALIASES, REGISTRIES, PLACEMENT_GROUPS, INSTANCES):
         for _name, entry in view.all(NAMES, names_group(table.kind, project)):
             yield view.raw_record(table.name, "", entry.id)
-            if table is CONTAINERS:
+            if table is INSTANCES:
                 yield view.raw_record(STATUS.name, "", entry.id)
                 yield from _children(view, entry.id, SNAPSHOTS, BACKUPS)
             elif table is NETWORKS:
@@ -104,7 +104,7 @@ def _growth(tx: Tx) -> Counter[str]:
             continue
         old = before.get(table, id, group)
         new = after.get(table, id, group)
-        if table is CONTAINERS and old and new:
+        if table is INSTANCES and old and new:
             if old.project != new.project:
                 growth[new.project] += sum(map(cost, _children(before, id, SNAPSHOTS, BACKUPS)))
             elif old.member != new.member or "moving" in (old.phase, new.phase):
@@ -121,7 +121,7 @@ def _growth(tx: Tx) -> Counter[str]:
             continue
         for view, record, sign in ((before, old, -1), (after, new, 1)):
             if record and (project := _owner(after, table, group, record)):
-                parts = (name, STATUS.name) if table is CONTAINERS else (name,)
+                parts = (name, STATUS.name) if table is INSTANCES else (name,)
                 growth[project] += sign * sum(cost(view.raw_record(part, group, id)) for part in parts)
     return growth
 
@@ -131,7 +131,7 @@ def _owner(view: View, table: Table[Any], group: str, record: Any) -> str:
     if table is IMAGES:
         return group or DEFAULT_PROJECT
     if table is SNAPSHOTS or table is BACKUPS:
-        record = view.get(CONTAINERS, group)
+        record = view.get(INSTANCES, group)
     elif table is FORWARDS or table is LOAD_BALANCERS:
         record = view.get(NETWORKS, group)
     elif table is VOLUME_SNAPSHOTS or table is VOLUME_BACKUPS:

@@ -147,10 +147,10 @@ def project_of_url(url: str) -> str:
     return dict(parse_qsl(query)).get("project") or DEFAULT_PROJECT
 
 
-def container_url(project: str, name: str) -> str:
+def instance_url(project: str, name: str) -> str:
     """Return the URL of a container or `CONTAINER/SNAPSHOT` for a `used_by` list."""
-    container, _, snapshot = name.partition("/")
-    path = f"/1.0/instances/{container}"
+    instance, _, snapshot = name.partition("/")
+    path = f"/1.0/instances/{instance}"
     return with_project(path + (f"/snapshots/{quote(snapshot, safe='')}" if snapshot else ""), project)
 
 

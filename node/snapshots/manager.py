@@ -22,7 +22,7 @@ from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.intents import SHIFTS, SNAPSHOTS, SnapshotIntent, readable
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, STOPPED, Instance, expand
+from lxdnode.node.instances.records import INSTANCES, STOPPED, Instance, expand
 from lxdnode.node.instances.records import SNAPSHOTS as SNAPSHOT_RECORDS
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
@@ -46,17 +46,17 @@ class Snapshots:
     """
 
     def __init__(
-        self, node: Node, storage: Storage, containers: Lifecycle, reports: StatusWriter, maas: Registration
+        self, node: Node, storage: Storage, instances: Lifecycle, reports: StatusWriter, maas: Registration
     ) -> None:
         self._node = node
         self._reports = reports
         self._maas = maas
         self._storage = storage
         self._volumes = storage.snapshots
-        self._containers = containers
+        self._instances = instances
 
     async def create(
-        self, container: str, name: str, stateful: bool, requestor: str, expires_at: float | None = None
+        self, instance: str, name: str, stateful: bool, requestor: str, expires_at: float | None = None
     ) -> str:
         """Create a snapshot of a running or stopped container and return its name.
 
@@ -66,14 +66,14 @@ class Snapshots:
         """
         await self._node.wait_until_ready()
         if stateful:
-            self._check_can_checkpoint(container)
-        async with self._node.locks.hold(container, Action.SNAPSHOT):
-            self._containers.check_not_failing_over(container)
-            return await self.create_locked(container, name, stateful, requestor, expires_at)
+            self._check_can_checkpoint(instance)
+        async with self._node.locks.hold(instance, Action.SNAPSHOT):
+            self._instances.check_not_failing_over(instance)
+            return await self.create_locked(instance, name, stateful, requestor, expires_at)
 
     async def create_locked(
         self,
-        container: str,
+        instance: str,
         name: str,
         stateful: bool,
         requestor: str,
@@ -88,27 +88,27 @@ class Snapshots:
             on_confirm: Runs in the transaction that confirms the snapshot. If it raises, the snapshot is deleted.
         """
         id = str(uuid.uuid4())
-        name, expiry = await self._name_and_expiry(container, name, expires_at)
+        name, expiry = await self._name_and_expiry(instance, name, expires_at)
 
         def confirm(tx: Tx) -> None:
-            snapshot_db.mark_created(tx, container, id)
+            snapshot_db.mark_created(tx, instance, id)
             on_confirm(tx)
 
         async with Rollback() as undo:
-            owner = readable(self._node, container)
-            self._node.store.dry_run(lambda tx: snapshot_db.reserve(tx, container, id, name))
+            owner = readable(self._node, instance)
+            self._node.store.dry_run(lambda tx: snapshot_db.reserve(tx, instance, id, name))
             await self._volumes.check_no_orphan(owner.pool, owner.qualified_name, name)
             request = f"snapshot {owner.qualified_name}/{name}"
             await self._node.store.transact(
-                lambda tx: snapshot_db.reserve(tx, container, id, name, stateful=stateful, expires_at=expiry),
+                lambda tx: snapshot_db.reserve(tx, instance, id, name, stateful=stateful, expires_at=expiry),
                 requestor=requestor,
                 request=request,
                 waits=True,
             )
-            undo.add("delete the snapshot record", self._delete_record, container, id)
+            undo.add("delete the snapshot record", self._delete_record, instance, id)
             undo.add("delete the snapshot volume", self._volumes.delete, owner.pool, owner.qualified_name, name)
-            async with self._with_checkpoint(container, stateful):
-                freeze = None if stateful else freezer_for(self._containers.runner.live(container))
+            async with self._with_checkpoint(instance, stateful):
+                freeze = None if stateful else freezer_for(self._instances.runner.live(instance))
                 with interruptible():
                     await self._volumes.create(owner.pool, owner.qualified_name, name, freeze)
             point_of_no_return()
@@ -116,74 +116,72 @@ class Snapshots:
         await self._node.watermark.advance()  # Crash recovery from an older database state would delete the snapshot.
         return name
 
-    async def _name_and_expiry(self, container: str, name: str, expires_at: float | None) -> tuple[str, float]:
+    async def _name_and_expiry(self, instance: str, name: str, expires_at: float | None) -> tuple[str, float]:
         """Return a new snapshot's name and expiry time, defaulting to `snapshots.pattern` and `snapshots.expiry`."""
         view, now = self._node.store.view(), datetime.now(local_zone())
-        config = expand(view, container).config
+        config = expand(view, instance).config
         try:
             if not name:
-                existing = {snapshot.name for _, snapshot in view.all(SNAPSHOT_RECORDS, container)}
+                existing = {snapshot.name for _, snapshot in view.all(SNAPSHOT_RECORDS, instance)}
                 pattern = config.get("snapshots.pattern") or DEFAULT_PATTERN
                 name = await compute(snapshot_name, pattern, now, existing)
             return name, expiry_time(config.get("snapshots.expiry", ""), now) if expires_at is None else expires_at
         except ValueError as error:
             raise NodeError(str(error)) from None
 
-    def _check_can_checkpoint(self, container: str) -> InstanceHandle:
-        live = self._containers.runner.live(container)
+    def _check_can_checkpoint(self, instance: str) -> InstanceHandle:
+        live = self._instances.runner.live(instance)
         if live is None:
             raise NodeError("Unable to create a stateful snapshot. The instance isn't running")
-        self._containers.runner.require_checkpoints(live.type, "Unable to create a stateful snapshot.")
+        self._instances.runner.require_checkpoints(live.type, "Unable to create a stateful snapshot.")
         return live
 
     @asynccontextmanager
-    async def _with_checkpoint(self, container: str, stateful: bool) -> AsyncIterator[None]:
+    async def _with_checkpoint(self, instance: str, stateful: bool) -> AsyncIterator[None]:
         """For a stateful snapshot, keep the container frozen with a checkpoint in its volume during the block."""
         if not stateful:
             yield
             return
-        runner, live = self._containers.runner, self._check_can_checkpoint(container)
-        async with runner.checkpoints(live.type).checkpointed(container, live, stop=False):
+        runner, live = self._instances.runner, self._check_can_checkpoint(instance)
+        async with runner.checkpoints(live.type).checkpointed(instance, live, stop=False):
             yield
 
-    async def rename(self, container: str, name: str, new: str, requestor: str) -> None:
+    async def rename(self, instance: str, name: str, new: str, requestor: str) -> None:
         """Rename a snapshot and its volume."""
         await self._node.wait_until_ready()
-        async with self._containers.queued(container, Action.RENAME_SNAPSHOT), Rollback() as undo:
-            self._containers.check_not_pinned(container)
-            await self._containers.renames.retry_rollback(container)
-            owner, id = self._get_container(container), self._find(container, name)
-            self._node.store.dry_run(lambda tx: snapshot_db.rename(tx, container, id, new))
-            await self._containers.root_volumes.recover_snapshot_rename(id)
-            await self._node.local_state.put(SNAPSHOTS, id, SnapshotIntent("rename", container, (name, new)))
+        async with self._instances.queued(instance, Action.RENAME_SNAPSHOT), Rollback() as undo:
+            self._instances.check_not_pinned(instance)
+            await self._instances.renames.retry_rollback(instance)
+            owner, id = self._get_instance(instance), self._find(instance, name)
+            self._node.store.dry_run(lambda tx: snapshot_db.rename(tx, instance, id, new))
+            await self._instances.root_volumes.recover_snapshot_rename(id)
+            await self._node.local_state.put(SNAPSHOTS, id, SnapshotIntent("rename", instance, (name, new)))
             undo.add(
-                f"rename the snapshot volume back to {name}", self._containers.root_volumes.recover_snapshot_rename, id
+                f"rename the snapshot volume back to {name}", self._instances.root_volumes.recover_snapshot_rename, id
             )
             await self._volumes.rename(owner.pool, (owner.qualified_name, name), (owner.qualified_name, new))
             await self._node.store.transact(
-                lambda tx: snapshot_db.rename(tx, container, id, new),
+                lambda tx: snapshot_db.rename(tx, instance, id, new),
                 requestor=requestor,
                 request=f"rename snapshot {owner.qualified_name}/{name}",
                 undo=undo,
             )
         await self._clear_intent(id)
 
-    async def delete(self, container: str, name: str, requestor: str, expired_by: float | None = None) -> None:
+    async def delete(self, instance: str, name: str, requestor: str, expired_by: float | None = None) -> None:
         """Delete a snapshot. If `expired_by` is given, delete it only if it has expired by that Unix time."""
 
         def mark_deleting(tx: Tx, id: str) -> None:
             # Checked in the transaction: another member may have postponed the expiry, or taken the container.
             if expired_by is not None:
-                is_own = expand(tx, container).container.member == self._node.member
-                if not is_own or not 0 < snapshot_db.get(tx, container, id).expires_at <= expired_by:
+                is_own = expand(tx, instance).record.member == self._node.member
+                if not is_own or not 0 < snapshot_db.get(tx, instance, id).expires_at <= expired_by:
                     raise NodeError(f'Snapshot "{name}" was not deleted: its expiry date or its member has changed')
-            snapshot_db.mark_deleting(tx, container, id)
+            snapshot_db.mark_deleting(tx, instance, id)
 
-        async with self._containers.queued(
-            container, Action.DELETE_SNAPSHOT if expired_by is None else Action.SCHEDULED
-        ):
-            self._containers.check_not_pinned(container)
-            owner, id = self._get_container(container), self._find(container, name)
+        async with self._instances.queued(instance, Action.DELETE_SNAPSHOT if expired_by is None else Action.SCHEDULED):
+            self._instances.check_not_pinned(instance)
+            owner, id = self._get_instance(instance), self._find(instance, name)
             await self._node.store.transact(
                 partial(mark_deleting, id=id),
                 requestor=requestor,
@@ -191,9 +189,9 @@ class Snapshots:
                 waits=True,
             )
             await self._volumes.delete(owner.pool, owner.qualified_name, name)
-            await self._delete_record(container, id)
+            await self._delete_record(instance, id)
 
-    async def restore(self, container: str, name: str, stateful: bool, requestor: str) -> None:
+    async def restore(self, instance: str, name: str, stateful: bool, requestor: str) -> None:
         """Restore a container's files and configuration from a snapshot.
 
         A running container is killed and started again. If restoring the files fails, it stays stopped and partly
@@ -203,54 +201,54 @@ class Snapshots:
             stateful: Start the container from the snapshot's checkpoint.
         """
         await self._node.wait_until_ready()
-        async with self._containers.exclusive(container, Action.RESTORE):
-            owner = self._get_container(container)
+        async with self._instances.exclusive(instance, Action.RESTORE):
+            owner = self._get_instance(instance)
             name = name.removeprefix(f"{owner.name}/")
             try:
-                id = self._find(container, name)
+                id = self._find(instance, name)
             except NotFound:
                 raise NodeError(f"Snapshot {owner.name}/{name} does not exist") from None
-            if stateful and not snapshot_db.get(self._node.store.view(), container, id).stateful:
+            if stateful and not snapshot_db.get(self._node.store.view(), instance, id).stateful:
                 raise NodeError(_NO_STATE)
             if stateful:
-                self._containers.runner.require_checkpoints(owner.type, "Failed to restore container state.")
+                self._instances.runner.require_checkpoints(owner.type, "Failed to restore container state.")
             await self._node.store.dry_run_pure(
-                lambda tx: instance_db.restore_snapshot(tx, container, id, self._containers.host)
+                lambda tx: instance_db.restore_snapshot(tx, instance, id, self._instances.host)
             )
-            lost = self._snapshots_destroyed_by_restore(container, owner, id)
+            lost = self._snapshots_destroyed_by_restore(instance, owner, id)
             await self._volumes.check_restore(owner.pool, root_volume(owner), name, lost.values())
             self._node.store.check_quorum()
-            await self._containers.root_volumes.recover_snapshot_rename(id)
-            instance_db.restore_snapshot(preview := Tx(self._node.log.state), container, id, self._containers.host)
+            await self._instances.root_volumes.recover_snapshot_rename(id)
+            instance_db.restore_snapshot(preview := Tx(self._node.log.state), instance, id, self._instances.host)
             files = Volume(Kind.SNAPSHOT, f"{owner.qualified_name}/{name}", owner.volume)
-            await self._containers.root_volumes.check_fits(expand(preview, container), files)
-            runs = self._containers.runner.live(container) is not None
-            intent = SnapshotIntent("start", container, runs=runs or stateful, stateful=stateful)
+            await self._instances.root_volumes.check_fits(expand(preview, instance), files)
+            runs = self._instances.runner.live(instance) is not None
+            intent = SnapshotIntent("start", instance, runs=runs or stateful, stateful=stateful)
             try:
                 if runs:
                     await self._node.local_state.put(SNAPSHOTS, id, intent)
-                async with self._containers.stopped(container, stateful=stateful):
+                async with self._instances.stopped(instance, stateful=stateful):
                     await self._node.local_state.put(SNAPSHOTS, id, msgspec.structs.replace(intent, work="restore"))
-                    await self._restore_volume_and_records(container, id, requestor, stateful)
+                    await self._restore_volume_and_records(instance, id, requestor, stateful)
                     await self._node.local_state.put(SNAPSHOTS, id, intent)
             except Exception:  # After any failure, the container may be used again.
                 await self._clear_intent(id)  # Not on cancellation: the next daemon process completes the restore.
                 raise
             await self._clear_intent(id)
-        await self._containers.held_allocations.release(container)
+        await self._instances.held_allocations.release(instance)
 
-    async def restore_stopped(self, container: str, name: str, requestor: str) -> None:
+    async def restore_stopped(self, instance: str, name: str, requestor: str) -> None:
         """Restore a stopped container. The caller holds its lock, and must repeat this after a crash."""
-        await self._restore_volume_and_records(container, self._find(container, name), requestor, False)
+        await self._restore_volume_and_records(instance, self._find(instance, name), requestor, False)
 
-    def _snapshots_destroyed_by_restore(self, container: str, owner: Instance, id: str) -> dict[str, str]:
+    def _snapshots_destroyed_by_restore(self, instance: str, owner: Instance, id: str) -> dict[str, str]:
         """Return the names, by ID, of the newer snapshots that restoring a snapshot would destroy.
 
         Raises:
             NodeError: Snapshots would be destroyed and `zfs.remove_snapshots` is not enabled.
         """
         pool = self._storage.driver(owner.pool)
-        snapshots = dict(snapshot_db.list_snapshots(self._node.store.view(), container))
+        snapshots = dict(snapshot_db.list_snapshots(self._node.store.view(), instance))
         newer = {snapshot: snapshots[snapshot].name for snapshot in [*snapshots][[*snapshots].index(id) + 1 :]}
         if not newer or not pool.capabilities.restore_deletes_newer:
             return {}
@@ -261,34 +259,34 @@ class Snapshots:
             )
         return newer
 
-    async def _restore_volume_and_records(self, container: str, id: str, requestor: str, stateful: bool) -> None:
+    async def _restore_volume_and_records(self, instance: str, id: str, requestor: str, stateful: bool) -> None:
         view = self._node.store.view()
-        owner, snapshot = self._get_container(container), snapshot_db.get(view, container, id)
-        lost = self._snapshots_destroyed_by_restore(container, owner, id)
+        owner, snapshot = self._get_instance(instance), snapshot_db.get(view, instance, id)
+        lost = self._snapshots_destroyed_by_restore(instance, owner, id)
         await self._volumes.restore(owner.pool, owner.qualified_name, snapshot.name, owner.volume)
-        await self._node.local_state.delete(SHIFTS, container)
+        await self._node.local_state.delete(SHIFTS, instance)
         if not stateful:
-            await self._containers.runner.checkpoint_store.delete(container)
+            await self._instances.runner.checkpoint_store.delete(instance)
 
         def write(tx: Tx) -> None:
             # That report describes the previous files and their ID map.
-            if self._reports.pending_report(container):
+            if self._reports.pending_report(instance):
                 raise Unavailable("an earlier start or stop of the container has not been recorded in the database yet")
-            instance_db.restore_snapshot(tx, container, id, self._containers.host, stateful=stateful)
+            instance_db.restore_snapshot(tx, instance, id, self._instances.host, stateful=stateful)
 
         request = f"restore snapshot {owner.qualified_name}/{snapshot.name}"
         # Their data is gone, so no record may list them as available. One transaction cannot hold many.
         for newer in lost:
-            mark_deleting = partial(snapshot_db.mark_deleting, container=container, id=newer)
+            mark_deleting = partial(snapshot_db.mark_deleting, instance=instance, id=newer)
             await self._node.store.transact_until_committed(mark_deleting, requestor=requestor, request=request)
         await self._node.store.transact_until_committed(write, requestor=requestor, request=request)
-        after = expand(self._node.store.view(), container)
-        self._maas.schedule_sync(after, expand(view, container))
-        await self._containers.root_volumes.apply_quota(after)
+        after = expand(self._node.store.view(), instance)
+        self._maas.schedule_sync(after, expand(view, instance))
+        await self._instances.root_volumes.apply_quota(after)
         for newer, name in lost.items():
             await self._volumes.delete(owner.pool, owner.qualified_name, name)
             with suppress(Unavailable):  # The deletion is queued, and the restore is complete without it.
-                await self._delete_record(container, newer)
+                await self._delete_record(instance, newer)
 
     # Crash recovery
 
@@ -307,28 +305,28 @@ class Snapshots:
                         raise
                     name = self._reports.name(intent.container)
                     logger.error(
-                        "container may be partly restored: restore the snapshot again", container=name, exc_info=error
+                        "container may be partly restored: restore the snapshot again", instance=name, exc_info=error
                     )
                 await self._clear_intent(id)
         incomplete = snapshot_db.unfinished(self._node.store.view(), self._node.member)
-        for container, owner, id, snapshot in list(incomplete):
+        for instance, owner, id, snapshot in list(incomplete):
             with log_recovery_errors(snapshot=f"{owner.name}/{snapshot.name}"):
                 await self._volumes.delete(owner.pool, owner.qualified_name, snapshot.name)
-                await self._delete_record(container, id)
+                await self._delete_record(instance, id)
 
     async def _recover_intent(self, id: str, intent: SnapshotIntent) -> None:
         if intent.work == "rename":
-            await self._containers.root_volumes.recover_snapshot_rename(id)
+            await self._instances.root_volumes.recover_snapshot_rename(id)
             return
         try:
-            self._get_container(intent.container)
+            self._get_instance(intent.container)
             snapshot_db.get(self._node.store.view(), intent.container, id)
         except NotFound:
             return
         requestor = f"member:{self._node.member}"
         if intent.work == "restore":
             await self._restore_volume_and_records(intent.container, id, requestor, intent.stateful)
-        if intent.runs and self._containers.runner.live(intent.container) is None:  # This makes it autostart.
+        if intent.runs and self._instances.runner.live(intent.container) is None:  # This makes it autostart.
             await self._node.store.transact(
                 lambda tx: instance_db.transition(tx, intent.container, STOPPED, last_state__power="RUNNING"),
                 requestor=requestor,
@@ -338,16 +336,16 @@ class Snapshots:
     async def _clear_intent(self, id: str) -> None:
         await self._node.local_state.delete(SNAPSHOTS, id, durably=True)
 
-    async def _delete_record(self, container: str, id: str) -> None:
+    async def _delete_record(self, instance: str, id: str) -> None:
         await self._node.delete_records(
-            lambda tx: snapshot_db.delete_record(tx, container, id), "delete record of snapshot"
+            lambda tx: snapshot_db.delete_record(tx, instance, id), "delete record of snapshot"
         )
 
-    def _get_container(self, container: str) -> Instance:
-        record = self._node.store.view().get(CONTAINERS, container)
+    def _get_instance(self, instance: str) -> Instance:
+        record = self._node.store.view().get(INSTANCES, instance)
         if record is None:
             raise NotFound
         return record
 
-    def _find(self, container: str, name: str) -> str:
-        return snapshot_db.find(self._node.store.view(), container, name)[0]
+    def _find(self, instance: str, name: str) -> str:
+        return snapshot_db.find(self._node.store.view(), instance, name)[0]

@@ -20,7 +20,7 @@ from lxdnode.node.exports.manager import Backups
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import (
     BACKUPS,
-    CONTAINERS,
+    INSTANCES,
     SNAPSHOTS,
     STATUS,
     STOPPED,
@@ -28,7 +28,7 @@ from lxdnode.node.instances.records import (
     Expanded,
     ScheduleCursor,
     expand,
-    local_containers,
+    local_instances,
 )
 from lxdnode.node.locks import Action
 from lxdnode.node.profiles.records import PROFILES
@@ -54,15 +54,15 @@ class Scheduler:
         self._changed = ChangedInstances(PROJECTS.name)
         self._timed: set[str] = set()
         """IDs of the local containers with a schedule or an expiry date. Others are read only when they change."""
-        tables = (CONTAINERS, STATUS, PROFILES, PROJECTS, SNAPSHOTS, BACKUPS)
+        tables = (INSTANCES, STATUS, PROFILES, PROJECTS, SNAPSHOTS, BACKUPS)
         self.jobs = JobScheduler(node, "instance-schedules", (table.name for table in tables), self._list_jobs)
 
     async def _list_jobs(self) -> AsyncIterator[Job]:
-        self._timed |= local_containers(self._node.log).keys() & self._changed.take(self._node.log, ())
+        self._timed |= local_instances(self._node.log).keys() & self._changed.take(self._node.log, ())
         async for id in Sliced(list(self._timed)):
             if (status := self._node.store.view().get(STATUS, id)) and (cursor := status.schedule):
                 await snapshot_keys.find_next_due(cursor.schedule, id, cursor.done_until)  # Cached for the calls below.
-            instance = self._local_container(id)
+            instance = self._local_instance(id)
             jobs = [job for job in self._jobs_of(instance) if job.due < math.inf] if instance else []
             if not jobs and not (instance and instance.status.schedule):
                 self._timed.remove(id)
@@ -85,11 +85,11 @@ class Scheduler:
     def _is_allowed(self, instance: Expanded) -> bool:
         return restrictions.allows(self._node.store.view(), instance.project, restrictions.SNAPSHOTS)
 
-    def _local_container(self, id: str) -> Expanded | None:
+    def _local_instance(self, id: str) -> Expanded | None:
         """Return a container, or None if it has been deleted or is leaving this member."""
         view = self._node.store.view()
-        container = view.get(CONTAINERS, id)
-        is_own = container and container.member == self._node.member and container.phase == "created"
+        instance = view.get(INSTANCES, id)
+        is_own = instance and instance.member == self._node.member and instance.phase == "created"
         return expand(view, id) if is_own else None
 
     async def _reset_cursor(self, id: str) -> None:
@@ -100,18 +100,18 @@ class Scheduler:
             _put_cursor(tx, instance, schedule := _active_schedule(instance), time.time())
             return schedule
 
-        if expanded := self._local_container(id):
+        if expanded := self._local_instance(id):
             request = f"update the snapshot schedule of {expanded.qualified_name}"
             schedule = await self._node.store.transact(reset, requestor=self._requestor, request=request)
             if schedule is not None:
                 logger.info(
-                    "snapshot schedule changed", container=expanded.qualified_name, schedule=schedule or "inactive"
+                    "snapshot schedule changed", instance=expanded.qualified_name, schedule=schedule or "inactive"
                 )
 
     async def _take(self, id: str) -> None:
         await self._until_idle(id)
         async with self.jobs.limiter, self._node.locks.hold(id, Action.SCHEDULED):
-            instance = self._local_container(id)
+            instance = self._local_instance(id)
             if instance is None or _next_due(instance) > time.time():
                 return
             advance = partial(_advance_cursor, before=instance, now=time.time())
@@ -145,7 +145,7 @@ class Scheduler:
             await self._node.wait_until_ready()
             await self._snapshots.create_locked(instance.id, "", False, self._requestor)
         except Unavailable as error:  # Containers must be able to start without a quorum.
-            logger.error("startup snapshot was not taken", container=instance.qualified_name, error=str(error))
+            logger.error("startup snapshot was not taken", instance=instance.qualified_name, error=str(error))
         except (NodeError, DriverError) as error:
             raise NodeError(f"Cannot take the @startup snapshot that snapshots.schedule requires: {error}") from None
 
@@ -197,6 +197,6 @@ def _put_cursor(tx: Tx, instance: Expanded, schedule: str, now: float) -> None:
 def _advance_cursor(tx: Tx, before: Expanded, now: float) -> None:
     """Mark all scheduled snapshots up to `now` as done. After a long outage, one snapshot replaces all missed ones."""
     instance = expand(tx, before.id)
-    if (instance.container.member, instance.status.schedule) != (before.container.member, before.status.schedule):
+    if (instance.record.member, instance.status.schedule) != (before.record.member, before.status.schedule):
         raise NodeError(f'Cannot take the scheduled snapshot of "{instance.name}": its member or schedule has changed')
     _put_cursor(tx, instance, before.config["snapshots.schedule"], now)

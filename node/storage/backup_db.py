@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
-from lxdnode.node.instances.records import BACKUPS, CONTAINERS, Backup, Instance, check_created
+from lxdnode.node.instances.records import BACKUPS, INSTANCES, Backup, Instance, check_created
 from lxdnode.node.projects import restrictions
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import VOLUME_BACKUPS, Volume, VolumeBackup
@@ -123,7 +123,7 @@ def _is_temporary(backup: Backup) -> bool:
 
 
 def _get_instance(view: View, id: str) -> Instance:
-    if (instance := view.get(CONTAINERS, id)) is None:
+    if (instance := view.get(INSTANCES, id)) is None:
         raise NotFound
     check_created(instance)
     return instance

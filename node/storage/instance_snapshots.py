@@ -24,37 +24,37 @@ class SnapshotVolumes:
         self._pools = pools
 
     @asynccontextmanager
-    async def mounted(self, pool: str, container: str, names: Iterable[str]) -> AsyncIterator[dict[str, Path]]:
+    async def mounted(self, pool: str, instance: str, names: Iterable[str]) -> AsyncIterator[dict[str, Path]]:
         """Mount snapshots of a container for the duration of the block, and yield their paths by name."""
         driver = self._pools.driver(pool)
         async with AsyncExitStack() as stack:
-            yield {name: await stack.enter_async_context(driver.mounted(_volume(container, name))) for name in names}
+            yield {name: await stack.enter_async_context(driver.mounted(_volume(instance, name))) for name in names}
 
-    async def sizes(self, pool: str, container: str, names: Iterable[str]) -> dict[str, int]:
+    async def sizes(self, pool: str, instance: str, names: Iterable[str]) -> dict[str, int]:
         """Return the disk usage of snapshots in bytes by name, omitting those that the driver cannot measure."""
         sizes = {}
         for name in names:
             with suppress(DriverError, OSError):  # The snapshot is being created, renamed or deleted.
-                if (size := await self._pools.driver(pool).usage(_volume(container, name))) is not None:
+                if (size := await self._pools.driver(pool).usage(_volume(instance, name))) is not None:
                     sizes[name] = size
         return sizes
 
-    async def check_no_orphan(self, pool: str, container: str, name: str) -> None:
+    async def check_no_orphan(self, pool: str, instance: str, name: str) -> None:
         """Raise DriverError if an orphaned volume already exists under a new snapshot's name.
 
         Orphaned volumes are never deleted automatically.
         """
-        driver, volume = self._pools.driver(pool), _volume(container, name)
+        driver, volume = self._pools.driver(pool), _volume(instance, name)
         if await driver.has_volume(volume):
             raise DriverError(f"An orphaned volume already exists for {volume}: move {driver.location(volume)} away")
 
-    async def create(self, pool: str, container: str, name: str, freeze: Freezer | None = None) -> None:
+    async def create(self, pool: str, instance: str, name: str, freeze: Freezer | None = None) -> None:
         """Create a snapshot of a container's root volume. `freeze` freezes a running container for the copy."""
-        driver, source = self._pools.driver(pool), Volume(Kind.CONTAINER, container)
-        await driver.copy_volume(source, _volume(container, name), freezer=freeze)
-        self.link(pool, container)
+        driver, source = self._pools.driver(pool), Volume(Kind.CONTAINER, instance)
+        await driver.copy_volume(source, _volume(instance, name), freezer=freeze)
+        self.link(pool, instance)
 
-    async def copy_to_container(
+    async def copy_to_instance(
         self, pool: str, name: str, source_pool: str, source: str, snapshot: str, size: str = ""
     ) -> None:
         """Create a container's root volume as a copy of another container's snapshot."""
@@ -75,18 +75,18 @@ class SnapshotVolumes:
         lost = [_volume(volume.name, one) for one in deleted]
         await self._pools.driver(pool).check_restore(_volume(volume.name, name), volume, size, lost)
 
-    async def restore(self, pool: str, container: str, name: str, config: Mapping[str, str]) -> None:
+    async def restore(self, pool: str, instance: str, name: str, config: Mapping[str, str]) -> None:
         """Restore a container's root volume from a snapshot, keeping the volume's configuration.
 
         This is safe to repeat after a crash.
         """
-        volume = Volume(Kind.CONTAINER, container, config)
-        await self._pools.driver(pool).restore_volume(_volume(container, name), volume)
+        volume = Volume(Kind.CONTAINER, instance, config)
+        await self._pools.driver(pool).restore_volume(_volume(instance, name), volume)
 
-    async def delete(self, pool: str, container: str, name: str) -> None:
+    async def delete(self, pool: str, instance: str, name: str) -> None:
         """Delete a container snapshot's volume, if it exists."""
-        await self._pools.driver(pool).delete_volume(_volume(container, name))
-        self.link(pool, container)
+        await self._pools.driver(pool).delete_volume(_volume(instance, name))
+        self.link(pool, instance)
 
     async def rename(self, pool: str, old: tuple[str, str], new: tuple[str, str]) -> None:
         """Rename a snapshot volume, unless it is already renamed. `old` and `new` are (container, snapshot) names."""
@@ -102,13 +102,13 @@ class SnapshotVolumes:
         self.link(pool, stale_name[0])
         self.link(pool, right[0])
 
-    def link(self, pool: str, container: str) -> None:
+    def link(self, pool: str, instance: str) -> None:
         """Create the symlink `snapshots/CONTAINER` if a container has snapshots, and remove it otherwise.
 
         The symlink is in the state directory.
         """
-        volumes = self._pools.driver(pool).path(Volume(Kind.SNAPSHOT, container))
-        link = self._node.directory / SNAPSHOTS / container
+        volumes = self._pools.driver(pool).path(Volume(Kind.SNAPSHOT, instance))
+        link = self._node.directory / SNAPSHOTS / instance
         if volumes.is_dir():
             link.parent.mkdir(mode=0o700, exist_ok=True)
             if not link.is_symlink():
@@ -117,10 +117,10 @@ class SnapshotVolumes:
             link.unlink(missing_ok=True)
 
 
-def container_volumes(container: str, snapshots: Iterable[str], size: str = "") -> list[Volume]:
+def instance_volumes(instance: str, snapshots: Iterable[str], size: str = "") -> list[Volume]:
     """Return the volumes of the named snapshots, followed by their container's root volume."""
-    return [*(_volume(container, name, size) for name in snapshots), Volume(Kind.CONTAINER, container, {"size": size})]
+    return [*(_volume(instance, name, size) for name in snapshots), Volume(Kind.CONTAINER, instance, {"size": size})]
 
 
-def _volume(container: str, name: str, size: str = "") -> Volume:
-    return Volume(Kind.SNAPSHOT, f"{container}/{name}", {"size": size})
+def _volume(instance: str, name: str, size: str = "") -> Volume:
+    return Volume(Kind.SNAPSHOT, f"{instance}/{name}", {"size": size})

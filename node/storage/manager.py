@@ -29,7 +29,7 @@ from lxdnode.node.storage import backup_db, transfer, volumes_db
 from lxdnode.node.storage.daemon_storage import DaemonStorage
 from lxdnode.node.storage.image_volumes import ImageVolumes
 from lxdnode.node.storage.import_checks import CheckpointValidator
-from lxdnode.node.storage.instance_snapshots import SnapshotVolumes, container_volumes
+from lxdnode.node.storage.instance_snapshots import SnapshotVolumes, instance_volumes
 from lxdnode.node.storage.optimized_transfer import OptimizedTransfer
 from lxdnode.node.storage.pool_health import PoolHealth
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
@@ -204,7 +204,7 @@ class Storage(Pools):
 
     # Container root volumes, by qualified name. `size` is the future quota, which some drivers need at creation.
 
-    async def create_container(
+    async def create_instance(
         self, pool: str, name: str, *, image: str | None = None, size: str = "", config: Mapping[str, str] | None = None
     ) -> Path:
         """Create a container's root volume and return its path.
@@ -251,7 +251,7 @@ class Storage(Pools):
         """Return an image as the content for a new volume. It is fetched from another member if necessary."""
         return await self._image_volumes.content(fingerprint)
 
-    async def copy_container(
+    async def copy_instance(
         self,
         pool: str,
         name: str,
@@ -265,7 +265,7 @@ class Storage(Pools):
         Args:
             freeze: Freezes the source container if it is running.
         """
-        sources, targets = container_volumes(source.qualified_name, snapshots), container_volumes(name, snapshots, size)
+        sources, targets = instance_volumes(source.qualified_name, snapshots), instance_volumes(name, snapshots, size)
         project, own_name = split_qualified(name)
         await self.disk_limit(pool, project).check_source(
             self.driver(source.pool), sources[-1], parse_size(size), own_name
@@ -273,7 +273,7 @@ class Storage(Pools):
         await transfer.copy(self.driver(pool), self.driver(source.pool), sources, targets, freezer=freeze)
         self.link_all(pool, name)
 
-    async def receive_container(
+    async def receive_instance(
         self,
         pool: str,
         name: str,
@@ -285,13 +285,13 @@ class Storage(Pools):
         """Create the volumes of a container and its snapshots, oldest first, from the files of a source."""
         if len(set(snapshots)) < len(snapshots):
             raise NodeError("The source server sent two snapshots with the same name")
-        parts = dict(zip([*snapshots, ""], container_volumes(name, snapshots, size), strict=True))
+        parts = dict(zip([*snapshots, ""], instance_volumes(name, snapshots, size), strict=True))
         is_limited = self.disk_limit(pool, split_qualified(name)[0]).needs_transfer_quota
         sizes = {"": parse_size(size)} if is_limited else {}
         await transfer.Receiver(self.driver(pool), source, validate, sizes).receive(parts)
         self.link_all(pool, name)
 
-    async def unpack_container(
+    async def unpack_instance(
         self,
         pool: str,
         name: str,
@@ -314,7 +314,7 @@ class Storage(Pools):
 
     def link_all(self, pool: str, name: str) -> None:
         """Create the symlinks in the state directory for a container and its snapshots."""
-        self.link(name, self.container_path(pool, name))
+        self.link(name, self.instance_path(pool, name))
         self.snapshots.link(pool, name)
 
     async def recover(self) -> None:
@@ -325,13 +325,13 @@ class Storage(Pools):
                 await transfer.delete_stale(driver)
         await self.volumes.recover()
 
-    async def delete_container(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
+    async def delete_instance(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
         """Delete the volumes of a container and the named snapshots, ignoring any that do not exist."""
-        await self.driver(pool).delete_volumes(container_volumes(name, snapshots))
+        await self.driver(pool).delete_volumes(instance_volumes(name, snapshots))
         self.snapshots.link(pool, name)
         self.unlink(name)
 
-    async def rename_container(self, pool: str, name: str, new: str) -> None:
+    async def rename_instance(self, pool: str, name: str, new: str) -> None:
         """Rename a container's root volume and update its symlink. Safe to repeat if the volume is already renamed."""
         driver = self.driver(pool)
         if await driver.has_volume(Volume(Kind.CONTAINER, name)):
@@ -345,17 +345,15 @@ class Storage(Pools):
             self.driver(pool), Volume(Kind.CONTAINER, right), Volume(Kind.CONTAINER, stale_name)
         )
         self.unlink(stale_name)
-        self.link(right, self.container_path(pool, right))
+        self.link(right, self.instance_path(pool, right))
         for snapshot in snapshots:
             await self.snapshots.recover_rename(pool, (stale_name, snapshot), (right, snapshot))
 
-    async def usage(self, container: Instance) -> int | None:
+    async def usage(self, instance: Instance) -> int | None:
         """Return the disk usage of a container's root volume in bytes, or None if the driver cannot report it."""
-        return await self.driver(container.pool).usage(
-            Volume(Kind.CONTAINER, container.qualified_name, container.volume)
-        )
+        return await self.driver(instance.pool).usage(Volume(Kind.CONTAINER, instance.qualified_name, instance.volume))
 
-    def container_path(self, pool: str, name: str) -> Path:
+    def instance_path(self, pool: str, name: str) -> Path:
         """Return the path of a container's root volume."""
         return self.driver(pool).path(Volume(Kind.CONTAINER, name))
 
@@ -369,7 +367,7 @@ class Storage(Pools):
         Raises:
             DriverError: The rootfs is not a real directory.
         """
-        return rootfs_of(self.container_path(pool, name))
+        return rootfs_of(self.instance_path(pool, name))
 
     async def make_ready(self, pool: str, name: str) -> None:
         """Activate a container's root volume before a start, if it is not already active."""

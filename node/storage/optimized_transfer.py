@@ -21,7 +21,7 @@ from lxdnode.node.migration_protocol.messages import Snapshot
 from lxdnode.node.migration_protocol.session import Sink, StreamSource
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import CheckpointValidator, validate_volume
-from lxdnode.node.storage.instance_snapshots import container_volumes
+from lxdnode.node.storage.instance_snapshots import instance_volumes
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.transfer import copy
 
@@ -167,7 +167,7 @@ class OptimizedTransfer:
 
 
 def _history(name: str, snapshots: Sequence[str], size: str = "") -> History:
-    return dict(zip([*snapshots, ""], container_volumes(name, snapshots, size), strict=True))
+    return dict(zip([*snapshots, ""], instance_volumes(name, snapshots, size), strict=True))
 
 
 def _fits_in_tarball(listed: list[Subvolume]) -> bool:

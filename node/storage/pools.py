@@ -29,7 +29,7 @@ from lxdnode.node.storage.records import NOUN, POOLS, RECOVER, Pool, Volume, to_
 from lxdnode.node.store.tables import View
 
 logger = structlog.get_logger(__name__)
-CONTAINERS = "containers"
+INSTANCES = "containers"
 
 
 class Pools(ResourceReconciler[Pool]):
@@ -180,7 +180,7 @@ class Pools(ResourceReconciler[Pool]):
 
     def link(self, name: str, path: Path) -> None:
         """Point the symlink `containers/NAME` in the state directory at a container's volume, as in LXD's layout."""
-        link = self._node.directory.joinpath(CONTAINERS, name)
+        link = self._node.directory.joinpath(INSTANCES, name)
         with suppress(FileExistsError, FileNotFoundError):
             link.symlink_to(path)
             return
@@ -192,7 +192,7 @@ class Pools(ResourceReconciler[Pool]):
 
     def unlink(self, name: str) -> None:
         """Remove a container's symlink `containers/NAME` from the state directory, if it exists."""
-        (self._node.directory / CONTAINERS / name).unlink(missing_ok=True)
+        (self._node.directory / INSTANCES / name).unlink(missing_ok=True)
 
 
 async def recover_volume_rename(driver: Driver, right: HostVolume, stale: HostVolume) -> None:

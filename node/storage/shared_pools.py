@@ -226,7 +226,7 @@ class SharedPools:
             logger.warning("failed to list the volumes of a storage pool", pool=pool.name, error=str(error))
             return []
 
-    def active_containers(self) -> list[tuple[str, str]]:
+    def active_instances(self) -> list[tuple[str, str]]:
         """Return (pool, name) for each container whose volume in a shared pool is active on this host.
 
         The owner recorded in the database is ignored.

@@ -15,7 +15,7 @@ from lxdnode.drivers.storage.base import ContentType
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.images import db as image_db
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, STOPPED, Instance, expand
+from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, STOPPED, Instance, expand
 from lxdnode.node.instances.records import KIND as CONTAINER
 from lxdnode.node.members.db import check_not_witness
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -23,8 +23,8 @@ from lxdnode.node.projects import trash
 from lxdnode.node.projects.records import (
     VOLUMES_FEATURE,
     check_has_feature,
-    container_url,
     effective_project,
+    instance_url,
     profile_url,
     with_project,
 )
@@ -130,21 +130,21 @@ def locate_on_member(view: View, id: str, member: int) -> tuple[str, Volume]:
 
 def root_volumes(view: View, pool: str) -> Iterator[Volume]:
     """Yield volume records for the containers and `CONTAINER/SNAPSHOT` snapshots in a pool, on all members."""
-    for id, container in view.all(CONTAINERS):
-        if container.pool == pool:
-            volume = Volume(name=container.name, member=container.member, kind="container", project=container.project)
-            if container.type == VIRTUAL_MACHINE:
+    for id, instance in view.all(INSTANCES):
+        if instance.pool == pool:
+            volume = Volume(name=instance.name, member=instance.member, kind="container", project=instance.project)
+            if instance.type == VIRTUAL_MACHINE:
                 volume = msgspec.structs.replace(volume, content_type="block")
             yield msgspec.structs.replace(
                 volume,
-                config=container.volume,
-                description=container.volume_description,
-                created_at=container.created_at,
+                config=instance.volume,
+                description=instance.volume_description,
+                created_at=instance.created_at,
             )
             for _, snapshot in view.all(SNAPSHOTS, id):
                 kept = {"config": snapshot.volume or {}, "description": snapshot.volume_description}
                 yield msgspec.structs.replace(
-                    volume, name=f"{container.name}/{snapshot.name}", created_at=snapshot.created_at, **kept
+                    volume, name=f"{instance.name}/{snapshot.name}", created_at=snapshot.created_at, **kept
                 )
 
 
@@ -215,7 +215,7 @@ def replace(tx: Tx, pool: tuple[str, Pool], id: str, description: str, config: M
     if new.get("snapshots.schedule") not in (None, volume.config.get("snapshots.schedule")):
         check_not_reserved(volume)
     changed = msgspec.structs.replace(volume, description=description, config=new)
-    if changed.is_mapped != volume.is_mapped and (names := ", ".join(_running_containers(tx, record.name, volume))):
+    if changed.is_mapped != volume.is_mapped and (names := ", ".join(_running_instances(tx, record.name, volume))):
         raise Invalid(f"Cannot modify shifting with running instances using the volume: stop {names}")
     tx.put(VOLUMES, id, changed, pool_id)
 
@@ -229,13 +229,13 @@ def replace_root(tx: Tx, pool: Pool, project: str, name: str, description: str, 
     if "/" in name:
         raise Invalid("The configuration of a snapshot's volume cannot be changed")
     id = tx.find(CONTAINER, name, project)
-    container = tx.get(CONTAINERS, id) if id else None
-    if id is None or container is None or container.pool != pool.name:
+    instance = tx.get(INSTANCES, id) if id else None
+    if id is None or instance is None or instance.pool != pool.name:
         raise not_found("Storage pool volume", name)
     new = without_empty(config)
-    volume = Volume(name=name, member=container.member, kind="container", config=container.volume)
+    volume = Volume(name=name, member=instance.member, kind="container", config=instance.volume)
     _check_change(pool.driver, volume, new)
-    tx.put(CONTAINERS, id, msgspec.structs.replace(container, volume=new, volume_description=description))
+    tx.put(INSTANCES, id, msgspec.structs.replace(instance, volume=new, volume_description=description))
 
 
 def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
@@ -352,9 +352,9 @@ def check_movable(view: View, pool: str, volume: Volume, project: str) -> None:
 
 
 def _rewrite_users(tx: Tx, pool: str, volume: Volume, new_pool: str, new: str) -> None:
-    for container_id, container in _using_containers(tx, pool, volume):
-        devices = _renamed(container.devices, pool, volume.name, new_pool, new)
-        tx.put(CONTAINERS, container_id, msgspec.structs.replace(container, devices=devices))
+    for instance_id, instance in _using_instances(tx, pool, volume):
+        devices = _renamed(instance.devices, pool, volume.name, new_pool, new)
+        tx.put(INSTANCES, instance_id, msgspec.structs.replace(instance, devices=devices))
     for profile_id, profile in _potential_profiles(tx, volume):
         devices = _renamed(profile.devices, pool, volume.name, new_pool, new)
         if devices != profile.devices:
@@ -369,7 +369,7 @@ def check_renamable(view: View, pool: str, volume: Volume) -> None:
         Invalid: A profile refers to the volume, and other members have a volume of the same name.
     """
     check_not_reserved(volume)
-    if _running_containers(view, pool, volume):
+    if _running_instances(view, pool, volume):
         raise NodeError("Volume is still in use by running instances")
     profiles = _using_profiles(view, pool, volume)
     if profiles and len(ids_by_member(view, view.get_by_name(POOLS, pool)[0], volume.project, volume.name)) > 1:
@@ -379,9 +379,9 @@ def check_renamable(view: View, pool: str, volume: Volume) -> None:
         )
 
 
-def _running_containers(view: View, pool: str, volume: Volume) -> list[str]:
+def _running_instances(view: View, pool: str, volume: Volume) -> list[str]:
     """Return the sorted names of the running containers that use a volume."""
-    candidates = (expand(view, id) for id, _container in potential_users(view, pool, volume))
+    candidates = (expand(view, id) for id, _instance in potential_users(view, pool, volume))
     running = (instance for instance in candidates if instance.status.state != STOPPED)
     return sorted(
         instance.qualified_name
@@ -448,13 +448,13 @@ def used_by(view: View, pool: str, volume: Volume) -> list[str]:
             with_project(f"/1.0/images/{volume.name}", project) for project in image_db.projects_with(view, volume.name)
         ]
     if volume.kind == "container":
-        return [container_url(volume.project, volume.name)]
+        return [instance_url(volume.project, volume.name)]
     if "/" in volume.name:
         return []
     if volume.reserved_by:
         return ["/1.0"]
-    containers = sorted(container_url(user.project, user.name) for _id, user in _using_containers(view, pool, volume))
-    return containers + [profile_url(profile.project, profile.name) for profile in _using_profiles(view, pool, volume)]
+    instances = sorted(instance_url(user.project, user.name) for _id, user in _using_instances(view, pool, volume))
+    return instances + [profile_url(profile.project, profile.name) for profile in _using_profiles(view, pool, volume)]
 
 
 def _using_profiles(view: View, pool: str, volume: Volume) -> list[Profile]:
@@ -476,13 +476,13 @@ def _sees(view: View, project: str, volume: Volume) -> bool:
     return effective_project(view, project, VOLUMES_FEATURE) == volume.project
 
 
-def _using_containers(view: View, pool: str, volume: Volume) -> list[tuple[str, Instance]]:
+def _using_instances(view: View, pool: str, volume: Volume) -> list[tuple[str, Instance]]:
     """Return the containers with a local disk device that refers to a volume."""
     candidates = potential_users(view, pool, volume)
     return [
-        (id, container)
-        for id, container in candidates
-        if any(_uses(disk, pool, volume.name) for disk in container.devices.values())
+        (id, instance)
+        for id, instance in candidates
+        if any(_uses(disk, pool, volume.name) for disk in instance.devices.values())
     ]
 
 
@@ -491,9 +491,9 @@ def potential_users(view: View, pool: str, volume: Volume) -> list[tuple[str, In
     pool_record = view.get(POOLS, view.find(KIND, pool) or "")
     is_shared = pool_record is not None and registry.find(pool_record.driver).is_shared
     return [
-        (id, container)
-        for id, container in view.all(CONTAINERS)
-        if (is_shared or container.member == volume.member) and _sees(view, container.project, volume)
+        (id, instance)
+        for id, instance in view.all(INSTANCES)
+        if (is_shared or instance.member == volume.member) and _sees(view, instance.project, volume)
     ]
 
 

@@ -22,7 +22,7 @@ from lxdnode.node.cluster_resources.records import ClusterResource
 from lxdnode.node.images.records import ALIASES, IMAGES, REGISTRIES, Alias, Image, Registry
 from lxdnode.node.instances.records import (
     BACKUPS,
-    CONTAINERS,
+    INSTANCES,
     PLACEMENT_GROUPS,
     SNAPSHOTS,
     Backup,
@@ -129,7 +129,7 @@ def _instance(_view: View, _group: str, _id: str, record: Instance) -> _Visible 
 
 
 def _instance_child(collection: str, view: View, group: str, _id: str, record: Snapshot | Backup) -> _Visible | None:
-    parent = view.get(CONTAINERS, group)
+    parent = view.get(INSTANCES, group)
     if parent is None or record.phase == "pending":
         return None
     source = url("instances", parent.name, collection, record.name, project=parent.project)
@@ -275,7 +275,7 @@ class ObjectType:
 
 _NO_RENAME = ("created", "updated", "", "deleted")
 OBJECT_TYPES = (
-    ObjectType("instance", CONTAINERS, _instance),
+    ObjectType("instance", INSTANCES, _instance),
     ObjectType("instance-snapshot", SNAPSHOTS, partial(_instance_child, "snapshots")),
     ObjectType("instance-backup", BACKUPS, partial(_instance_child, "backups"), ("created", "", "renamed", "deleted")),
     ObjectType("image", IMAGES, _image, _NO_RENAME),

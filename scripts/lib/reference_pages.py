@@ -12,7 +12,7 @@ import msgspec
 from lxdnode.api import routes
 from lxdnode.api.config_metadata import ENTITIES, describe_key
 from lxdnode.api.extensions import EXTENSIONS
-from lxdnode.api.request import CONTAINERS, VIRTUAL_MACHINES
+from lxdnode.api.request import CONTAINERS_URL, VIRTUAL_MACHINES_URL
 from lxdnode.api.request_events import REQUEST_EVENTS
 from lxdnode.api.route import Route
 from lxdnode.api.routes.warnings import STATUS_ACTIONS
@@ -93,7 +93,9 @@ def _command(context: click.Context) -> Iterator[str]:
 
 
 def _public_routes(declared: Iterable[Route]) -> list[Route]:
-    return [route for route in declared if not route.path.startswith(("/internal", CONTAINERS, VIRTUAL_MACHINES))]
+    return [
+        route for route in declared if not route.path.startswith(("/internal", CONTAINERS_URL, VIRTUAL_MACHINES_URL))
+    ]
 
 
 def rest_api() -> Iterator[str]:

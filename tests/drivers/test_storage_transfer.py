@@ -21,7 +21,7 @@ from lxdnode.node.migration_protocol.messages import Header, Snapshot, encode_he
 from lxdnode.node.migration_protocol.session import FS_SOCKET, Sink, VolumeToSend, send
 from lxdnode.node.storage import transfer
 from lxdnode.node.storage.import_checks import validate_volume
-from lxdnode.node.storage.instance_snapshots import container_volumes
+from lxdnode.node.storage.instance_snapshots import instance_volumes
 from tests.harness.fakes.websocket_pair import websocket_pair
 from tests.harness.snapshot_history import occupied
 
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.skipif(os.getuid() != 0, reason="needs root")
 
 MIB = 1 << 20
 NET_RAW = bytes.fromhex("0100000200200000" + "00" * 12)
-PARTS = dict(zip(("a", "b", ""), container_volumes("c", ("a", "b")), strict=True))
+PARTS = dict(zip(("a", "b", ""), instance_volumes("c", ("a", "b")), strict=True))
 
 
 @pytest.fixture

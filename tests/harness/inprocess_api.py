@@ -256,7 +256,7 @@ async def _start(
         endpoints=Endpoints(node, network),
         acme=Acme(node),
         storage=cast(Any, SimpleNamespace(driver_versions=list)),
-        containers=cast(
+        instances=cast(
             Any,
             SimpleNamespace(
                 runner=SimpleNamespace(drivers={"container": SimpleNamespace(version="5.0.2", features={})})

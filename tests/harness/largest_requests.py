@@ -14,7 +14,7 @@ from msgspec import inspect
 
 from lxdnode.api import filtering, routes
 from lxdnode.api.permissions import Permission
-from lxdnode.api.request import CONTAINERS, JSON_LIMIT, MAX_FIELDS, MAX_JSON_VALUES, MAX_VALUE_LENGTH
+from lxdnode.api.request import CONTAINERS_URL, JSON_LIMIT, MAX_FIELDS, MAX_JSON_VALUES, MAX_VALUE_LENGTH
 from lxdnode.api.route import ANY, Route
 from lxdnode.drivers.images import metadata
 from lxdnode.node.profiles import bounds
@@ -62,7 +62,7 @@ ROUTES = sorted(
         route
         for route in routes.declarations()
         if (_admits_tenant(route) or route.allow_untrusted)
-        and not route.path.startswith(CONTAINERS)  # Aliases with the same handlers.
+        and not route.path.startswith(CONTAINERS_URL)  # Aliases with the same handlers.
     ),
     key=_order,
 )

@@ -10,7 +10,7 @@ import msgspec
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, with_implied
 from lxdnode.drivers.network.allocation import NONE, DhcpServer
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Allocation, Expanded, Status, expand
+from lxdnode.node.instances.records import INSTANCES, STATUS, Allocation, Expanded, Status, expand
 from lxdnode.node.networks import used_by
 from lxdnode.node.store.tables import CLAIMS, Tx, View
 
@@ -58,7 +58,7 @@ def allocate(tx: Tx, id: str, servers: Mapping[str, DhcpServer], *, in_use: bool
         for name in _claim_names(allocations):
             # A SLAAC address is taken if a copy has the same MAC address. The start checks for that conflict.
             if tx.get(CLAIMS, name, _CLAIMS) is None:
-                tx.claim(_CLAIMS, name, CONTAINERS.reference(id))
+                tx.claim(_CLAIMS, name, INSTANCES.reference(id))
         tx.put(STATUS, id, msgspec.structs.replace(instance.status, allocations=allocations))
 
 
@@ -66,7 +66,7 @@ def release(tx: Tx, id: str, status: Status) -> None:
     """Release the addresses that were allocated to a container."""
     for name in _claim_names(status.allocations):
         claim = tx.get(CLAIMS, name, _CLAIMS)
-        if claim is not None and claim.owner == CONTAINERS.reference(id):
+        if claim is not None and claim.owner == INSTANCES.reference(id):
             tx.release(_CLAIMS, name)
 
 
@@ -86,9 +86,9 @@ def _used_addresses(view: View, own: used_by.Nic, chosen: Mapping[str, Allocatio
         chosen: Allocations just made for the same container, which are not stored yet.
     """
     taken: set[str] = set()
-    for id, _container in view.all(CONTAINERS):
+    for id, _instance in view.all(INSTANCES):
         instance = expand(view, id)
-        is_own = instance.qualified_name == own.container
+        is_own = instance.qualified_name == own.instance
         nics = [nic for nic in used_by.nics_of(instance) if nic.parent == own.parent]
         taken.update(
             address for nic in nics if not (is_own and nic.device == own.device) for address in (nic.ipv4, nic.ipv6)

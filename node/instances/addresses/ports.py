@@ -12,7 +12,7 @@ import msgspec
 from lxdnode.drivers.network import acl
 from lxdnode.node.errors import AlreadyExists, Invalid, error_context
 from lxdnode.node.instances.config import volatile
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Devices, Expanded, Status, expand, profile_users
+from lxdnode.node.instances.records import INSTANCES, STATUS, Devices, Expanded, Status, expand, profile_users
 from lxdnode.node.networks import acls, port_addresses, used_by
 from lxdnode.node.networks.records import (
     NETWORKS,
@@ -50,13 +50,11 @@ def update_affected(tx: Tx) -> None:
         Invalid: A NIC that the transaction adds or changes, or whose subnet it changes, cannot get an address.
         AlreadyExists: Such a NIC has the static address of another.
     """
-    tables = (CONTAINERS.name, STATUS.name, PROFILES.name, NETWORKS.name)
+    tables = (INSTANCES.name, STATUS.name, PROFILES.name, NETWORKS.name)
     written = [(table, id) for table, _group, id in tx.written_keys if table in tables]
     if not written or not _has_overlays(tx.preview()):
         return
-    direct = {
-        id for table, id in written if table == CONTAINERS.name or (table == STATUS.name and _has_new_mac(tx, id))
-    }
+    direct = {id for table, id in written if table == INSTANCES.name or (table == STATUS.name and _has_new_mac(tx, id))}
     indirect = {user for table, id in written if table == PROFILES.name for user in _affected_by_profile(tx, id)}
     networks = [id for table, id in written if table == NETWORKS.name]
     indirect.update(user for id in networks for user in _affected_by_network(tx, id))
@@ -124,7 +122,7 @@ def continue_backlog(tx: Tx) -> None:
     """Update the ports of the next instances, if there is a backlog."""
     if (backlog := tx.get(PORT_BACKLOG, _BACKLOG)) is None:
         return
-    left = sorted(id for id in tx.peek.raw_records(CONTAINERS.name, "") if id >= backlog.next_instance)
+    left = sorted(id for id in tx.peek.raw_records(INSTANCES.name, "") if id >= backlog.next_instance)
     for count, id in enumerate(left):
         if len(tx.written_keys) > _MAX_WRITES or count == _BATCH_SIZE:
             tx.put(PORT_BACKLOG, _BACKLOG, PortBacklog(next_instance=id))
@@ -187,7 +185,7 @@ def _is_requested(tx: Tx, edited: set[str], instance: Expanded, device: str, err
     """Return whether a client asked for what a NIC cannot have. A move, a failover or a rollback must never fail."""
     if tx.is_mandatory:
         return False
-    if tx.peek.get(CONTAINERS, instance.id) is None:
+    if tx.peek.get(INSTANCES, instance.id) is None:
         # As in LXD, a copy may have the static addresses of its original. It cannot start with them.
         return not isinstance(error, AlreadyExists) or instance.local.get("volatile.apply_template") == "create"
     old = expand(tx.peek, instance.id)
@@ -202,7 +200,7 @@ def _is_requested(tx: Tx, edited: set[str], instance: Expanded, device: str, err
 def _update(tx: Tx, id: str, is_required: _IsRequired) -> None:
     index = tx.get(PORT_INDEX, id) or PortIndex()
     old = ports_of(tx, id)
-    exists = tx.get(CONTAINERS, id) is not None
+    exists = tx.get(INSTANCES, id) is not None
     wanted = _overlays(tx, expand(tx, id)) if exists else {}
     # Removals come first, so that a renamed NIC can keep its static addresses.
     for device, port in old.items():
@@ -245,7 +243,7 @@ def _port(tx: Tx, instance: Expanded, device: str, network: str, previous: Port 
         instance=instance.id,
         name=instance.name,
         project=instance.project,
-        member=instance.container.member,
+        member=instance.record.member,
         acls={key: value for key, value in nic.items() if key.startswith(acl.KEY)},
     )
     hwaddr = nic.get("hwaddr") or _volatile_mac(tx, instance, port, previous)

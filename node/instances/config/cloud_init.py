@@ -10,7 +10,7 @@ import msgspec
 
 from lxdnode.node.instances.config import ssh_keys
 from lxdnode.node.instances.records import STATUS, Expanded, Instance, Status, apply_profiles, expand
-from lxdnode.node.profiles.db import containers_using
+from lxdnode.node.profiles.db import instances_using
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.store.tables import Tx, View
 
@@ -29,12 +29,12 @@ def new_id() -> dict[str, str]:
     return {INSTANCE_ID: str(uuid.uuid4())}
 
 
-def instance_id(container: Expanded) -> str:
+def instance_id(instance: Expanded) -> str:
     """Return a container's cloud-init instance ID.
 
     Containers created before the key existed use their name, so that cloud-init does not run again.
     """
-    return container.config.get(INSTANCE_ID) or container.name
+    return instance.config.get(INSTANCE_ID) or instance.name
 
 
 def meta_data(instance: Expanded) -> str:
@@ -53,21 +53,21 @@ def seed(instance: Expanded) -> dict[str, str]:
     return {"meta-data": meta_data(instance), "user-data": "#cloud-config\n{}\n"} | configured
 
 
-def differs(container: Expanded, config: Mapping[str, str], devices: Devices) -> bool:
+def differs(instance: Expanded, config: Mapping[str, str], devices: Devices) -> bool:
     """Return whether `config` and `devices` would change a container's cloud-init keys or NIC names.
 
     Both arguments must be expanded, that is, include the values from profiles.
     """
-    if any(container.config.get(key) != config.get(key) for key in _KEYS):
+    if any(instance.config.get(key) != config.get(key) for key in _KEYS):
         return True
-    if ssh_keys.configured(container.config) != ssh_keys.configured(config):
+    if ssh_keys.configured(instance.config) != ssh_keys.configured(config):
         return True
-    return _interface_names(container, container.devices) != _interface_names(container, devices)
+    return _interface_names(instance, instance.devices) != _interface_names(instance, devices)
 
 
-def _interface_names(container: Expanded, devices: Devices) -> set[str]:
+def _interface_names(instance: Expanded, devices: Devices) -> set[str]:
     return {
-        device.get("name") or container.status.volatile.get(f"volatile.{name}.name") or name
+        device.get("name") or instance.status.volatile.get(f"volatile.{name}.name") or name
         for name, device in devices.items()
         if device.get("type") == "nic"
     }
@@ -84,22 +84,20 @@ def affected_by_profile(view: View, profile_id: str, previous: Profile) -> list[
     if current is None or _relevant_settings(current) == _relevant_settings(previous):
         return []
 
-    def is_affected(id: str, container: Instance) -> bool:
-        profiles = (
-            previous if profile == profile_id else view.get(PROFILES, profile) for profile in container.profiles
-        )
+    def is_affected(id: str, instance: Instance) -> bool:
+        profiles = (previous if profile == profile_id else view.get(PROFILES, profile) for profile in instance.profiles)
         before = apply_profiles(
-            [profile for profile in profiles if profile is not None], container.config, container.devices
+            [profile for profile in profiles if profile is not None], instance.config, instance.devices
         )
         return differs(expand(view, id), *before)
 
     affected, known = [], dict[object, bool]()
-    for id, container in containers_using(view, profile_id):
+    for id, instance in instances_using(view, profile_id):
         volatile = (view.get(STATUS, id) or Status()).volatile
         names = (item for item in volatile.items() if item[0].endswith(".name"))
-        key = (_relevant_settings(container), tuple(container.profiles), *names)
+        key = (_relevant_settings(instance), tuple(instance.profiles), *names)
         if key not in known:  # Expanding thousands of containers that are alike would stall the event loop.
-            known[key] = is_affected(id, container)
+            known[key] = is_affected(id, instance)
         if known[key]:
             affected.append(id)
     return affected

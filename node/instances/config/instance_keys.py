@@ -98,7 +98,7 @@ APPLICATION_KEYS = (
     Key("updates.rollback_volumes", boolean, "false", live=True, doc="A failed update also restores the volumes"),
     Key("updates.schedule", check_backup_schedule, live=True, doc="When to update a running application's image"),
 )
-CONTAINER_KEYS = Table(
+INSTANCE_KEYS = Table(
     "Unknown configuration key: {key}",
     [
         Key(
@@ -445,7 +445,7 @@ def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
             if name.startswith(f"{kind}."):
                 raise InvalidKey(f"{kind.capitalize()} keys can only be set on instances")
     _check_sysctls(config)
-    CONTAINER_KEYS.validate(config)
+    INSTANCE_KEYS.validate(config)
     _check_allowance(config.get("limits.cpu.allowance", ""))
     _check_kernel_limits(config)
     seccomp_keys.validate(config)
@@ -470,7 +470,7 @@ def _check_sysctls(config: Mapping[str, str]) -> None:
     for key in sorted(key for key in config if key.startswith(SYSCTL)):
         if not _SYSCTL_NAME.fullmatch(key.removeprefix(SYSCTL)):
             raise InvalidKey(f'Invalid configuration key "{key}": expected a name such as {SYSCTL}net.ipv4.ip_forward')
-        if CONTAINER_KEYS.find(key) is None:
+        if INSTANCE_KEYS.find(key) is None:
             raise InvalidKey(
                 f'Cannot set "{key}": this sysctl is not namespaced, so it would apply to the whole host. '
                 "Set it on the host instead"

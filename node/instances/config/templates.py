@@ -17,8 +17,8 @@ def context(instance: Expanded) -> metadata.Context:
     properties = {
         "name": instance.name,
         "type": instance.type,
-        "architecture": instance.container.architecture,
+        "architecture": instance.record.architecture,
         "privileged": str(is_true(instance.config.get("security.privileged"))).lower(),
-        "ephemeral": str(instance.container.ephemeral).lower(),
+        "ephemeral": str(instance.record.ephemeral).lower(),
     }
     return metadata.Context(properties, ssh_keys.merge(instance.config), instance.devices)

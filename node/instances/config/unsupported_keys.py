@@ -13,7 +13,7 @@ from lxdnode.drivers.devices.nic import guest_addresses
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.oci.config import is_application
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.instances.config.instance_keys import CONTAINER_KEYS
+from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
 from lxdnode.node.instances.records import Devices, Expanded
 
 logger = structlog.get_logger(__name__)
@@ -50,7 +50,7 @@ def find(config: Mapping[str, str], devices: Devices) -> list[Setting]:
     """Return the unsupported settings of an expanded configuration, sorted.
 
     `volatile.*` keys are left out: they are another server's state, not settings."""
-    rejected = [Setting("", key, config[key]) for key in _rejected(CONTAINER_KEYS, config)]
+    rejected = [Setting("", key, config[key]) for key in _rejected(INSTANCE_KEYS, config)]
     for name, given in devices.items():
         device = guest_addresses.for_host(given) if is_application(config) else given
         kind = DEVICE_TYPES[device["type"]]
@@ -76,7 +76,7 @@ def check_start(instance: Expanded) -> None:
     check_restrictions(instance)
     for setting in find(instance.config, instance.devices):
         logger.warning(
-            "unsupported configuration key has no effect", container=instance.qualified_name, key=str(setting)
+            "unsupported configuration key has no effect", instance=instance.qualified_name, key=str(setting)
         )
 
 

@@ -25,7 +25,7 @@ from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.oci.config import application_of, is_application
 from lxdnode.node.errors import Invalid, NotFound, error_context, not_found
-from lxdnode.node.instances.config.instance_keys import APPLICATION_KEYS, CONTAINER_KEYS, validate_config
+from lxdnode.node.instances.config.instance_keys import APPLICATION_KEYS, INSTANCE_KEYS, validate_config
 from lxdnode.node.instances.records import Config, Devices, Expanded, Instance, apply_profiles
 from lxdnode.node.networks import nic_acls
 from lxdnode.node.networks.records import find_bridge, find_network, is_on_overlay, network_project
@@ -64,14 +64,14 @@ def validate_and_expand(
     config_prefix = "" if is_new else "Invalid config: "
     device_prefix = "Failed initialising instance: Invalid devices: " if is_new else "Invalid devices: "
     with _as_invalid(config_prefix):
-        validate_config(_keys_to_validate(CONTAINER_KEYS.known(config), config, previous[0]))
+        validate_config(_keys_to_validate(INSTANCE_KEYS.known(config), config, previous[0]))
         _check_application_keys(config, previous[0])
     with _as_invalid(device_prefix):
         on_host = _without_guest_addresses(view, project, devices) if is_application(config) else devices
         validate_devices(without_kept_keys(on_host, previous[1]))
     expanded, expanded_devices = apply_profiles(profiles, config, on_host)
     with _as_invalid(config_prefix):
-        validate_config(CONTAINER_KEYS.known(expanded))
+        validate_config(INSTANCE_KEYS.known(expanded))
     with _as_invalid("Failed initialising instance: Failed getting root disk: " if is_new else device_prefix):
         root_disk(expanded_devices)
     with _as_invalid(device_prefix):
@@ -140,7 +140,7 @@ def check_volatile(given: Config, old: Config) -> None:
     """Raise Invalid if an update gives a known `volatile.*` key an invalid value."""
     changed = {key: value for key, value in given.items() if old.get(key) != value}
     try:
-        CONTAINER_KEYS.validate(CONTAINER_KEYS.known(changed))
+        INSTANCE_KEYS.validate(INSTANCE_KEYS.known(changed))
     except ValueError as error:
         raise Invalid(str(error)) from None
 
@@ -267,14 +267,14 @@ def check_start(view: View, instance: Expanded) -> None:
                 f'none is named "{device["network"]}". Create it, or change the device'
             )
     for name, nic, key in _static_addresses(view, instance.project, instance.devices):
-        if message := _address_error(view, instance.container.member, nic, key):
+        if message := _address_error(view, instance.record.member, nic, key):
             raise Invalid(f'Failed start validation for device "{name}": {message}')
 
 
 def unserved_addresses(view: View, instance: Expanded) -> list[str]:
     """Describe each static IP address of a container that neither DHCP nor an IP filter would use."""
     reasons = (
-        (name, _unserved(view, instance.container.member, nic, key))
+        (name, _unserved(view, instance.record.member, nic, key))
         for name, nic, key in _static_addresses(view, instance.project, instance.devices)
     )
     return [f"{name}: {reason}" for name, reason in reasons if reason]

@@ -18,7 +18,7 @@ def device_size(instance: Expanded) -> int:
 def disk_size(instance: Expanded) -> int:
     """Return the configured size of the root disk."""
     size = device_size(instance)
-    return block_volume_files.size_of({"size": str(size)} if size else instance.container.volume)
+    return block_volume_files.size_of({"size": str(size)} if size else instance.record.volume)
 
 
 def state_size(instance: Expanded) -> int:

@@ -10,7 +10,7 @@ from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE, IdMap, Range
 from lxdnode.drivers.oci.config import is_application
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, Status
+from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, Status
 from lxdnode.node.projects.addresses import are_separated
 from lxdnode.node.store.tables import CLAIMS, Tx, View
 
@@ -83,7 +83,7 @@ def _foreign_macs(view: View, project: str, volatile: Mapping[str, str]) -> Iter
     for key, address in volatile.items():
         if key.endswith(".hwaddr") and (claim := view.get(CLAIMS, address, MACS)):
             id = claim.owner.partition(":")[2]
-            if (holder := view.get(CONTAINERS, id)) and are_separated(view, project, holder.project):
+            if (holder := view.get(INSTANCES, id)) and are_separated(view, project, holder.project):
                 yield key, id
 
 
@@ -260,10 +260,10 @@ def _claim(tx: Tx, id: str, old: set[str], new: set[str]) -> None:
     """
     for address in sorted(new):
         if tx.get(CLAIMS, address, MACS) is None:
-            tx.claim(MACS, address, CONTAINERS.reference(id))
+            tx.claim(MACS, address, INSTANCES.reference(id))
     for address in sorted(old - new):
         held = tx.get(CLAIMS, address, MACS)
-        if held is not None and held.owner == CONTAINERS.reference(id):
+        if held is not None and held.owner == INSTANCES.reference(id):
             tx.release(MACS, address)
 
 
@@ -347,7 +347,7 @@ def _claim_explicit_range(tx: Tx, id: str, member: int, host: Range, chosen: Ran
     last = (chosen.base + chosen.size - 1 - host.base) // MIN_RANGE_SIZE
     for slot in range(max(first, 1), min(last + 1, host.size // MIN_RANGE_SIZE)):
         if slot not in taken:
-            tx.claim(_slots(member), str(slot), CONTAINERS.reference(id))
+            tx.claim(_slots(member), str(slot), INSTANCES.reference(id))
 
 
 def _claim_slots(tx: Tx, id: str, member: int, host: Range, size: int) -> int:
@@ -362,12 +362,12 @@ def _claim_slots(tx: Tx, id: str, member: int, host: Range, size: int) -> int:
         wanted = range(first, first + count)
         if taken.isdisjoint(wanted):
             for slot in wanted:
-                tx.claim(_slots(member), str(slot), CONTAINERS.reference(id))
+                tx.claim(_slots(member), str(slot), INSTANCES.reference(id))
             return host.base + first * MIN_RANGE_SIZE
     raise Invalid(_NO_FREE_IDS)
 
 
 def _release_slots(tx: Tx, id: str, member: int) -> None:
-    owned = [name for name, mark in tx.peek.all(CLAIMS, _slots(member)) if mark.owner == CONTAINERS.reference(id)]
+    owned = [name for name, mark in tx.peek.all(CLAIMS, _slots(member)) if mark.owner == INSTANCES.reference(id)]
     for slot in owned:
         tx.release(_slots(member), slot)

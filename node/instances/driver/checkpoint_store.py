@@ -7,7 +7,7 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.intents import CHECKPOINTS, CheckpointIntent
-from lxdnode.node.instances.records import CONTAINERS, STOPPED, expand
+from lxdnode.node.instances.records import INSTANCES, STOPPED, expand
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -22,8 +22,8 @@ class CheckpointStore:
 
     def checkpoint_path(self, id: str) -> Path:
         """Return the directory for an instance's checkpoint."""
-        container = expand(self._node.store.view(), id).container
-        return self._storage.container_path(container.pool, container.qualified_name) / STATE
+        instance = expand(self._node.store.view(), id).record
+        return self._storage.instance_path(instance.pool, instance.qualified_name) / STATE
 
     async def delete(self, id: str) -> None:
         """Delete an instance's checkpoint, if it has one."""
@@ -40,16 +40,16 @@ class CheckpointStore:
             running: IDs of the running instances.
         """
         for id, intent in list(self._node.local_state.all(CHECKPOINTS)):
-            with log_recovery_errors(container=id):
+            with log_recovery_errors(instance=id):
                 await self._recover_intent(id, intent, id in running)
                 await self.clear_intent(id)
 
     async def _recover_intent(self, id: str, intent: CheckpointIntent, runs: bool) -> None:
         if intent.folder:
             await fsutil.remove(Path(intent.folder))
-        container = self._node.store.view().get(CONTAINERS, id)
+        instance = self._node.store.view().get(INSTANCES, id)
         # Finalizing the move deletes the data of a container that has left.
-        if container is None or container.member != self._node.member:
+        if instance is None or instance.member != self._node.member:
             return
         if runs or not intent.ends:
             await self.delete(id)

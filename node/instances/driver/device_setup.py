@@ -61,12 +61,12 @@ def remove_from_host(paths: InstancePaths) -> None:
 
 
 @contextmanager
-def log_detach_failure(container: str, what: str = "an interface") -> Iterator[None]:
+def log_detach_failure(instance: str, what: str = "an interface") -> Iterator[None]:
     """Log and suppress a failure to detach a NIC or device node, which container root can cause."""
     try:
         yield
     except (DriverError, OSError) as error:
-        logger.warning(f"failed to detach {what}", container=container, error=str(error))
+        logger.warning(f"failed to detach {what}", instance=instance, error=str(error))
 
 
 @contextmanager

@@ -23,7 +23,7 @@ from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.intents import SHIFTS
-from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.local_state import StateKind, log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.projects.records import split_qualified
@@ -139,10 +139,10 @@ class RootfsShifter:
     async def recover(self) -> None:
         """Complete interrupted rootfs shifts, because copies and images rely on the recorded ID map."""
         for id in self._shifts.unfinished_ids():
-            with log_recovery_errors(container=id):
+            with log_recovery_errors(instance=id):
                 try:
                     instance = expand(self._node.store.view(), id)
-                    rootfs = self._storage.root(instance.container.pool, instance.qualified_name)
+                    rootfs = self._storage.root(instance.record.pool, instance.qualified_name)
                     await self._shifts.current_idmap(id, rootfs, rootfs_idmap(instance))
                 except NotFound:
                     await self._shifts.clear_intent(id)
@@ -179,9 +179,7 @@ class VolumeShifter:
         self._live.append(live)
 
     @asynccontextmanager
-    async def shifted_for(
-        self, container: str, disks: Iterable[Mapping[str, str]], idmap: IdMap
-    ) -> AsyncIterator[None]:
+    async def shifted_for(self, instance: str, disks: Iterable[Mapping[str, str]], idmap: IdMap) -> AsyncIterator[None]:
         """Shift the custom volumes among `disks` to a container's ID map, and mark them as in use during the block.
 
         The container must be running with the volumes by the end of the block.
@@ -190,31 +188,31 @@ class VolumeShifter:
             DriverError: Another container is using one of the volumes with a different ID map.
         """
         async with AsyncExitStack() as stack:
-            for id in sorted(self._volumes(expand(self._node.store.view(), container).project, disks)):
+            for id in sorted(self._volumes(expand(self._node.store.view(), instance).project, disks)):
                 async with self._node.locks.hold_named(f"owners:{id}", "use"):
                     volume, path = self._find(id)
                     volumes_db.check_not_reserved(volume)
                     is_mapped = (
                         idmap and volume.is_mapped and await trio.to_thread.run_sync(supports_idmapped_mount, path)
                     )
-                    await self._shift_for(container, id, () if is_mapped else idmap)
-                    self._starting.append((container, id))
-                    stack.callback(self._starting.remove, (container, id))
+                    await self._shift_for(instance, id, () if is_mapped else idmap)
+                    self._starting.append((instance, id))
+                    stack.callback(self._starting.remove, (instance, id))
             yield
 
     def check_not_in_use(self, id: str) -> None:
         """Raise NodeError if a running or starting container uses a custom volume."""
-        if names := ", ".join(sorted(self._containers_using(id).values())):
+        if names := ", ".join(sorted(self._instances_using(id).values())):
             raise NodeError(
                 f"Cannot restore custom volume used by running instances: stop {names}, or detach "
                 f'"{self._find(id)[0].name}"'
             )
 
-    def _containers_using(self, id: str) -> dict[str, str]:
+    def _instances_using(self, id: str) -> dict[str, str]:
         """Return the names, by ID, of the running or starting containers that use a volume."""
         view = self._node.store.view()
         starting = {
-            instance_id: view.get(CONTAINERS, instance_id) for instance_id, volume in self._starting if volume == id
+            instance_id: view.get(INSTANCES, instance_id) for instance_id, volume in self._starting if volume == id
         }
         names = {instance_id: record.qualified_name for instance_id, record in starting.items() if record}
         for live in (live for handles in self._live for live in handles.values()):
@@ -238,7 +236,7 @@ class VolumeShifter:
         pool, volume = volumes_db.locate_on_member(self._node.store.view(), id, self._node.member)
         return volume, self._pools.driver(pool).path(to_driver_volume(volume))
 
-    async def _shift_for(self, container: str, id: str, wanted: IdMap) -> None:
+    async def _shift_for(self, instance: str, id: str, wanted: IdMap) -> None:
         volume, path = self._find(id)
         if volume_snapshots.is_being_restored(self._node.local_state, id):
             raise DriverError(
@@ -252,7 +250,7 @@ class VolumeShifter:
             return
         if is_same(_volume_idmap(volume), wanted) and id not in self._shifts.unfinished_ids():
             return
-        self._check_unused(container, id, volume)
+        self._check_unused(instance, id, volume)
         # A copy relies on the recorded ID map and may take a long time.
         if work := self._node.locks.holder(id):
             raise DriverError(
@@ -261,9 +259,9 @@ class VolumeShifter:
         async with self._node.locks.hold(id, Action.SHIFT_OWNERS):
             await self._shifts.shift(id, path, lambda: _volume_idmap(self._find(id)[0]), wanted)
 
-    def _check_unused(self, container: str, id: str, volume: Volume) -> None:
-        for other, name in self._containers_using(id).items():
-            if other != container:
+    def _check_unused(self, instance: str, id: str, volume: Volume) -> None:
+        for other, name in self._instances_using(id).items():
+            if other != instance:
                 hint = "" if volume.is_mapped else f". To share it, set {SHIFTED}=true on it while both are stopped"
                 raise DriverError(
                     f'Idmaps of container "{name}" and storage volume "{volume.name}" are not identical: it serves '

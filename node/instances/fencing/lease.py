@@ -20,7 +20,7 @@ from lxdnode.node.failover.records import LEASES, Lease, pending_handover
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.fencing import lease_db
-from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.networks.external.records import has_leased_addresses
 from lxdnode.node.settings.keys import MIN_HEALING_THRESHOLD, WATCHDOG_DEVICE
 from lxdnode.node.state import Node
@@ -260,8 +260,8 @@ class LeaseHolder:
         # Switching failover off must not bring the deadline forward: the containers stay armed until the commit.
         duration = failover_policy.threshold(view) or (record.duration if (record := self._record()) else 0)
         known = self._wanted() & {*listed, *self.fence.registered()}
-        containers = tuple(sorted(id for id in known if id in listed or failover_policy.is_protected(view, id)))
-        return Lease(uuid.uuid4().hex, max(duration, self._min_duration), grace, containers, awaited=self._awaited)
+        instances = tuple(sorted(id for id in known if id in listed or failover_policy.is_protected(view, id)))
+        return Lease(uuid.uuid4().hex, max(duration, self._min_duration), grace, instances, awaited=self._awaited)
 
     async def _start_fence(self) -> int:
         """Make sure that the fence runs, with the configured watchdog if possible. Return the watchdog's timeout."""
@@ -336,8 +336,8 @@ class LeaseHolder:
         return record.containers if (record := self._record()) else ()
 
     def _is_local(self, id: str) -> bool:
-        container = self._node.store.view().get(CONTAINERS, id)
-        return container is not None and container.member == self._node.member
+        instance = self._node.store.view().get(INSTANCES, id)
+        return instance is not None and instance.member == self._node.member
 
     def _wanted(self) -> set[str]:
         """Return the IDs of this member's protected containers. Until they are known, these are the listed ones."""

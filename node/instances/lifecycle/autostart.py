@@ -13,7 +13,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.instances.config.instance_keys import START_PROTECTION
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.records import settings_of
@@ -39,15 +39,15 @@ class Autostart:
         done: Set once every autostart has succeeded, failed or timed out.
     """
 
-    def __init__(self, node: Node, containers: Lifecycle, reports: StatusWriter) -> None:
+    def __init__(self, node: Node, instances: Lifecycle, reports: StatusWriter) -> None:
         self._node = node
         self._reports = reports
-        self._containers = containers
+        self._instances = instances
         self.may_start = trio.Event()
         self.done = trio.Event()
         self._queued: set[str] = set()
 
-    async def start_containers(self, chosen: Callable[[str], bool]) -> None:
+    async def start_instances(self, chosen: Callable[[str], bool]) -> None:
         """Start this member's autostart containers in `boot.autostart.priority` order.
 
         Failures are logged and do not stop the sequence. Containers already queued by an earlier call are skipped. An
@@ -56,10 +56,10 @@ class Autostart:
         Args:
             chosen: Called with a container ID. Returns whether to consider that container.
         """
-        lifecycle, view = self._containers, self._node.store.view()
+        lifecycle, view = self._instances, self._node.store.view()
         if settings_of(view, self._node.member).evacuated:
             return
-        local = [id for id, container in view.all(CONTAINERS) if container.member == self._node.member and chosen(id)]
+        local = [id for id, record in view.all(INSTANCES) if record.member == self._node.member and chosen(id)]
         due = [
             instance
             for instance in map(self._reports.expand_with_pending, local)
@@ -81,13 +81,13 @@ class Autostart:
     async def _start(self, instance: Expanded, ended: trio.Event) -> None:
         try:
             now = self._reports.expand_with_pending(instance.id)  # It may have changed while others started.
-            is_due = now.container.member == self._node.member and should_autostart(now)
+            is_due = now.record.member == self._node.member and should_autostart(now)
             if is_paused(self._node.store.view()):  # Only what the administrator has started for a rehearsal.
                 is_due = is_due and now.status.volatile.get("volatile.last_state.power") == "RUNNING"
             if is_due and not self._node.shutdown.is_set():  # `stop_all` would miss this container.
-                await self._containers.start(instance.id, stateful=now.status.stateful)
+                await self._instances.start(instance.id, stateful=now.status.stateful)
         except Exception as error:  # No failure may prevent the other containers or the daemon from starting.
-            logger.error("failed to autostart container", container=instance.qualified_name, exc_info=error)
+            logger.error("failed to autostart container", instance=instance.qualified_name, exc_info=error)
         self._queued.discard(instance.id)
         ended.set()
 
@@ -105,7 +105,7 @@ class Autostart:
         view = self._node.store.view()
         groups: dict[int, list[Expanded]] = {}
         starting = [id for id, work in self._node.locks.held.items() if work in _START_ACTIONS]
-        for id in [id for id in {*self._containers.runner.all(), *starting} if view.get(CONTAINERS, id) is not None]:
+        for id in [id for id in {*self._instances.runner.all(), *starting} if view.get(INSTANCES, id) is not None]:
             instance = expand(view, id)
             groups.setdefault(int_config(instance, "boot.stop.priority"), []).append(instance)
         for _, group in sorted(groups.items(), reverse=True):
@@ -119,7 +119,7 @@ class Autostart:
         Used when the database is older than the host's state and so cannot identify the containers.
         """
         async with trio.open_nursery() as nursery:
-            for driver in self._containers.runner.drivers.values():
+            for driver in self._instances.runner.drivers.values():
                 for running in (await driver.find_all()).values():
                     nursery.start_soon(_shut_down, running)
 
@@ -128,11 +128,11 @@ class Autostart:
             await self._stop(instance)
         except DriverError as error:  # Still stop the other containers.
             logger.error(
-                "failed to stop container at host shutdown", container=instance.qualified_name, error=str(error)
+                "failed to stop container at host shutdown", instance=instance.qualified_name, error=str(error)
             )
 
     async def _stop(self, instance: Expanded) -> None:
-        lifecycle, locks = self._containers, self._node.locks
+        lifecycle, locks = self._instances, self._node.locks
         if lifecycle.runner.live(instance.id) is None and locks.holder(instance.id) in _START_ACTIONS:
             with trio.move_on_after(_START_TIMEOUT):
                 async with locks.hold(instance.id, Action.STOP):
@@ -140,7 +140,7 @@ class Autostart:
         live = lifecycle.runner.live(instance.id)
         if live is None:
             return
-        if live.held and instance.container.member != self._node.member:  # It still runs on the source of its move.
+        if live.held and instance.record.member != self._node.member:  # It still runs on the source of its move.
             await live.abort()
             return
         live.busy = True
@@ -157,7 +157,7 @@ async def _shut_down(running: RunningInstance) -> None:
         await running.kill()
         await running.wait_stopped()
     except DriverError as error:
-        logger.error("failed to stop container at host shutdown", container=running.name, error=str(error))
+        logger.error("failed to stop container at host shutdown", instance=running.name, error=str(error))
 
 
 def shutdown_timeout(instance: Expanded) -> int:
@@ -174,6 +174,6 @@ def int_config(instance: Expanded, key: str, default: int = 0) -> int:
 def should_autostart(instance: Expanded) -> bool:
     """Return whether a container starts with the daemon."""
     wanted = instance.config.get("boot.autostart", "")
-    if instance.container.phase != "created" or is_false(wanted) or is_true(instance.config.get(START_PROTECTION)):
+    if instance.record.phase != "created" or is_false(wanted) or is_true(instance.config.get(START_PROTECTION)):
         return False
     return is_true(wanted) or instance.status.volatile.get("volatile.last_state.power") == "RUNNING"

@@ -21,7 +21,7 @@ from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.records import Remote, is_remote, secret_of
 from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.config import instance_types, validation, vm_disks, volatile
-from lxdnode.node.instances.config.instance_keys import CONTAINER_KEYS, PLACEMENT_GROUP
+from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, PLACEMENT_GROUP
 from lxdnode.node.instances.config.vm_state_policy import STATEFUL
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.placement import placement
@@ -132,8 +132,8 @@ def member_for(
     """
     validation.reject_snapshot_name(request.name)
     validation.check_any_pool_exists(view)
-    if refreshed := container_to_refresh(view, project, request):
-        member = expand(view, refreshed).container.member
+    if refreshed := instance_to_refresh(view, project, request):
+        member = expand(view, refreshed).record.member
         if target and member_db.resolve_target(view, target) != member:
             raise Invalid(f'Cannot refresh "{request.name}" on {target}: it is on {member_db.name_of(view, member)}')
         return member
@@ -150,7 +150,7 @@ def member_for(
     return launches.place(view, request.name, workload, group, downloads=is_remote(request.source))
 
 
-def container_to_refresh(view: View, project: str, request: CreateRequest) -> str | None:
+def instance_to_refresh(view: View, project: str, request: CreateRequest) -> str | None:
     """Return the ID of the existing container that a request refreshes, or None if it creates a container."""
     is_refresh = request.source.refresh and request.source.type in ("copy", "migration")
     return view.find(KIND, request.name, project) if is_refresh else None
@@ -194,7 +194,7 @@ def resolve_request(
         restrictions.check_config(record, f'container "{request.name}"', volatile.split(request.config)[1])
     if request.source.type in ("image", "none") and (given := request.config.get(volatile.UUID)):
         try:
-            CONTAINER_KEYS.check(volatile.UUID, given)
+            INSTANCE_KEYS.check(volatile.UUID, given)
         except ValueError as error:
             raise Invalid(str(error)) from None
     origin = _find_origin(view, node, project, request.source, request.type)
@@ -225,7 +225,7 @@ def resolve_request(
 
 async def create(
     node: Node,
-    containers: Lifecycle,
+    instances: Lifecycle,
     downloads: Downloads,
     wanted: db.InstanceSpec,
     origin: InstanceSource,
@@ -235,7 +235,7 @@ async def create(
     """Create a container, first downloading its image if necessary, and return its ID."""
     if isinstance(origin, RemoteImageSource):
         if admission.has_policy(node.store.view(), wanted.project):  # Fail before the download.
-            await node.store.dry_run_pure(lambda tx: db.reserve(tx, new_id(), wanted, containers.host, operation.id))
+            await node.store.dry_run_pure(lambda tx: db.reserve(tx, new_id(), wanted, instances.host, operation.id))
         origin = await download(node, downloads, wanted.project, origin, operation, requestor)
         origin.check_type(wanted.type)
         wanted = replace(
@@ -245,7 +245,7 @@ async def create(
             profiles=origin.profiles if wanted.profiles is None else wanted.profiles,
         )
     id = new_id()
-    await containers.create(id, wanted, origin, operation.id, requestor)
+    await instances.create(id, wanted, origin, operation.id, requestor)
     return id
 
 
@@ -256,7 +256,7 @@ async def download(
     with interruptible():
         report = operation.progress("download_progress")
         owner = effective_project(node.store.view(), project, IMAGES_FEATURE)
-        fingerprint = await downloads.for_container(owner, origin.source, requestor, report, secret=origin.secret)
+        fingerprint = await downloads.for_instance(owner, origin.source, requestor, report, secret=origin.secret)
     return local_image_source(node.store.view(), project, owner, fingerprint)
 
 
@@ -365,29 +365,29 @@ def _source_member(view: View, project: str, request: CreateRequestSource) -> in
         Invalid: No source is named.
         NotFound: The source container does not exist.
     """
-    return db.owner(view, request.project or project, _container_name(request))
+    return db.owner(view, request.project or project, _instance_name(request))
 
 
-def _container_name(request: CreateRequestSource) -> str:
+def _instance_name(request: CreateRequestSource) -> str:
     if not request.source:
         raise Invalid(with_remedy("Must specify a source instance", "Set source.source"))
     return request.source.partition("/")[0]
 
 
 def _copy_source(view: View, node: Node, project: str, request: CreateRequestSource) -> InstanceSource:
-    id = db.find(view, project, _container_name(request))
+    id = db.find(view, project, _instance_name(request))
     owner = expand(view, id)
     _, is_snapshot, snapshot = request.source.partition("/")
-    instance = snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1]) if is_snapshot else owner
-    if owner.container.member != node.member:
+    instance = snapshot_db.as_instance(view, id, snapshot_db.find(view, id, snapshot)[1]) if is_snapshot else owner
+    if owner.record.member != node.member:
         return RemoteCopySource(**_inherited(instance, request))
     if is_snapshot:
-        return SnapshotSource(id=id, container=owner.container, snapshot=snapshot, **_inherited(instance, request))
+        return SnapshotSource(id=id, record=owner.record, snapshot=snapshot, **_inherited(instance, request))
     with_snapshots = not (request.container_only or request.instance_only)
     snapshots = tuple(snapshot for _, snapshot in snapshot_db.list_snapshots(view, id)) if with_snapshots else ()
     return CopySource(
         id=id,
-        container=owner.container,
+        record=owner.record,
         snapshots=snapshots,
         with_snapshots=with_snapshots,
         allow_inconsistent=request.allow_inconsistent,
@@ -411,12 +411,12 @@ class _Inherited(TypedDict):
 def _inherited(instance: Expanded, request: CreateRequestSource) -> _Inherited:
     return {
         "type": instance.type,
-        "architecture": instance.container.architecture,
+        "architecture": instance.record.architecture,
         "config": {key: value for key, value in instance.local.items() if _is_copied(key)},
-        "devices": instance.container.devices,
+        "devices": instance.record.devices,
         "profiles": instance.profiles,
-        "volume": instance.container.volume,
-        "volume_description": instance.container.volume_description,
+        "volume": instance.record.volume,
+        "volume_description": instance.record.volume_description,
         "trigger": "copy",
         "disk_size": vm_disks.disk_size(instance) if instance.type == VIRTUAL_MACHINE else 0,
         "resources": (request.source,),

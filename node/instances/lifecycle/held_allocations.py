@@ -11,7 +11,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, expand
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
 from lxdnode.node.projects import limits
@@ -34,7 +34,7 @@ class HeldAllocations:
 
     def reconcilers(self) -> list[Reconciler]:
         """Return reconcilers that try a release when an allocation is held, and when a container stops or moves."""
-        tables = (HELD_ALLOCATIONS, STATUS, CONTAINERS)
+        tables = (HELD_ALLOCATIONS, STATUS, INSTANCES)
         return [Reconciler(table.name, self._ids, self._reconcile, self._has_record) for table in tables]
 
     def _has_record(self, id: str) -> bool:
@@ -46,8 +46,8 @@ class HeldAllocations:
     def _held(self, id: str) -> dict[str, int]:
         view = self._node.store.view()
         held = view.get(HELD_ALLOCATIONS, id)
-        container = held and view.get(CONTAINERS, id)
-        return held.amounts if held and container and container.member == self._node.member else {}
+        instance = held and view.get(INSTANCES, id)
+        return held.amounts if held and instance and instance.member == self._node.member else {}
 
     async def _reconcile(self, id: str) -> None:
         if self._held(id):
@@ -75,7 +75,7 @@ class HeldAllocations:
                     )
 
     async def _is_applied(self, instance: Expanded, limit: str) -> bool:
-        if instance.container.phase != "created":
+        if instance.record.phase != "created":
             return False
         if limit != limits.DISK:
             with trio.move_on_after(_UPDATE_TIMEOUT):  # An update may be about to apply an earlier, higher value.
@@ -93,7 +93,7 @@ class HeldAllocations:
 def _release(tx: Tx, checked: Expanded, applied: list[str]) -> None:
     """Release a container's held amounts of the `applied` limits, unless its limits have changed since the check."""
     held = tx.get(HELD_ALLOCATIONS, checked.id)
-    if held is None or limits.of_container(expand(tx, checked.id)) != limits.of_container(checked):
+    if held is None or limits.of_instance(expand(tx, checked.id)) != limits.of_instance(checked):
         return
     if left := {limit: amount for limit, amount in held.amounts.items() if limit not in applied}:
         tx.put(HELD_ALLOCATIONS, checked.id, HeldAllocation(amounts=left))

@@ -29,7 +29,7 @@ from lxdnode.node.instances.intents import check_no_pending_intent, current
 from lxdnode.node.instances.lifecycle.held_allocations import HeldAllocations
 from lxdnode.node.instances.lifecycle.inflight import Transfers
 from lxdnode.node.instances.lifecycle.renames import Renames
-from lxdnode.node.instances.records import CONTAINERS, FROZEN, RUNNING, STATUS, STOPPED, Expanded, Instance, expand
+from lxdnode.node.instances.records import FROZEN, INSTANCES, RUNNING, STATUS, STOPPED, Expanded, Instance, expand
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.autorestart import AutoRestarts
 from lxdnode.node.instances.running.runner import NewDrivers, Runner
@@ -107,23 +107,21 @@ class Lifecycle:
         request = f"create container {qualify(wanted.project, wanted.name)}"
         await self._node.wait_until_ready()
         reserve = partial(db.reserve, id=id, wanted=wanted, host=self.host, operation=operation)
-        container = await self._node.store.transact(
-            reserve, requestor=requestor, request=request, waits=True, pure=True
-        )
+        instance = await self._node.store.transact(reserve, requestor=requestor, request=request, waits=True, pure=True)
         async with self._node.locks.hold(id, Action.CREATE), Rollback() as undo:
             undo.add(f"delete the record of container {wanted.name}", self.delete_records, id)
             async with self._maas.changing(None, self._get(id)):
                 snapshots = await self.root_volumes.create(self._get(id), origin)
                 undo.add("delete the intent record", self.root_volumes.clear_intent, id)
                 snapshot_names = [snapshot.name for snapshot in snapshots]
-                undo.add(f"remove the volumes of {wanted.name}", self.root_volumes.remove, container, snapshot_names)
+                undo.add(f"remove the volumes of {wanted.name}", self.root_volumes.remove, instance, snapshot_names)
                 point_of_no_return()
                 sink = origin.sink if isinstance(origin, MigrationSource) else None
                 volatile, volume = (sink.volatile, sink.volume) if sink else ({}, {})
-                volume = volume | await layout_of(wanted.type).initial_keys(self._storage, self._get(id).container)
+                volume = volume | await layout_of(wanted.type).initial_keys(self._storage, self._get(id).record)
                 *earlier, last = batches_to_add(snapshots)
                 for batch in earlier:
-                    add = partial(add_all, container=id, snapshots=batch)
+                    add = partial(add_all, instance=id, snapshots=batch)
                     await self._node.store.transact(add, pure=True, requestor=requestor, request=request)
                 await self._node.store.transact(
                     lambda tx: db.mark_created(tx, id, last, volatile, volume),
@@ -133,8 +131,8 @@ class Lifecycle:
                     undo=undo,
                 )
         await self.root_volumes.clear_intent(id)
-        if kept := [str(setting) for setting in unsupported_keys.find(container.config, container.devices)]:
-            logger.warning("container was created with unsupported keys", container=container.qualified_name, keys=kept)
+        if kept := [str(setting) for setting in unsupported_keys.find(instance.config, instance.devices)]:
+            logger.warning("container was created with unsupported keys", instance=instance.qualified_name, keys=kept)
         if isinstance(origin, ImageSource):
             self.runner.start_task(self._record_use, origin.project, origin.fingerprint)
 
@@ -214,7 +212,7 @@ class Lifecycle:
             await self.runner.discovered.wait()
         if self.transfers.cancel_incoming(id):
             async with self._node.locks.hold(id, Action.DELETE):
-                if self._node.store.view().get(CONTAINERS, id) is None:
+                if self._node.store.view().get(INSTANCES, id) is None:
                     return  # The aborted creation has already rolled everything back.
         if to_trash:
             await self._storage.volumes.trash.wait_for_deletions(self._get(id).project)
@@ -225,7 +223,7 @@ class Lifecycle:
 
     async def _delete(self, id: str, requestor: str, *, as_ephemeral: bool = False, to_trash: bool = False) -> None:
         def mark_deleting(tx: Tx) -> None:
-            if as_ephemeral and not expand(tx, id).container.ephemeral:  # The caller read a stale record.
+            if as_ephemeral and not expand(tx, id).record.ephemeral:  # The caller read a stale record.
                 raise NodeError("The container has stopped but was not deleted: it is no longer ephemeral")
             if to_trash:
                 db.add_to_trash(tx, id, requestor)
@@ -235,13 +233,13 @@ class Lifecycle:
         mark_deleting(Tx(self._node.log.state))  # Dry run, to fail before MAAS releases the addresses.
         async with self._maas.changing(self._get(id), None):
             await self._node.store.transact(mark_deleting, requestor=requestor, request=request, waits=True)
-        await self.root_volumes.remove_all(id, self._get(id).container)
+        await self.root_volumes.remove_all(id, self._get(id).record)
         await self.delete_records(id)
 
     async def _delete_ephemeral(self, id: str) -> None:
         """Delete a stopped container if it is ephemeral and not protected by `security.protection.delete`."""
         instance = self._get(id)
-        if instance.container.ephemeral and not is_true(instance.config.get("security.protection.delete")):
+        if instance.record.ephemeral and not is_true(instance.config.get("security.protection.delete")):
             await self._delete(id, f"member:{self._node.member}", as_ephemeral=True)
 
     # State changes
@@ -473,10 +471,10 @@ class Lifecycle:
         """Finish a forced stop: wait for the container's lock, then delete the container if it is ephemeral."""
         try:
             async with self._node.locks.hold(id, Action.STOP):
-                if self.runner.live(id) is None and self._node.store.view().get(CONTAINERS, id) is not None:
+                if self.runner.live(id) is None and self._node.store.view().get(INSTANCES, id) is not None:
                     await self._delete_ephemeral(id)
         except Exception as error:  # No client waits for this, and the next daemon process retries.
-            logger.error("failed to delete ephemeral container", container=self._reports.name(id), exc_info=error)
+            logger.error("failed to delete ephemeral container", instance=self._reports.name(id), exc_info=error)
         done.set()
 
     async def stop_stateful(self, id: str, live: InstanceHandle, power: str = "") -> None:
@@ -527,11 +525,11 @@ class Lifecycle:
     async def _handle_exit(self, id: str, live: InstanceHandle) -> None:
         name, status = live.running.name, self._node.store.view().get(STATUS, id)
         if id in self._lease.fence.fenced():
-            logger.warning("container was fenced: this member's lease has expired, or it fails over", container=name)
+            logger.warning("container was fenced: this member's lease has expired, or it fails over", instance=name)
             await self._reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
             return
         if status and id in self._lease.listed() and (failure := await self.pool_failure(id)):
-            logger.warning("container has stopped after its pool failed", container=name, reason=failure)
+            logger.warning("container has stopped after its pool failed", instance=name, reason=failure)
             await self._reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
             return
         is_stopping = (status and status.stopped_for) or self._lease.is_handing_over(id)
@@ -543,26 +541,26 @@ class Lifecycle:
         if live.target == "reboot":
             try:
                 await self.runner.start(id, "instance-restarted", is_reboot=True)
-                logger.info("container has rebooted", container=name)
+                logger.info("container has rebooted", instance=name)
                 return
             except NoLease:
-                logger.warning("container has rebooted, and waits for this member's lease", container=name)
+                logger.warning("container has rebooted, and waits for this member's lease", instance=name)
                 await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
                 return
             except Exception as error:  # Never crash the daemon.
-                logger.error("failed to restart container after its reboot", container=name, exc_info=error)
+                logger.error("failed to restart container after its reboot", instance=name, exc_info=error)
         elif self._restarts.applies(id, live):
-            logger.warning("container stopped by itself, and will be restarted", container=name)
+            logger.warning("container stopped by itself, and will be restarted", instance=name)
             self._restarts.schedule(id)
             await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
             return
         else:
-            logger.info("container stopped by itself", container=name)
+            logger.info("container stopped by itself", instance=name)
         await self._reports.report(id, STOPPED, "instance-shutdown")
         try:
             await self._delete_ephemeral(id)
         except Exception as error:  # Never crash the daemon. The next daemon process retries.
-            logger.error("failed to delete ephemeral container", container=name, exc_info=error)
+            logger.error("failed to delete ephemeral container", instance=name, exc_info=error)
 
     async def _stop_crash_loop(self, id: str, timeout: int, force: bool) -> None:
         """Stop an instance that `boot.autorestart` is about to start, or is starting."""
@@ -612,7 +610,7 @@ class Lifecycle:
         view = self._node.store.view()
         pieces = list(batched_deletions(view, id, partial(db.delete_records, id=id)))
         if view.get(TRASH, id):  # A retry after a lost quorum may find the container restored under the same ID.
-            pieces = [partial(_unless_restored, id, view.get(CONTAINERS, id), piece) for piece in pieces]
+            pieces = [partial(_unless_restored, id, view.get(INSTANCES, id), piece) for piece in pieces]
         await self._node.delete_records_in_batches(pieces, f"delete record of container {self._reports.name(id)}")
 
     def _get(self, id: str) -> Expanded:
@@ -642,7 +640,7 @@ class Lifecycle:
             raise instance_busy(holder.text)
         if action.effect not in (Effect.POWER, Effect.FREEZER):
             self.check_not_pinned(id)
-        if self._get(id).container.phase == "moving":
+        if self._get(id).record.phase == "moving":
             raise instance_busy("move")
         if action not in (Action.START, Action.STOP):
             self.check_not_failing_over(id)
@@ -688,6 +686,6 @@ class Lifecycle:
 
 def _unless_restored(id: str, deleted: Instance | None, func: Callable[[Tx], None], tx: Tx) -> None:
     """Run a transaction function only if a container still has the record with which it went to the trash."""
-    record = tx.get(CONTAINERS, id)
+    record = tx.get(INSTANCES, id)
     if record and deleted and all(getattr(record, key) == getattr(deleted, key) for key in _DELETION_FIELDS):
         func(tx)

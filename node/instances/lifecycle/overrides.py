@@ -35,11 +35,11 @@ class MoveOverrides:
     def settings(self, view: View, old: Expanded) -> dict[str, Any]:
         """Return the keyword arguments of `db.update`. The root disk stays in the instance's current pool."""
         profiles = old.profiles if self.profiles is None else self.profiles
-        devices = old.container.devices | self.devices
+        devices = old.record.devices | self.devices
         expanded = _expand_devices(view, old.project, profiles, devices)
         return {
             "config": old.local | self.config,
-            "devices": snapshot_db.with_root_pool(devices, expanded, old.container.pool),
+            "devices": snapshot_db.with_root_pool(devices, expanded, old.record.pool),
             "profiles": profiles,
         }
 

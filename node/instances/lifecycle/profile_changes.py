@@ -16,7 +16,7 @@ from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.lifecycle.held_allocations import HeldAllocations
-from lxdnode.node.instances.records import CONTAINERS, Expanded, expand, local_containers, profile_users
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand, local_instances, profile_users
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.runner import LiveUpdate, Runner
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
@@ -146,8 +146,8 @@ class ProfileChanges:
         is_resized = size != (self._node.local_state.get(_SIZES, profile) or _Size()).size
         if is_resized:  # After a failure, some containers have the new size, even if the profile is changed back.
             await self._save_applied_size(profile, _MIXED)
-        local = [(id, one) for id, one in local_containers(self._node.log).items() if profile in one.profiles]
-        async for id, container in Sliced(sorted(local, key=lambda pair: (pair[1].project, pair[1].name))):
+        local = [(id, one) for id, one in local_instances(self._node.log).items() if profile in one.profiles]
+        async for id, instance in Sliced(sorted(local, key=lambda pair: (pair[1].project, pair[1].name))):
             try:
                 if check:
                     await self._node.store.evaluate(partial(db.check_with_profiles, id=id, host=self._runner.host))
@@ -158,7 +158,7 @@ class ProfileChanges:
                     await self._root_volumes.resize(id)
                 await self._held_allocations.release(id)
             except (DriverError, NodeError) as error:
-                failed.append(f" - {container.qualified_name}: {error}")
+                failed.append(f" - {instance.qualified_name}: {error}")
         if failed:
             raise NodeError("\n".join(failed))
         if is_resized:
@@ -190,7 +190,7 @@ class ProfileChanges:
 async def _members_using(view: View, profile: str) -> set[int]:
     """Return the IDs of the members with containers that use a profile. There may be thousands of those."""
     ids = Sliced(profile_users(view, profile))
-    return {container.member async for id in ids if (container := view.get(CONTAINERS, id))}
+    return {instance.member async for id in ids if (instance := view.get(INSTANCES, id))}
 
 
 def _root_size(profile: Profile | None) -> str:

@@ -9,7 +9,7 @@ import structlog
 from lxdnode.node.instances import name_reservations
 from lxdnode.node.instances.intents import MOVES
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import CONTAINERS, Instance
+from lxdnode.node.instances.records import INSTANCES, Instance
 from lxdnode.node.locks import Action
 from lxdnode.node.projects import trash
 from lxdnode.node.reconcile.loop import Reconciler
@@ -22,20 +22,20 @@ logger = structlog.get_logger(__name__)
 class InstanceReconciler:
     """Applies container record changes on this member, including those it missed while offline."""
 
-    def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
+    def __init__(self, node: Node, storage: Storage, instances: Lifecycle) -> None:
         self._node = node
         self._storage = storage
-        self._containers = containers
+        self._instances = instances
 
     def reconciler(self) -> Reconciler:
         """Return a reconciler that runs whenever a container record changes on any member."""
-        return Reconciler(CONTAINERS.name, self._ids, self.apply)
+        return Reconciler(INSTANCES.name, self._ids, self.apply)
 
     def _ids(self) -> list[str]:
         """Return the IDs of this member's containers, plus "" to trigger a check for taken-over containers."""
         return [
             "",
-            *(id for id, container in self._node.store.view().all(CONTAINERS) if container.member == self._node.member),
+            *(id for id, instance in self._node.store.view().all(INSTANCES) if instance.member == self._node.member),
         ]
 
     async def apply(self, id: str) -> None:
@@ -46,11 +46,11 @@ class InstanceReconciler:
         Raises:
             DriverError: The change could not be applied on the host.
         """
-        await self._containers.runner.discovered.wait()
-        container = self._node.store.view().get(CONTAINERS, id)
+        await self._instances.runner.discovered.wait()
+        instance = self._node.store.view().get(INSTANCES, id)
         # A container that another member took over may still be running here.
-        if container and container.member == self._node.member:
-            await self._containers.runner.apply(id)
+        if instance and instance.member == self._node.member:
+            await self._instances.runner.apply(id)
         else:
             await self._stop_taken_over()
 
@@ -63,7 +63,7 @@ class InstanceReconciler:
         Raises:
             DriverError: A volume cannot be released.
         """
-        for pool, name in self._storage.shared.active_containers():
+        for pool, name in self._storage.shared.active_instances():
             if trash.is_stored_name(self._node.store.view(), name):  # The deletion is about to release it.
                 continue
             id = name_reservations.find_owner(
@@ -80,8 +80,8 @@ class InstanceReconciler:
         That is so if another member's container record names the volume, or the pool reports that this host lost it. A
         missing record alone is not enough: the container may keep running here until `lxd-node adopt` recovers it.
         """
-        container = self._node.store.view().get(CONTAINERS, id) if id else None
-        is_named = container is not None and (container.pool, container.qualified_name) == (pool, name)
+        instance = self._node.store.view().get(INSTANCES, id) if id else None
+        is_named = instance is not None and (instance.pool, instance.qualified_name) == (pool, name)
         return is_named or await self._storage.shared.is_taken_over(pool, name)
 
     def _may_be_taken_over(self, id: str | None) -> bool:
@@ -90,14 +90,14 @@ class InstanceReconciler:
         That is so if the container has no record, or belongs to another member and this member has no move in progress
         for it.
         """
-        container = self._node.store.view().get(CONTAINERS, id) if id else None
-        if container is None:
+        instance = self._node.store.view().get(INSTANCES, id) if id else None
+        if instance is None:
             return True
-        is_elsewhere = container.member != self._node.member and container.phase == "created"
+        is_elsewhere = instance.member != self._node.member and instance.phase == "created"
         return is_elsewhere and id not in self._node.local_state.names(MOVES)
 
     async def _stop_and_release(self, pool: str, name: str) -> None:
-        logger.warning("stopping container that another member has taken over", container=name)
-        await self._containers.runner.kill_by_name(name)
+        logger.warning("stopping container that another member has taken over", instance=name)
+        await self._instances.runner.kill_by_name(name)
         left = Instance(name=name, member=self._node.member, pool=pool)
-        await self._containers.root_volumes.release(left, self._storage.shared.snapshots(pool, name))
+        await self._instances.root_volumes.release(left, self._storage.shared.snapshots(pool, name))

@@ -15,7 +15,7 @@ from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db, name_reservations
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.intents import VOLUMES, check_name_unused
-from lxdnode.node.instances.records import CONTAINERS, SNAPSHOTS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, Expanded, expand
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
 from lxdnode.node.local_state import log_recovery_errors
@@ -62,7 +62,7 @@ class Renames:
     async def _rename(
         self, instance: Expanded, project: str, name: str, requestor: str, reconfigure: db.Reconfigure | None
     ) -> None:
-        id, old, new, pool = instance.id, instance.qualified_name, qualify(project, name), instance.container.pool
+        id, old, new, pool = instance.id, instance.qualified_name, qualify(project, name), instance.record.pool
         write = partial(self._node.store.transact, requestor=requestor, request=f"rename container {old}")
         await write(
             partial(name_reservations.reserve, id=id, name=new), undo=Rollback()
@@ -76,9 +76,7 @@ class Renames:
                 await self._root_volumes.prepare_project_move(instance, expand(preview, id))
             undo.add(f"rename the volume back to {old}", self._root_volumes.recover_rename, id)
             await self._root_volumes.rename(id, pool, old, new)
-            renamed = replace(
-                instance, container=msgspec.structs.replace(instance.container, name=name, project=project)
-            )
+            renamed = replace(instance, record=msgspec.structs.replace(instance.record, name=name, project=project))
             async with self._maas.changing(instance, renamed):
                 await write(
                     partial(db.rename, id=id, new=name, project=project, reconfigure=reconfigure),
@@ -98,17 +96,17 @@ class Renames:
 
     async def recover(self) -> None:
         """Release name reservations left by a previous daemon process, once their volumes have been recovered."""
-        for id in name_reservations.containers_with_reservations(self._node.store.view()) - {
+        for id in name_reservations.instances_with_reservations(self._node.store.view()) - {
             *self._node.local_state.names(VOLUMES)
         }:
-            with log_recovery_errors(container=id):
+            with log_recovery_errors(instance=id):
                 await self._node.deletion_retries.run_or_enqueue(self._release, id)
 
     async def _release(self, id: str) -> None:
         """Release a container's name reservation, unless a move, a later rename or a volume still needs it."""
 
         def release(tx: Tx) -> None:
-            record = tx.get(CONTAINERS, id)
+            record = tx.get(INSTANCES, id)
             is_needed = id in self._in_progress or self._root_volumes.has_pending_rename(id)
             if record and record.member == self._node.member and record.phase != "moving" and not is_needed:
                 name_reservations.release(tx, id)

@@ -189,10 +189,10 @@ class Undelete:
             commit = partial(node.store.transact, requestor=request.requestor, request=description, pure=True)
             entry = await commit(partial(self._reserve, request=request, operation=operation), waits=True)
             instance = expand(node.store.view(), id)
-            pool, name = instance.container.pool, instance.qualified_name
+            pool, name = instance.record.pool, instance.qualified_name
 
             async def roll_back() -> None:  # If this fails, the name stays reserved for the data that may have it.
-                await root_volumes.remove_all(id, instance.container)
+                await root_volumes.remove_all(id, instance.record)
                 await self._lifecycle.delete_records(id)
 
             def confirm(tx: Tx) -> None:

@@ -199,7 +199,7 @@ def _plan(
         if port := ports.get(name):
             record = view.get(NETWORKS, port.network)
             nic |= {key: one for key, one in (("ipv4.address", port.ipv4), ("ipv6.address", port.ipv6)) if one}
-        config = record.config_for(instance.container.member) if record else None
+        config = record.config_for(instance.record.member) if record else None
         yield part.name, network.plan(part, nic, config, metrics[part.name])
 
 

@@ -151,7 +151,7 @@ class Checkpoints(CheckpointStore):
             raise
         if predumps:
             pages = [*predumps, criu_images.pages(state).written]
-            logger.info("checkpointed container memory incrementally", container=live.running.name, pages=pages)
+            logger.info("checkpointed container memory incrementally", instance=live.running.name, pages=pages)
         if not is_kept:
             await fsutil.remove(state)
             await self.clear_intent(id)

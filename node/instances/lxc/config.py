@@ -13,7 +13,7 @@ from lxdnode.drivers.linux.seccomp_keys import interceptions
 from lxdnode.drivers.lxc import seccomp
 from lxdnode.drivers.lxc.config_file import Configuration, has_device_rules
 from lxdnode.drivers.lxc.interception import supervisor as interception
-from lxdnode.node.instances.config.instance_keys import CONTAINER_KEYS, SYSCTL
+from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, SYSCTL
 from lxdnode.node.instances.lxc.handle import ContainerPaths
 from lxdnode.node.instances.lxc.start_settings import cgroup_name, environment, keys_with_prefix, wants_nvidia
 from lxdnode.node.instances.records import Expanded
@@ -54,7 +54,7 @@ def build_lxc_config(
         idmapped=idmapped,
         readonly=is_true(root_disk(instance.devices)[1].get("readonly")),
         nesting=is_true(instance.config.get("security.nesting")),
-        architecture=instance.container.architecture,
+        architecture=instance.record.architecture,
         seccomp=write_seccomp(instance, paths.devices / "seccomp"),
         seccomp_proxy=interception.socket_path(paths.devices) if intercepted else None,
         rootfs_devices="mknod" in intercepted and has_device_rules(detect()),
@@ -65,7 +65,7 @@ def build_lxc_config(
         environment=environment(instance.config),
         kernel_limits=keys_with_prefix(instance.config, "limits.kernel."),
         # Skip host-wide sysctls that were preserved as unsupported keys.
-        sysctls=keys_with_prefix(CONTAINER_KEYS.known(instance.config), SYSCTL),
+        sysctls=keys_with_prefix(INSTANCE_KEYS.known(instance.config), SYSCTL),
         limits=tuple(limits),
         parts=tuple(parts),
     )
@@ -73,7 +73,7 @@ def build_lxc_config(
 
 def write_seccomp(instance: Expanded, file: Path) -> Path | None:
     """Write a container's seccomp policy and return the file, or None if it has no filter."""
-    policy = seccomp.policy(instance.config, instance.container.architecture)
+    policy = seccomp.policy(instance.config, instance.record.architecture)
     if not policy:
         return None
     file.write_text(policy)

@@ -90,7 +90,7 @@ class DeviceCgroup:
                 await self._set(runtime, self._unconfirmed)
             except DriverError as error:
                 logger.warning(
-                    "failed to set device cgroup rules, will retry", container=self._running.name, error=str(error)
+                    "failed to set device cgroup rules, will retry", instance=self._running.name, error=str(error)
                 )
                 await trio.sleep(_RETRY_INTERVAL)
                 self.wake()

@@ -106,7 +106,7 @@ class DeviceManager:
                 await DEVICE_TYPES[plug.entry["type"]].set(plug, parts, True)
             except DriverError as error:
                 logger.warning(
-                    "failed to set device limits", container=instance.qualified_name, device=plug.name, error=str(error)
+                    "failed to set device limits", instance=instance.qualified_name, device=plug.name, error=str(error)
                 )
 
     async def reattach(self, live: ContainerHandle) -> None:
@@ -199,7 +199,7 @@ class DeviceManager:
                     checkpoint.abort_restore(paths.logs)  # Abort a CRIU restore that nothing waits for any more.
                     self.clean(path.name)
                 except Exception as error:  # One container must not prevent the daemon from starting.
-                    logger.error("failed to clean up container devices", container=path.name, exc_info=error)
+                    logger.error("failed to clean up container devices", instance=path.name, exc_info=error)
         return pending
 
     async def _attach(self, instance: Expanded, live: ContainerHandle, context: DeviceContext) -> None:
@@ -363,13 +363,13 @@ class DeviceManager:
                     return
                 if supervisor.find(part.file) is None:
                     message = "proxy process died, restarting it"
-                    logger.warning(message, container=live.running.name, device=name)
+                    logger.warning(message, instance=live.running.name, device=name)
                     try:
                         await supervisor.start(part, live.running.init)
                     except DriverError as error:
                         logger.warning(
                             "failed to restart proxy process",
-                            container=live.running.name,
+                            instance=live.running.name,
                             device=name,
                             error=str(error),
                         )
@@ -384,11 +384,11 @@ class DeviceManager:
                 await process.wait()
             if not live.running.alive:
                 return
-            logger.warning("system call interception process died, restarting it", container=live.running.name)
+            logger.warning("system call interception process died, restarting it", instance=live.running.name)
             try:
                 await interception.start(devices, live.running.cgroup)
             except DriverError as error:
-                logger.warning("failed to restart interception", container=live.running.name, error=str(error))
+                logger.warning("failed to restart interception", instance=live.running.name, error=str(error))
             await trio.sleep(_PROXY_RESTART_DELAY)
 
     def _device_requests(self, instance: Expanded, is_mapped: bool) -> Iterator[DeviceContext]:

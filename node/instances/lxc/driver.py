@@ -124,7 +124,7 @@ class LxcDriver:
         rootfs = rootfs_of(spec.volume)
         idmapped, disk_map = await self._rootfs_shifter.prepare(instance, rootfs)
         if not spec.stateful:
-            queue = f"templates of {instance.project} in {instance.container.pool}"  # A pool may hang.
+            queue = f"templates of {instance.project} in {instance.record.pool}"  # A pool may hang.
             await compute(start_settings.apply_templates, await spec.before_boot(), rootfs, disk_map, queue=queue)
         cpus = self._limits.balance({id: instance.config.get("limits.cpu", "")})
         async with (
@@ -156,12 +156,12 @@ class LxcDriver:
             ignored["raw.apparmor"] = "the kernel has no AppArmor support"
         if (
             root_disk(instance.devices)[1].get("size")
-            and not self._storage.driver(instance.container.pool).capabilities.quotas
+            and not self._storage.driver(instance.record.pool).capabilities.quotas
         ):
-            ignored["size"] = f'storage pool "{instance.container.pool}" does not support quotas'
+            ignored["size"] = f'storage pool "{instance.record.pool}" does not support quotas'
         for key, cause in ignored.items():
             logger.warning(
-                "configuration key has no effect on this host", container=instance.qualified_name, key=key, cause=cause
+                "configuration key has no effect on this host", instance=instance.qualified_name, key=key, cause=cause
             )
 
     async def _launch(
@@ -284,7 +284,7 @@ class LxcDriver:
         try:
             await self._devices.post_stop(live)
         except Exception as error:  # The container has exited regardless. Never crash the daemon.
-            logger.error("failed to clean up container devices", container=live.running.name, exc_info=error)
+            logger.error("failed to clean up container devices", instance=live.running.name, exc_info=error)
         await self._unload_apparmor_profile(live.running.name)
         if self._live.get(live.id) is live:
             del self._live[live.id]
@@ -319,7 +319,7 @@ class LxcDriver:
         try:
             await trio.to_thread.run_sync(cgroup.remove, self._runtime.layout, names)
         except DriverError as error:
-            logger.error("failed to remove container cgroups", container=name, error=str(error))
+            logger.error("failed to remove container cgroups", instance=name, error=str(error))
         await self._unload_apparmor_profile(name)
 
     async def _unload_apparmor_profile(self, name: str) -> None:
@@ -327,7 +327,7 @@ class LxcDriver:
         try:
             await trio.to_thread.run_sync(self._apparmor.unload, name)
         except OSError as error:
-            logger.error("failed to unload AppArmor profile", container=name, error=error.strerror)
+            logger.error("failed to unload AppArmor profile", instance=name, error=error.strerror)
 
     def remove_files(self, name: str) -> None:
         self._apparmor.remove(name)
@@ -362,4 +362,4 @@ class LxcDriver:
         return ContainerPaths(self._node.directory, name)
 
     def _rootfs(self, instance: Expanded) -> Path:
-        return self._storage.root(instance.container.pool, instance.qualified_name)
+        return self._storage.root(instance.record.pool, instance.qualified_name)

@@ -167,7 +167,7 @@ class ContainerHandle(InstanceHandle):
                 if self.devlxd_socket is None:
                     self.devlxd_socket = await run_blocking(self.running.name, listen, self.paths.devlxd)
             except (DriverError, OSError) as error:
-                logger.warning("failed to create the devlxd socket", container=self.running.name, error=str(error))
+                logger.warning("failed to create the devlxd socket", instance=self.running.name, error=str(error))
                 return
             with scm_rights.closing(self.devlxd_socket):
                 await handler(self, self.devlxd_socket)

@@ -151,7 +151,7 @@ class CgroupLimits:
                 except DriverError as error:
                     if live.running.alive:
                         logger.warning(
-                            "failed to rebalance container CPUs", container=live.running.name, error=str(error)
+                            "failed to rebalance container CPUs", instance=live.running.name, error=str(error)
                         )
 
 

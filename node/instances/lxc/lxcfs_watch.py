@@ -82,7 +82,7 @@ class LxcfsWatcher:
                     pause = self._postpone(live.running.name)
                     logger.warning(
                         "failed to remount lxcfs in container",
-                        container=live.running.name,
+                        instance=live.running.name,
                         error=str(error),
                         retry_in=pause,
                     )

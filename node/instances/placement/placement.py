@@ -18,7 +18,7 @@ from lxdnode.node.errors import Forbidden, Invalid, NodeError, not_found
 from lxdnode.node.instances.config.instance_keys import DEFAULT_VM_MEMORY
 from lxdnode.node.instances.placement import placement_groups
 from lxdnode.node.instances.records import (
-    CONTAINERS,
+    INSTANCES,
     KIND,
     SNAPSHOTS,
     ChangedInstances,
@@ -71,7 +71,7 @@ class Workload:
     @classmethod
     def of(cls, instance: Expanded) -> "Workload":
         """Return the needs of an existing container."""
-        architecture = instance.container.architecture
+        architecture = instance.record.architecture
         return cls(instance.project, architecture, instance.config, instance.devices, instance.id, instance.type)
 
     @property
@@ -116,7 +116,7 @@ class Launches:
 
     async def run(self, raft: RaftNode) -> None:
         """Forget each launch when its container is recorded, because it may be deleted before the next launch."""
-        async with raft.watch(CONTAINERS.name) as changes:
+        async with raft.watch(INSTANCES.name) as changes:
             async for _ in changes:
                 self._prune(self._node.store.view())
 
@@ -149,10 +149,10 @@ class _Usage:
         for id in self._changed.take(log, self._counted):
             if id in self._counted:
                 self._add(-1, *self._counted.pop(id))
-            if container := view.get(CONTAINERS, id):
+            if instance := view.get(INSTANCES, id):
                 snapshots = len(view.raw_records(SNAPSHOTS.name, id))
-                limit = expanded_value(view, container, _LIMIT) or _default_memory(container.type)
-                self._counted[id] = container.member, limit, snapshots
+                limit = expanded_value(view, instance, _LIMIT) or _default_memory(instance.type)
+                self._counted[id] = instance.member, limit, snapshots
                 self._add(1, *self._counted[id])
 
     def _add(self, sign: int, member: int, limit: str, snapshots: int) -> None:

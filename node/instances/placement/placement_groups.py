@@ -10,7 +10,7 @@ from lxdnode.drivers.config import InvalidKey, Key, Table, hostname, one_of, wit
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances.config.instance_keys import PLACEMENT_GROUP
 from lxdnode.node.instances.records import (
-    CONTAINERS,
+    INSTANCES,
     PLACEMENT_GROUPS,
     PlacementGroup,
     expanded_value,
@@ -81,13 +81,13 @@ def find(view: View, project: str, config: Mapping[str, str]) -> PlacementGroup 
 
 def locations(view: View, group: PlacementGroup) -> dict[str, int]:
     """Return the member IDs of a group's instances, by instance ID."""
-    instances = ((id, view.get(CONTAINERS, id)) for id in _users(view, group, CONTAINERS.kind))
+    instances = ((id, view.get(INSTANCES, id)) for id in _users(view, group, INSTANCES.kind))
     return {id: instance.member for id, instance in instances if instance and instance.phase != "deleting"}
 
 
 def used_by(view: View, group: PlacementGroup) -> list[str]:
     """Return the URLs of the instances and profiles that use a group."""
-    instances = filter(None, (view.get(CONTAINERS, id) for id in _users(view, group, CONTAINERS.kind)))
+    instances = filter(None, (view.get(INSTANCES, id) for id in _users(view, group, INSTANCES.kind)))
     profiles = filter(None, (view.get(PROFILES, id) for id in _users(view, group, PROFILES.kind)))
     urls = [url("instances", instance.name, project=group.project) for instance in instances]
     return sorted(urls + [url("profiles", profile.name, project=group.project) for profile in profiles])
@@ -127,7 +127,7 @@ def update_memberships(tx: Tx) -> None:
     Raises:
         Invalid: A group does not exist, or is strict and cannot take an instance where it is.
     """
-    instances = {id for table, _group, id in tx.written_keys if table == CONTAINERS.name}
+    instances = {id for table, _group, id in tx.written_keys if table == INSTANCES.name}
     for id in [id for table, _group, id in tx.written_keys if table == PROFILES.name]:
         old, new = (_named_by_profile(view, id) for view in (tx.peek, tx))
         if old != new:
@@ -137,7 +137,7 @@ def update_memberships(tx: Tx) -> None:
     for id in sorted(instances):
         old, new = (_named_by_instance(view, id) for view in (tx.peek, tx.preview()))
         if old != new:
-            _change_group(tx, CONTAINERS.reference(id), old, new)
+            _change_group(tx, INSTANCES.reference(id), old, new)
             if new and id not in tx.restored:
                 joined.setdefault(new, []).append(id)
     for (project, name), ids in () if tx.is_mandatory else joined.items():
@@ -150,7 +150,7 @@ def _named_by_profile(view: View, id: str) -> tuple[str, str] | None:
 
 
 def _named_by_instance(view: View, id: str) -> tuple[str, str] | None:
-    instance = view.get(CONTAINERS, id)
+    instance = view.get(INSTANCES, id)
     return (instance.project, name) if instance and (name := expanded_value(view, instance, PLACEMENT_GROUP)) else None
 
 

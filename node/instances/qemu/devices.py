@@ -83,9 +83,9 @@ class VmDevices:
         """Return a device's context. Its `path` is the disk image or directory, for a disk in a pool."""
         path: Path | None = None
         if is_root(entry):
-            path = self._storage.container_path(instance.container.pool, instance.qualified_name) / FILE
+            path = self._storage.instance_path(instance.record.pool, instance.qualified_name) / FILE
         elif entry["type"] == "disk" and entry.get("pool"):
-            volume, path = self._storage.volumes.find_for_disk(instance.project, entry, instance.container.member)
+            volume, path = self._storage.volumes.find_for_disk(instance.project, entry, instance.record.member)
             path = path / FILE if volume.is_block else path
         return replace(device_context(self._node, instance, name, entry), path=path)
 
@@ -112,7 +112,7 @@ class VmDevices:
             context = replace(context, path=image)
             is_cdrom = True
         elif source and context.path:
-            volume = self._storage.volumes.find_for_disk(instance.project, context.entry, instance.container.member)[0]
+            volume = self._storage.volumes.find_for_disk(instance.project, context.entry, instance.record.member)[0]
             is_cdrom = volume.content_type == "iso"
         else:
             is_cdrom = source.endswith(".iso")
@@ -158,7 +158,7 @@ def _wanted_while_running(instance: Expanded, live: VmHandle) -> dict[str, Devic
     """
     wanted = _wanted(instance)
     changed = {*_obsolete(live, wanted), *wanted.keys() - live.attached_devices.keys()}
-    for name in changed - instance.container.devices.keys():
+    for name in changed - instance.record.devices.keys():
         old = live.attached_devices[name].entry if name in live.attached_devices else {}
         if _needs_restart(old) and (name in wanted or not is_share(old)):
             wanted[name] = old

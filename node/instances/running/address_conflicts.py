@@ -18,7 +18,7 @@ from lxdnode.node.instances.addresses import ip_allocations
 from lxdnode.node.instances.config import validation
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.records import CONTAINERS, RUNNING, STATUS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, RUNNING, STATUS, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks import used_by
@@ -100,7 +100,7 @@ class AddressGuard:
         """Reserve a container's addresses while it starts."""
         validation.check_start(self._node.store.view(), instance)
         for reason in validation.unserved_addresses(self._node.store.view(), instance):
-            logger.warning("static address has no effect", container=instance.qualified_name, reason=reason)
+            logger.warning("static address has no effect", instance=instance.qualified_name, reason=reason)
         wanted = _addresses(used_by.nics_of(instance))
         with self._reserve(instance, wanted):
             conflicts = dict(self._remote_conflicts(instance, wanted))
@@ -147,8 +147,8 @@ class AddressGuard:
         """Yield other members' containers that have an address in `wanted` on a network spanning members."""
         view = self._node.store.view()
         shared = {address for address in wanted if _spans_members(view, address[0])}
-        for id, container in view.all(CONTAINERS) if shared else ():
-            if container.member != self._node.member and id != instance.id:
+        for id, record in view.all(INSTANCES) if shared else ():
+            if record.member != self._node.member and id != instance.id:
                 addresses = _addresses(used_by.nics_of(expand(view, id)))
                 if overlap := {address: nic for address, nic in addresses.items() if address in shared}:
                     yield id, overlap
@@ -170,8 +170,8 @@ def _check_no_overlap(wanted: Addresses, held: Addresses) -> None:
     for key, nic in wanted.items():
         if key in held:
             kind = "MAC" if key[1] == nic.hwaddr else "IP"
-            project, name = split_qualified(held[key].container)
-            holder = name if project == split_qualified(nic.container)[0] else "a container in another project"
+            project, name = split_qualified(held[key].instance)
+            holder = name if project == split_qualified(nic.instance)[0] else "a container in another project"
             raise DriverError(
                 f'Failed start validation for device "{nic.device}": {kind} address "{key[1]}" already defined on '
                 f"another NIC, of {holder}. Stop that container or change the address"

@@ -13,7 +13,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.fencing.lease import LeaseHolder
-from lxdnode.node.instances.records import CONTAINERS, STOPPED, expand
+from lxdnode.node.instances.records import INSTANCES, STOPPED, expand
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
@@ -73,7 +73,7 @@ class AutoRestarts:
 
     def applies(self, id: str, ended: InstanceHandle) -> bool:
         """Return whether `boot.autorestart` applies to an exit."""
-        if ended.is_stop_requested or ended.target == "reboot" or not self._node.store.view().get(CONTAINERS, id):
+        if ended.is_stop_requested or ended.target == "reboot" or not self._node.store.view().get(INSTANCES, id):
             return False
         return self._is_enabled(id)
 
@@ -92,7 +92,7 @@ class AutoRestarts:
                     else:
                         await self.leave_stopped(id)
             except (NodeError, DriverError, OSError) as error:
-                logger.warning("failed to restart container", container=self._reports.name(id), error=str(error))
+                logger.warning("failed to restart container", instance=self._reports.name(id), error=str(error))
                 self.schedule(id)
             finally:
                 if self._waiting.get(id) == due:
@@ -100,7 +100,7 @@ class AutoRestarts:
 
     def _may_restart(self, id: str) -> bool:
         view = self._node.store.view()
-        record = view.get(CONTAINERS, id)
+        record = view.get(INSTANCES, id)
         if not record or record.member != self._node.member or record.phase != "created" or self._runner.live(id):
             return False
         is_leaving = self._node.shutdown.is_set() or settings_of(view, record.member).evacuated

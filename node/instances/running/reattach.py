@@ -16,7 +16,7 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import Drivers
-from lxdnode.node.instances.records import CONTAINERS, FROZEN, Expanded, expand, find_qualified
+from lxdnode.node.instances.records import FROZEN, INSTANCES, Expanded, expand, find_qualified
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.state import Node
@@ -39,9 +39,9 @@ class Reattacher:
         ran_before_ready: IDs of the containers that were running at any time before the daemon became ready.
     """
 
-    def __init__(self, node: Node, containers: LiveInstances, reports: StatusWriter, drivers: Drivers) -> None:
+    def __init__(self, node: Node, instances: LiveInstances, reports: StatusWriter, drivers: Drivers) -> None:
         self._node = node
-        self._containers = containers
+        self._instances = instances
         self._reports = reports
         self._drivers = drivers
         self.ran_before_ready: set[str] = set()
@@ -57,10 +57,10 @@ class Reattacher:
         """Yield the running instances of a type that belong to this member, and log a warning for the others."""
         for name, running in running_now.items():
             id = find_qualified(view, name)
-            container = None if id is None else view.get(CONTAINERS, id)
-            if id is None or container is None or container.member != self._node.member or container.type != type:
+            instance = None if id is None else view.get(INSTANCES, id)
+            if id is None or instance is None or instance.member != self._node.member or instance.type != type:
                 message = "running container is not recorded on this member (see lxd-node adopt)"
-                logger.warning(message, container=name, pid=running.pid)
+                logger.warning(message, instance=name, pid=running.pid)
             else:
                 yield expand(view, id), running
 
@@ -74,7 +74,7 @@ class Reattacher:
             except (DriverError, NodeError) as error:
                 logger.error(
                     "failed to restore container state after daemon restart, it may remain frozen",
-                    container=live.running.name,
+                    instance=live.running.name,
                     error=str(error),
                 )
 
@@ -83,11 +83,11 @@ class Reattacher:
         id = instance.id
         known = self._reports.pending_report(id)
         if running.frozen and (known.state if known else instance.status.state) != FROZEN:
-            if instance.container.phase == "moving":
+            if instance.record.phase == "moving":
                 return  # It may be running elsewhere by now. Finalizing the move resumes or kills it.
             await running.freeze(False)  # It was frozen for a copy that was interrupted.
-        if instance.status.state != self._containers.state(id):
-            await self._reports.report(id, self._containers.state(id))
+        if instance.status.state != self._instances.state(id):
+            await self._reports.report(id, self._instances.state(id))
 
     async def clear_stopped(self, view: View, interrupted_starts: set[str]) -> None:
         """Clean up and mark as stopped the containers that are recorded as running but were not found.
@@ -112,17 +112,17 @@ class Reattacher:
         for id, name in self._recorded_but_not_running(self._node.store.view()).items():
             if self._reports.pending_report(id) is None and self._node.locks.holder(id) is None:
                 async with self._node.locks.hold(id, Action.REATTACH):
-                    if self._containers.live(id) is None:
+                    if self._instances.live(id) is None:
                         await self._clear(id, name)
                         await self._reports.report_exited(id)
 
     def _recorded_but_not_running(self, view: View) -> dict[str, str]:
         """Return the names, by ID, of this member's containers that are recorded as running but are not."""
         return {
-            id: container.qualified_name
-            for id, container in view.all(CONTAINERS)
-            if container.member == self._node.member
-            and not self._containers.live(id)
+            id: instance.qualified_name
+            for id, instance in view.all(INSTANCES)
+            if instance.member == self._node.member
+            and not self._instances.live(id)
             and instance_db.is_running(view, id)
         }
 

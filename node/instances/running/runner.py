@@ -117,7 +117,7 @@ class LiveUpdateQueue:
             update.failure, cause = error, first_exception(error)
             trace = error if is_internal_error(cause) else None
             logger.warning(
-                "failed to update running container", container=id, error=error_message(cause), exc_info=trace
+                "failed to update running container", instance=id, error=error_message(cause), exc_info=trace
             )
         update.done.set()
 
@@ -279,7 +279,7 @@ class Runner:
 
     async def disk_usage(self, instance: Expanded) -> int | None:
         """Return the disk usage of a container's volume in bytes, or None if the storage driver cannot report it."""
-        return await self._storage.usage(instance.container)
+        return await self._storage.usage(instance.record)
 
     async def start(
         self,
@@ -313,7 +313,7 @@ class Runner:
             async with self.addresses.starting(instance):
                 await self._prepare_host(instance)
                 spec = StartSpec(
-                    volume=self._storage.container_path(instance.container.pool, instance.qualified_name),
+                    volume=self._storage.instance_path(instance.record.pool, instance.qualified_name),
                     stateful=stateful,
                     held=held,
                     incoming=incoming,
@@ -356,7 +356,7 @@ class Runner:
     async def _prepare_host(self, instance: Expanded) -> None:
         """Prepare the host for a container start. None of this needs a rollback if the start fails."""
         self._maas.schedule_sync(instance)  # Do not wait for MAAS: it may be running in one of the containers.
-        await self._storage.make_ready(instance.container.pool, instance.qualified_name)
+        await self._storage.make_ready(instance.record.pool, instance.qualified_name)
         await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
         await self._networks.prepare_nics(instance)
         await trio.to_thread.run_sync(self.paths(instance.qualified_name).create_directories)
@@ -467,7 +467,7 @@ class Runner:
         try:
             live.target = await live.running.wait_stopped()
         except DriverError as error:
-            logger.error("container did not stop cleanly", container=live.running.name, error=str(error))
+            logger.error("container did not stop cleanly", instance=live.running.name, error=str(error))
         await self.driver(live.type).post_stop(live)
         if self._live.get(id) is live:
             del self._live[id]
@@ -546,7 +546,7 @@ class Runner:
             except DriverError as error:  # This must not prevent the daemon from starting.
                 logger.error(
                     "failed to kill container after an interrupted start",
-                    container=instance.qualified_name,
+                    instance=instance.qualified_name,
                     error=str(error),
                 )
                 live.busy = False

@@ -19,7 +19,7 @@ from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.driver.handle import InstancePaths
-from lxdnode.node.instances.records import CONTAINERS, READY_KEY, STOPPED, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, READY_KEY, STOPPED, Expanded, expand
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
@@ -127,9 +127,9 @@ class StatusWriter:
         for id in self._pending:
             self._nursery.start_soon(self._retry, id)
         # Check every container: its start may be missing from the database too.
-        for id, container in self._node.store.view().all(CONTAINERS):
+        for id, instance in self._node.store.view().all(INSTANCES):
             if (
-                container.member == self._node.member
+                instance.member == self._node.member
                 and self._state(id) == STOPPED
                 and self._paths(id).is_autostart_blocked
             ):
@@ -151,13 +151,13 @@ class StatusWriter:
                 await self._commit(id, StatusReport(STOPPED))
             except NodeError as error:
                 logger.warning(
-                    "failed to record container state, will retry", container=self.name(id), reason=str(error)
+                    "failed to record container state, will retry", instance=self.name(id), reason=str(error)
                 )
                 await self.enqueue(id, StatusReport(STOPPED))
 
     def name(self, id: str) -> str:
         """Return a container's qualified name, or its ID if it no longer exists."""
-        record = self._node.store.view().get(CONTAINERS, id)
+        record = self._node.store.view().get(INSTANCES, id)
         return record.qualified_name if record else id
 
     async def transact(self, request: str, rule: Callable[[Tx], T], *, pure: bool = False) -> T:
@@ -219,7 +219,7 @@ class StatusWriter:
         except NodeError as error:
             logger.warning(
                 "failed to record container state, will retry",
-                container=self.name(id),
+                instance=self.name(id),
                 state=report.state,
                 reason=str(error),
             )
@@ -233,7 +233,7 @@ class StatusWriter:
         try:
             await self.transact(request, lambda tx: instance_db.set_host_names(tx, instance.id, names))
         except NodeError as error:
-            logger.warning("failed to record host interfaces", container=instance.qualified_name, reason=str(error))
+            logger.warning("failed to record host interfaces", instance=instance.qualified_name, reason=str(error))
 
     async def enqueue(self, id: str, report: StatusReport) -> None:
         """Queue a report that could not be committed, and save it to disk for the next daemon process.
@@ -245,7 +245,7 @@ class StatusWriter:
             await self._node.local_state.put(UNREPORTED, id, report)
         except OSError as error:
             logger.warning(
-                "failed to save pending container state to disk", container=self.name(id), error=error.strerror
+                "failed to save pending container state to disk", instance=self.name(id), error=error.strerror
             )
             if report.changed.get(_POWER, "RUNNING") != "RUNNING":
                 with suppress(OSError), trio.CancelScope(shield=True):
@@ -264,15 +264,15 @@ class StatusWriter:
             report = msgspec.structs.replace(report, changed=report.changed | {"last_state__exit_status": str(status)})
 
         def write(tx: Tx) -> None:
-            container = tx.get(CONTAINERS, id)
-            if container and container.phase == "created" and container.member != self._node.member:
+            instance = tx.get(INSTANCES, id)
+            if instance and instance.phase == "created" and instance.member != self._node.member:
                 raise NotFound  # Another member took it over while this one was offline.
             report.write(tx, id)
 
         try:
             await self.transact(report.describe(self.name(id)), write)
         except NotFound:
-            logger.info("container was deleted before its state was recorded", container=self.name(id))
+            logger.info("container was deleted before its state was recorded", instance=self.name(id))
         await self._node.watermark.advance()
         await self._node.local_state.delete(UNREPORTED, id)
         with suppress(OSError):

@@ -19,7 +19,7 @@ from lxdnode.node.instances import intents
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.fencing.lease import LeaseHolder
-from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.locks import Effect
 from lxdnode.node.state import Node
@@ -121,7 +121,7 @@ def check_write_persists(node: Node, runner: Runner, lease: LeaseHolder, instanc
     Raises:
         NodeError: The container has been deleted, has moved or is moving.
     """
-    old, new, live = instance.container, node.store.view().get(CONTAINERS, instance.id), runner.live(instance.id)
+    old, new, live = instance.record, node.store.view().get(INSTANCES, instance.id), runner.live(instance.id)
     if new is None or new.phase == "deleting":
         raise NodeError(f"Cannot write to container {instance.name}: it has been deleted")
     has_stayed = (new.member, new.pool) == (old.member, old.pool)

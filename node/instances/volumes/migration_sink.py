@@ -138,7 +138,7 @@ class InstanceSink:
             raise NodeError(
                 "Cannot refresh: the source server cannot transfer file deletions (no rsync delete feature)"
             )
-        pool = expand(self._node.store.view(), self._id).container.pool
+        pool = expand(self._node.store.view(), self._id).record.pool
         await self._sink.send_header(self._storage.driver(pool).config, is_block=self._layout.has_disk, only=snapshots)
         self._is_refresh = True
 
@@ -181,8 +181,8 @@ class InstanceSink:
             await storage.receive_from_server(pool, name, sink, validators, size)
             return
         snapshots = [snapshot.name for snapshot in sink.header.snapshots]
-        await storage.receive_container(pool, name, snapshots, size, self, self.validate)
-        path = storage.container_path(pool, name)
+        await storage.receive_instance(pool, name, snapshots, size, self, self.validate)
+        path = storage.instance_path(pool, name)
         incoming = InstancePaths(self._node.directory, name).devices / "coming"
         if self.is_live:
             incoming.mkdir(mode=0o700, parents=True)

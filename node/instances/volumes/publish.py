@@ -67,8 +67,8 @@ async def publish(
     Raises:
         NodeError: Publishing failed. Messages match LXD's.
     """
-    container, _, snapshot = source.name.partition("/")
-    id = db.find(node.store.view(), source.project, container)
+    instance_name, _, snapshot = source.name.partition("/")
+    id = db.find(node.store.view(), source.project, instance_name)
     async with AsyncExitStack() as locks:
         with interruptible():
             await locks.enter_async_context(node.locks.hold_named("publish", source.name))
@@ -81,7 +81,7 @@ async def publish(
         compressor = source.compressor or node.settings.in_project(project, "images.compression_algorithm")
         shifted = decode(instance.status.volatile.get(_DISK_IDMAP_KEY, ""))
         try:
-            async with storage.mounted(instance.container.pool, instance.qualified_name) as volume:
+            async with storage.mounted(instance.record.pool, instance.qualified_name) as volume:
                 text = await compute(_metadata, volume, instance, source.properties)
                 with interruptible():
                     disk = None
@@ -109,7 +109,7 @@ async def publish(
 def _find(view: View, id: str, snapshot: str) -> Expanded:
     """Return the expanded container or snapshot to publish. A running container is rejected."""
     if snapshot:
-        return snapshot_db.as_container(view, id, snapshot_db.find(view, id, snapshot)[1])
+        return snapshot_db.as_instance(view, id, snapshot_db.find(view, id, snapshot)[1])
     instance = expand(view, id)
     if instance.status.state != STOPPED:
         raise NodeError(with_remedy("Cannot export a running instance as an image", "Stop it, or publish a snapshot"))
@@ -131,7 +131,7 @@ def _metadata(volume: Path, instance: Expanded, properties: Mapping[str, str] | 
     if text is not None and properties is None:
         return text
     if text is None:
-        architecture = instance.container.architecture or canonical(platform.machine())
+        architecture = instance.record.architecture or canonical(platform.machine())
         known = Metadata(architecture=architecture, creation_date=int(time.time()))
     else:
         known = metadata.decode(text)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.base import Driver, Volume
-from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.state import Node
@@ -36,11 +36,11 @@ async def _repair_pool(node: Node, driver: Driver) -> None:
 def _sizes(node: Node, pool: str, only: str = "") -> Iterator[tuple[str, Volume, int]]:
     """Yield (ID, volume, size in bytes) of this member's containers and custom file system volumes in a pool."""
     view = node.store.view()
-    for id, container in view.all(CONTAINERS):
-        if container.type != CONTAINER:  # Its disk bounds a virtual machine.
+    for id, instance in view.all(INSTANCES):
+        if instance.type != CONTAINER:  # Its disk bounds a virtual machine.
             continue
-        if only in ("", id) and (container.member, container.pool, container.phase) == (node.member, pool, "created"):
-            yield id, root_volume(container), root_quota(expand(view, id))
+        if only in ("", id) and (instance.member, instance.pool, instance.phase) == (node.member, pool, "created"):
+            yield id, root_volume(instance), root_quota(expand(view, id))
     for id, volume in view.all(VOLUMES, view.get_by_name(POOLS, pool)[0]):
         is_local = (volume.member, volume.kind, volume.phase) == (node.member, "custom", "created")
         if only in ("", id) and is_local and not volume.is_block:

@@ -21,7 +21,7 @@ from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db, intents, name_reservations, snapshot_db
 from lxdnode.node.instances.intents import VOLUMES, VolumeIntent
-from lxdnode.node.instances.records import BACKUPS, CONTAINERS, SNAPSHOTS, Expanded, Instance, Snapshot, expand
+from lxdnode.node.instances.records import BACKUPS, INSTANCES, SNAPSHOTS, Expanded, Instance, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes import source
@@ -62,38 +62,38 @@ class RootVolumes:
         Raises:
             NodeError: An orphaned volume with this name exists. Orphaned volumes are never deleted automatically.
         """
-        container = instance.container
+        record = instance.record
         volume = Volume(Kind.CONTAINER, instance.qualified_name)
-        driver = self._storage.driver(container.pool)
-        self._storage.disk_limit(container.pool, container.project).check_pool()
+        driver = self._storage.driver(record.pool)
+        self._storage.disk_limit(record.pool, record.project).check_pool()
         if await driver.has_volume(volume):
             raise NodeError(
                 f"Cannot create container {instance.name}: an orphaned volume with that name exists. Move "
                 f"{driver.location(volume)} away"
             )
         with interruptible():
-            created_snapshots = await _source_snapshots(origin, container.pool)
+            created_snapshots = await _source_snapshots(origin, record.pool)
         needed = origin.sink.disk_size if isinstance(origin, source.MigrationSource) else origin.disk_size
         is_image = isinstance(origin, source.ImageSource)
         instance = layout_of(instance.type).sized_for(self._storage, instance, needed, is_image=is_image)
         snapshots = tuple(snapshot.name for snapshot in created_snapshots)
-        if snapshots and not restrictions.allows(self._node.store.view(), container.project, restrictions.SNAPSHOTS):
+        if snapshots and not restrictions.allows(self._node.store.view(), record.project, restrictions.SNAPSHOTS):
             # Fail before their data arrives, which counts towards no limit.
             self._node.store.dry_run(lambda tx: db.mark_created(tx, instance.id, created_snapshots[:1], {}, {}))
         for snapshot in snapshots:
-            await self._storage.snapshots.check_no_orphan(container.pool, instance.qualified_name, snapshot)
+            await self._storage.snapshots.check_no_orphan(record.pool, instance.qualified_name, snapshot)
         await self._node.local_state.put(
-            VOLUMES, instance.id, VolumeIntent("create", container.pool, instance.qualified_name, snapshots=snapshots)
+            VOLUMES, instance.id, VolumeIntent("create", record.pool, instance.qualified_name, snapshots=snapshots)
         )
         await self.remove_stale_logs(instance.qualified_name)
         async with Rollback() as undo:
             undo.add("delete the intent record", self.clear_intent, instance.id)
-            undo.add(f"remove {volume}", self.remove, container, snapshots)
+            undo.add(f"remove {volume}", self.remove, record, snapshots)
             # An image may first be unpacked into a cached volume, which commits transactions and is shared with other
             # containers.
             with nullcontext() if is_image else interruptible():
                 await self._fill(instance, origin)
-            if root_size(instance) or container.volume.get("size"):  # A new volume has no quota to clear.
+            if root_size(instance) or record.volume.get("size"):  # A new volume has no quota to clear.
                 await self.apply_quota(instance)
                 await self.check_fits(instance)
         return created_snapshots
@@ -109,8 +109,8 @@ class RootVolumes:
             await trio.to_thread.run_sync(paths.remove_logs)
 
     async def _fill(self, instance: Expanded, origin: InstanceSource) -> None:
-        storage, pool, name, size = self._storage, instance.container.pool, instance.qualified_name, root_size(instance)
-        create = partial(storage.create_container, pool, name, size=size, config=instance.container.volume)
+        storage, pool, name, size = self._storage, instance.record.pool, instance.qualified_name, root_size(instance)
+        create = partial(storage.create_instance, pool, name, size=size, config=instance.record.volume)
         match origin:
             case source.CopySource():
                 await self._copy(pool, name, size, origin)
@@ -118,7 +118,7 @@ class RootVolumes:
                 async with self._node.locks.hold(id, Action.COPY):
                     copied = intents.current(self._node, id)
                     snapshot_db.find(self._node.store.view(), id, snapshot)  # It may have been deleted meanwhile.
-                    await storage.snapshots.copy_to_container(
+                    await storage.snapshots.copy_to_instance(
                         pool, name, copied.pool, copied.qualified_name, snapshot, size
                     )
             case source.MigrationSource():
@@ -126,7 +126,7 @@ class RootVolumes:
             case source.BackupSource():
                 await self._unpack(pool, name, size, origin)
             case source.FilesSource():
-                await storage.receive_container(pool, name, (), size, origin.files, origin.validate)
+                await storage.receive_instance(pool, name, (), size, origin.files, origin.validate)
             case source.ImageSource():
                 await create(image=origin.fingerprint)
             case source.DiskSource():
@@ -142,14 +142,14 @@ class RootVolumes:
         async with self._node.locks.hold(origin.id, Action.COPY):
             copied = intents.readable(self._node, origin.id)
             freeze = None if origin.allow_inconsistent else freezer_for(self._runner.live(origin.id))
-            await self._storage.copy_container(pool, name, copied, snapshots, size, freeze)
+            await self._storage.copy_instance(pool, name, copied, snapshots, size, freeze)
 
     async def _unpack(self, pool: str, name: str, size: str, origin: source.BackupSource) -> None:
         saved = [snapshot.name for snapshot in origin.snapshots]
         if origin.backend:
-            await self._storage.unpack_container(pool, name, origin.path, origin.backend, saved, origin.inner, size)
+            await self._storage.unpack_instance(pool, name, origin.path, origin.backend, saved, origin.inner, size)
             return
-        await self._storage.receive_container(
+        await self._storage.receive_instance(
             pool,
             name,
             saved,
@@ -167,13 +167,13 @@ class RootVolumes:
         Args:
             wanted: The update, with the new `devices` and `profiles`.
         """
-        if (wanted["devices"], wanted["profiles"]) == (instance.container.devices, instance.profiles):
+        if (wanted["devices"], wanted["profiles"]) == (instance.record.devices, instance.profiles):
             yield
             return
         if self.has_pending_rename(instance.id):  # A container has only one volume intent record.
             raise NodeError("A previous rename was interrupted. Start or rename the container to roll it back")
         await self._node.local_state.put(
-            VOLUMES, instance.id, VolumeIntent("resize", instance.container.pool, instance.qualified_name)
+            VOLUMES, instance.id, VolumeIntent("resize", instance.record.pool, instance.qualified_name)
         )
         try:
             yield
@@ -186,7 +186,7 @@ class RootVolumes:
         Args:
             files: The volume or snapshot that is to become the container's volume, if not its current one.
         """
-        await layout_of(instance.type).check_fits(self._storage, instance, files or root_volume(instance.container))
+        await layout_of(instance.type).check_fits(self._storage, instance, files or root_volume(instance.record))
 
     async def resize(self, id: str) -> None:
         """Apply the current size of a container's root disk, unless `check_fits` refuses it."""
@@ -200,63 +200,63 @@ class RootVolumes:
 
     async def prepare_project_move(self, instance: Expanded, moved: Expanded) -> None:
         """Apply the size that a container has in its new project, or raise Forbidden if that evades a disk limit."""
-        limit = self._storage.disk_limit(instance.container.pool, moved.project)
+        limit = self._storage.disk_limit(instance.record.pool, moved.project)
         limit.check_pool()
-        await self.check_fits(moved, root_volume(instance.container))
+        await self.check_fits(moved, root_volume(instance.record))
         if limit.key:
-            await self.set_quota(instance.container, root_size(moved), moved.project)
+            await self.set_quota(instance.record, root_size(moved), moved.project)
 
     async def apply_quota(self, instance: Expanded) -> None:
         """Apply the `size` of the root disk device as the volume's quota, and grow a virtual machine's disk."""
-        await self.set_quota(instance.container, root_size(instance))
+        await self.set_quota(instance.record, root_size(instance))
         await layout_of(instance.type).grow(self._storage, instance)
 
-    async def set_quota(self, container: Instance, size: str, project: str = "") -> None:
+    async def set_quota(self, instance: Instance, size: str, project: str = "") -> None:
         """Set the root volume's quota, or without a size, the one that it got from its pool's `volume.size`.
 
         The size is not enforced if the storage driver has no quota support. `project` is one that it moves to.
         """
-        if self._storage.driver(container.pool).capabilities.quotas:
-            await layout_of(container.type).set_quota(self._storage, container, size, project or container.project)
+        if self._storage.driver(instance.pool).capabilities.quotas:
+            await layout_of(instance.type).set_quota(self._storage, instance, size, project or instance.project)
 
-    async def remove(self, container: Instance, snapshots: Iterable[str] = ()) -> None:
+    async def remove(self, instance: Instance, snapshots: Iterable[str] = ()) -> None:
         """Delete a container's local data and the named snapshots."""
-        await self._storage.delete_container(container.pool, container.qualified_name, snapshots)
-        await trio.to_thread.run_sync(self._runner.remove_runtime_files, container.qualified_name)
+        await self._storage.delete_instance(instance.pool, instance.qualified_name, snapshots)
+        await trio.to_thread.run_sync(self._runner.remove_runtime_files, instance.qualified_name)
 
-    async def acquire_shared(self, container: Instance, snapshots: Iterable[str]) -> None:
+    async def acquire_shared(self, instance: Instance, snapshots: Iterable[str]) -> None:
         """Activate on this host the volumes of a container in a shared pool that another member was using."""
-        storage, pool, name = self._storage, container.pool, container.qualified_name
+        storage, pool, name = self._storage, instance.pool, instance.qualified_name
         await storage.shared.acquire(pool, name, snapshots)
-        storage.link(name, storage.container_path(pool, name))
+        storage.link(name, storage.instance_path(pool, name))
         storage.snapshots.link(pool, name)
 
-    async def release(self, container: Instance, snapshots: Iterable[str]) -> None:
+    async def release(self, instance: Instance, snapshots: Iterable[str]) -> None:
         """Remove the local data of a container that now belongs to another member.
 
         Volumes in a shared pool are kept.
         """
-        if self._storage.shared.is_shared(container.pool):
-            await self._storage.shared.release(container.pool, container.qualified_name, snapshots)
-            self._storage.unlink(container.qualified_name)
-            self._storage.snapshots.link(container.pool, container.qualified_name)
-            await trio.to_thread.run_sync(self._runner.remove_runtime_files, container.qualified_name)
+        if self._storage.shared.is_shared(instance.pool):
+            await self._storage.shared.release(instance.pool, instance.qualified_name, snapshots)
+            self._storage.unlink(instance.qualified_name)
+            self._storage.snapshots.link(instance.pool, instance.qualified_name)
+            await trio.to_thread.run_sync(self._runner.remove_runtime_files, instance.qualified_name)
         else:
-            await self.remove(container, snapshots)
+            await self.remove(instance, snapshots)
 
-    async def remove_all(self, id: str, container: Instance) -> None:
+    async def remove_all(self, id: str, instance: Instance) -> None:
         """Delete a container's local data, including all snapshots and backups. A trash entry gets the volumes."""
         remove_backups(self._node.directory, [backup for backup, _ in self._node.store.view().all(BACKUPS, id)])
         if entry := trash.keeping(self._node.store.view(), id):
-            name = container.qualified_name
+            name = instance.qualified_name
             for snapshot in list(self._node.store.view().raw_records(SNAPSHOTS.name, id)):
                 await self.recover_snapshot_rename(snapshot)  # Otherwise its volume would be left behind.
             await self._storage.volumes.trash.move_in(id, entry, name)
             self._storage.unlink(name)
-            self._storage.snapshots.link(container.pool, name)
+            self._storage.snapshots.link(instance.pool, name)
             await trio.to_thread.run_sync(self._runner.remove_runtime_files, name)
             return
-        await self.remove(container, self.snapshot_names(id))
+        await self.remove(instance, self.snapshot_names(id))
         await self._node.local_state.delete(intents.SHIFTS, id)
 
     async def check_no_orphans(self, pool: str, name: str, snapshots: list[str]) -> None:
@@ -273,29 +273,27 @@ class RootVolumes:
 
     async def copy_to_pool(self, instance: Expanded, pool: str, snapshots: Iterable[str]) -> None:
         """Copy a stopped container's volume and the named snapshots to another pool."""
-        container, size = instance.container, root_size(instance)
-        limit = self._storage.disk_limit(pool, container.project)
+        record, size = instance.record, root_size(instance)
+        limit = self._storage.disk_limit(pool, record.project)
         limit.check_pool()
-        await self._storage.copy_container(pool, instance.qualified_name, container, list(snapshots), size)
-        await self.set_quota(msgspec.structs.replace(container, pool=pool), size or "0")
-        await limit.check_fits(root_volume(container), parse_size(size), container.name)
+        await self._storage.copy_instance(pool, instance.qualified_name, record, list(snapshots), size)
+        await self.set_quota(msgspec.structs.replace(record, pool=pool), size or "0")
+        await limit.check_fits(root_volume(record), parse_size(size), record.name)
 
     async def sync_to_disk(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
         """Flush a container's volumes to disk before the source is deleted, so a power loss cannot lose both copies."""
         storage = self._storage
         async with storage.snapshots.mounted(pool, name, snapshots) as paths:
-            await fsutil.sync(storage.container_path(pool, name), *paths.values())
+            await fsutil.sync(storage.instance_path(pool, name), *paths.values())
 
-    async def delete_from_pool(self, pool: str, name: str, snapshots: Iterable[str], container: Instance) -> None:
+    async def delete_from_pool(self, pool: str, name: str, snapshots: Iterable[str], instance: Instance) -> None:
         """Delete the leftover copy of a container's volumes from `pool`, and restore its symlinks.
 
         The container itself must be in another pool.
         """
-        await self._storage.delete_container(pool, name, snapshots)
-        self._storage.link(
-            container.qualified_name, self._storage.container_path(container.pool, container.qualified_name)
-        )
-        self._storage.snapshots.link(container.pool, container.qualified_name)
+        await self._storage.delete_instance(pool, name, snapshots)
+        self._storage.link(instance.qualified_name, self._storage.instance_path(instance.pool, instance.qualified_name))
+        self._storage.snapshots.link(instance.pool, instance.qualified_name)
 
     def snapshot_names(self, id: str) -> list[str]:
         """Return the names of a container's snapshots in any phase, oldest first."""
@@ -308,7 +306,7 @@ class RootVolumes:
         The caller must call `clear_intent` afterwards.
         """
         await self._node.local_state.put(VOLUMES, id, VolumeIntent("rename", pool, old, new))
-        await self._storage.rename_container(pool, old, new)
+        await self._storage.rename_instance(pool, old, new)
         for snapshot in self.snapshot_names(id):
             await self._storage.snapshots.rename(pool, (old, snapshot), (new, snapshot))
         await trio.to_thread.run_sync(self._runner.rename, old, new)
@@ -324,7 +322,7 @@ class RootVolumes:
         The intent record is kept until this succeeds.
         """
         if (intent := self._node.local_state.get(VOLUMES, id)) and intent.work == "rename":
-            await self._recover_intent(id, intent, self._node.store.view().get(CONTAINERS, id))
+            await self._recover_intent(id, intent, self._node.store.view().get(INSTANCES, id))
             await self.clear_intent(id)
 
     async def recover_snapshot_rename(self, id: str) -> None:
@@ -333,7 +331,7 @@ class RootVolumes:
         if intent is None or intent.work != "rename":
             return
         view = self._node.store.view()
-        owner, snapshot = view.get(CONTAINERS, intent.container), view.get(SNAPSHOTS, id, intent.container)
+        owner, snapshot = view.get(INSTANCES, intent.container), view.get(SNAPSHOTS, id, intent.container)
         if owner is not None and snapshot is not None:
             old, new = intent.names
             stale_name = new if snapshot.name == old else old
@@ -353,32 +351,32 @@ class RootVolumes:
         """
         view = self._node.store.view()
         for id, intent in list(self._node.local_state.all(VOLUMES)):
-            with log_recovery_errors(container=id):
-                await self._recover_intent(id, intent, view.get(CONTAINERS, id))
+            with log_recovery_errors(instance=id):
+                await self._recover_intent(id, intent, view.get(INSTANCES, id))
                 await self.clear_intent(id)
-        local = [(id, container) for id, container in view.all(CONTAINERS) if container.member == self._node.member]
-        pending = [id for id, container in local if container.phase == "pending" and not trash.keeping(view, id)]
-        for id, container in local:
-            if container.phase == "deleting" or trash.keeping(view, id):
-                with log_recovery_errors(container=id):
+        local = [(id, instance) for id, instance in view.all(INSTANCES) if instance.member == self._node.member]
+        pending = [id for id, instance in local if instance.phase == "pending" and not trash.keeping(view, id)]
+        for id, instance in local:
+            if instance.phase == "deleting" or trash.keeping(view, id):
+                with log_recovery_errors(instance=id):
                     async with self._node.locks.hold(id, Action.DELETE):
                         # Otherwise a client has deleted it, and the name may have been reused.
-                        if self._node.store.view().get(CONTAINERS, id):
-                            await self.remove_all(id, container)
+                        if self._node.store.view().get(INSTANCES, id):
+                            await self.remove_all(id, instance)
                             pending.append(id)
         return pending
 
-    async def _recover_intent(self, id: str, intent: VolumeIntent, container: Instance | None) -> None:
-        if intent.work == "rename" and container is not None and container.pool == intent.pool:
-            stale_name = intent.new if container.qualified_name == intent.name else intent.name
+    async def _recover_intent(self, id: str, intent: VolumeIntent, instance: Instance | None) -> None:
+        if intent.work == "rename" and instance is not None and instance.pool == intent.pool:
+            stale_name = intent.new if instance.qualified_name == intent.name else intent.name
             if not self._is_claimed(id, intent.pool, stale_name):
                 await self._storage.recover_rename(
-                    intent.pool, stale_name, container.qualified_name, self.snapshot_names(id)
+                    intent.pool, stale_name, instance.qualified_name, self.snapshot_names(id)
                 )
-                await trio.to_thread.run_sync(self._runner.rename, stale_name, container.qualified_name)
-        elif intent.work == "create" and (container is None or container.phase == "pending"):
+                await trio.to_thread.run_sync(self._runner.rename, stale_name, instance.qualified_name)
+        elif intent.work == "create" and (instance is None or instance.phase == "pending"):
             await self._remove_unless_name_reused(id, intent)
-        elif intent.work == "resize" and container is not None:
+        elif intent.work == "resize" and instance is not None:
             await self.apply_quota(expand(self._node.store.view(), id))
 
     def _is_claimed(self, id: str, pool: str, name: str) -> bool:
@@ -388,7 +386,7 @@ class RootVolumes:
         """
         view = self._node.store.view()
         other = name_reservations.find_owner(view, name)
-        owner = view.get(CONTAINERS, other) if other and other != id else None
+        owner = view.get(INSTANCES, other) if other and other != id else None
         if owner is None or owner.pool != pool:
             return False
         return owner.member == self._node.member or self._storage.shared.is_shared(pool)

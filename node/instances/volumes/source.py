@@ -80,7 +80,7 @@ class CopySource(InstanceSource):
     """
 
     id: str
-    container: Instance
+    record: Instance
     snapshots: tuple[Snapshot, ...]
     with_snapshots: bool = True
     allow_inconsistent: bool = False
@@ -96,7 +96,7 @@ class SnapshotSource(InstanceSource):
     """Container source: a named snapshot of a container on this member."""
 
     id: str
-    container: Instance
+    record: Instance
     snapshot: str
 
 

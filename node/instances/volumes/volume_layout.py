@@ -51,26 +51,26 @@ class RootfsLayout:
         """Return a new instance with room for its source, whose disk has `needed` bytes."""
         return instance
 
-    async def initial_keys(self, storage: Storage, container: Instance) -> dict[str, str]:
+    async def initial_keys(self, storage: Storage, instance: Instance) -> dict[str, str]:
         """Return the keys to record for a volume that has just been filled."""
         return {}
 
     async def check_fits(self, storage: Storage, instance: Expanded, files: Volume) -> None:
         """Raise NodeError if the instance's project has a disk limit and `files` exceed the root disk's size."""
-        limit = storage.disk_limit(instance.container.pool, instance.project)
+        limit = storage.disk_limit(instance.record.pool, instance.project)
         await limit.check_fits(files, root_quota(instance), instance.name)
 
-    async def set_quota(self, storage: Storage, container: Instance, size: str, project: str) -> None:
+    async def set_quota(self, storage: Storage, instance: Instance, size: str, project: str) -> None:
         """Set the quota in a pool that has quotas. Without a size, use the one from the pool's `volume.size`."""
-        driver = storage.driver(container.pool)
-        default = container.volume.get("size", "") if driver.name in QUOTA_DRIVERS else ""
-        await driver.set_quota(root_volume(container), parse_size(size) or parse_size(default))
+        driver = storage.driver(instance.pool)
+        default = instance.volume.get("size", "") if driver.name in QUOTA_DRIVERS else ""
+        await driver.set_quota(root_volume(instance), parse_size(size) or parse_size(default))
 
     async def check_resize(self, storage: Storage, instance: Expanded) -> None:
         """Raise NodeError if the volume cannot take the configured size."""
-        if storage.driver(instance.container.pool).name in QUOTA_DRIVERS:
+        if storage.driver(instance.record.pool).name in QUOTA_DRIVERS:
             # A quota below the usage would make the volume unwritable.
-            await self.check_fits(storage, instance, root_volume(instance.container))
+            await self.check_fits(storage, instance, root_volume(instance.record))
 
     async def grow(self, storage: Storage, instance: Expanded) -> None:
         """Extend the content to the quota that was just set."""
@@ -101,42 +101,42 @@ class DiskLayout:
         Raises:
             Invalid: The root disk device has a smaller size than the source.
         """
-        pool = instance.container.pool
+        pool = instance.record.pool
         default = storage.driver(pool).config.get("volume.size", "")
         is_limited = storage.disk_limit(pool, instance.project).key
         minimum = block_volume_files.size_of({"size": default}) if is_image or not needed else 0
-        volume = instance.container.volume | {"size": str(max(needed, minimum))}  # The root disk device overrides it.
-        instance = replace(instance, container=msgspec.structs.replace(instance.container, volume=volume))
+        volume = instance.record.volume | {"size": str(max(needed, minimum))}  # The root disk device overrides it.
+        instance = replace(instance, record=msgspec.structs.replace(instance.record, volume=volume))
         name, root = root_disk(instance.devices)
-        if not (is_limited or minimum or name in instance.container.devices) and needed > vm_disks.disk_size(instance):
+        if not (is_limited or minimum or name in instance.record.devices) and needed > vm_disks.disk_size(instance):
             return replace(instance, devices=instance.devices | {name: {**root, "size": str(needed)}})
         vm_disks.check_source_fits(instance, needed)
         return instance
 
-    async def initial_keys(self, storage: Storage, container: Instance) -> dict[str, str]:
-        return {"size": str(await _disk_size(storage, container))}
+    async def initial_keys(self, storage: Storage, instance: Instance) -> dict[str, str]:
+        return {"size": str(await _disk_size(storage, instance))}
 
     async def check_fits(self, storage: Storage, instance: Expanded, files: Volume) -> None:
-        limit = storage.disk_limit(instance.container.pool, instance.project)
+        limit = storage.disk_limit(instance.record.pool, instance.project)
         if limit.key:
-            vm_disks.check_source_fits(instance, await _disk_size(storage, instance.container, files))
-            quota = _vm_quota(storage, instance.container.pool, instance.project, root_quota(instance))
+            vm_disks.check_source_fits(instance, await _disk_size(storage, instance.record, files))
+            quota = _vm_quota(storage, instance.record.pool, instance.project, root_quota(instance))
             await limit.check_fits(files, quota, instance.name)
 
-    async def set_quota(self, storage: Storage, container: Instance, size: str, project: str) -> None:
-        needed = max(parse_size(size), block_volume_files.capacity_for(await _disk_size(storage, container)))
+    async def set_quota(self, storage: Storage, instance: Instance, size: str, project: str) -> None:
+        needed = max(parse_size(size), block_volume_files.capacity_for(await _disk_size(storage, instance)))
         # Snapshots must not take the space that the guest sees as free.
-        volume = Volume(Kind.CONTAINER, container.qualified_name, {"zfs.use_refquota": "true"} | container.volume)
-        await storage.driver(container.pool).set_quota(volume, _vm_quota(storage, container.pool, project, needed))
+        volume = Volume(Kind.CONTAINER, instance.qualified_name, {"zfs.use_refquota": "true"} | instance.volume)
+        await storage.driver(instance.pool).set_quota(volume, _vm_quota(storage, instance.pool, project, needed))
 
     async def check_resize(self, storage: Storage, instance: Expanded) -> None:
-        size = await _disk_size(storage, instance.container)
+        size = await _disk_size(storage, instance.record)
         if size > vm_disks.disk_size(instance):
             raise Invalid(f'Block volumes cannot be shrunk: the root disk of "{instance.name}" has {size} bytes')
 
     async def grow(self, storage: Storage, instance: Expanded) -> None:
-        if vm_disks.device_size(instance) or "size" in instance.container.volume:
-            path = storage.container_path(instance.container.pool, instance.qualified_name)
+        if vm_disks.device_size(instance) or "size" in instance.record.volume:
+            path = storage.instance_path(instance.record.pool, instance.qualified_name)
             await block_volume_files.grow(path, vm_disks.disk_size(instance))
 
 
@@ -152,16 +152,16 @@ def root_size(instance: Expanded) -> str:
 
 def root_quota(instance: Expanded) -> int:
     """Return the size in bytes of a container's root disk device or else of its volume, or 0 if neither has one."""
-    return parse_size(root_size(instance)) or parse_size(instance.container.volume.get("size", ""))
+    return parse_size(root_size(instance)) or parse_size(instance.record.volume.get("size", ""))
 
 
-def root_volume(container: Instance) -> Volume:
+def root_volume(instance: Instance) -> Volume:
     """Return a container's volume, with its configuration."""
-    return Volume(Kind.CONTAINER, container.qualified_name, container.volume)
+    return Volume(Kind.CONTAINER, instance.qualified_name, instance.volume)
 
 
-async def _disk_size(storage: Storage, container: Instance, files: Volume | None = None) -> int:
-    async with storage.driver(container.pool).mounted(files or root_volume(container)) as path:
+async def _disk_size(storage: Storage, instance: Instance, files: Volume | None = None) -> int:
+    async with storage.driver(instance.pool).mounted(files or root_volume(instance)) as path:
         return await block_volume_files.current_size(path)
 
 

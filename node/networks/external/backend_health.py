@@ -3,7 +3,7 @@
 from ipaddress import ip_address
 
 from lxdnode.node.instances.config.healthcheck_keys import check_of
-from lxdnode.node.instances.records import CONTAINERS, HEALTH, HEALTHY, RUNNING, expand
+from lxdnode.node.instances.records import HEALTH, HEALTHY, INSTANCES, RUNNING, expand
 from lxdnode.node.networks import port_addresses
 from lxdnode.node.networks.external.records import LoadBalancer, Service, holding_of
 from lxdnode.node.store.tables import View
@@ -22,7 +22,7 @@ async def of_instances(view: View, service: Service) -> dict[str, str]:
     statuses = {}
     async for address in Sliced({backend.target_address for backend in backends}):
         port = port_addresses.holder(view, network, str(ip_address(address)))
-        if port and view.get(CONTAINERS, port.instance) and (status := _status(view, port.instance)):
+        if port and view.get(INSTANCES, port.instance) and (status := _status(view, port.instance)):
             statuses[address] = status
     return statuses
 

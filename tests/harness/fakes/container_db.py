@@ -2,7 +2,7 @@
 
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.records import CONTAINERS, KIND, STATUS, expand
+from lxdnode.node.instances.records import INSTANCES, KIND, STATUS, expand
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import Profile
 from lxdnode.node.storage.records import KIND as POOL
@@ -30,7 +30,7 @@ class ContainerDatabase(FakeDatabase):
 
     def update(self, id: str, **fields: object) -> None:
         old = expand(self.view, id)
-        given = {"config": old.local, "devices": old.container.devices, "profiles": old.profiles} | fields
+        given = {"config": old.local, "devices": old.record.devices, "profiles": old.profiles} | fields
         self.transact(lambda draft: instance_db.update(draft, id, HOST, **given))  # type: ignore[arg-type]  # Accepts any field.
 
     def remaining_records(self) -> list[object]:
@@ -41,7 +41,7 @@ class ContainerDatabase(FakeDatabase):
             result += [name for name in view.raw_records(REFS.name, group) if name.startswith("container:")]
         for group in self.state.groups(CLAIMS.name):
             result += view.raw_records(CLAIMS.name, group)
-        return [*result, *view.raw_records(CONTAINERS.name, ""), *view.raw_records(STATUS.name, "")]
+        return [*result, *view.raw_records(INSTANCES.name, ""), *view.raw_records(STATUS.name, "")]
 
 
 def _make_pools(draft: Tx) -> None:

@@ -254,7 +254,7 @@ def hold_after_name_is_free() -> None:
 def hold_with_reserved_name() -> None:
     """Provide flags for the steps during which a name is reserved."""
     streams.receive = held_once(streams.receive, "receive")
-    Storage.rename_container = held_once(Storage.rename_container, "rename")
+    Storage.rename_instance = held_once(Storage.rename_instance, "rename")
     RootVolumes._fill = held_once(RootVolumes._fill, "fill")
     SnapshotVolumes.rename = held_once(SnapshotVolumes.rename, "snapshot")
 

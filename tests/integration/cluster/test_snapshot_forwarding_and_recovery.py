@@ -108,7 +108,7 @@ def _die_in_a_restore(member: Daemon, name: str) -> None:
     member.get(f"/1.0/containers/{name}")
     _kill_once_persisted(member)
     view = View(recovery.read(member.directory / "raft").state)
-    container = view.get_by_name(records.CONTAINERS, name)[0]
+    container = view.get_by_name(records.INSTANCES, name)[0]
     [(id, _snapshot)] = view.all(records.SNAPSHOTS, container)
     trio.run(LocalState(member.directory / "notes").put, SNAPSHOTS, id, SnapshotIntent("restore", container, runs=True))
 
@@ -154,7 +154,7 @@ def test_restore_is_not_repeated_after_host_error(cluster: Cluster, name: str) -
     member = cluster[2]
     member.lxc("snapshot", name, "before")
     _die_in_a_restore(member, name)
-    id = View(recovery.read(member.directory / "raft").state).get_by_name(records.CONTAINERS, name)[0]
+    id = View(recovery.read(member.directory / "raft").state).get_by_name(records.INSTANCES, name)[0]
     (obstacle := member.directory / "notes" / SHIFTS.directory / id).mkdir(parents=True)
     member.start().wait_ready()
     obstacle.rmdir()
@@ -172,7 +172,7 @@ def test_failed_rename_recovery_does_not_defer_restore(cluster: Cluster, name: s
     member.lxc("copy", *names)
     _kill_once_persisted(member)
     view, notes = View(recovery.read(member.directory / "raft").state), LocalState(member.directory / "notes")
-    owners = {view.get_by_name(records.CONTAINERS, one)[0]: one for one in names}
+    owners = {view.get_by_name(records.INSTANCES, one)[0]: one for one in names}
     first, second = sorted((id, owner) for owner in owners for id, _ in view.all(records.SNAPSHOTS, owner))
     trio.run(notes.put, SNAPSHOTS, first[0], SnapshotIntent("rename", first[1], ("before", "after")))
     trio.run(notes.put, SNAPSHOTS, second[0], SnapshotIntent("restore", second[1]))
@@ -192,7 +192,7 @@ def test_shift_record_of_other_members_container_is_dropped(cluster: Cluster, na
     former = cluster[3]
     former.get(f"/1.0/containers/{name}")
     _kill_once_persisted(former)
-    id = View(recovery.read(former.directory / "raft").state).get_by_name(records.CONTAINERS, name)[0]
+    id = View(recovery.read(former.directory / "raft").state).get_by_name(records.INSTANCES, name)[0]
     notes = LocalState(former.directory / "notes")
     trio.run(notes.put, SHIFTS, id, ShiftIntent("[]", encode((Entry(True, True, 100000, 0, 65536),))))
     former.start().wait_ready()

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from lxdnode.node.instances.intents import MOVES, SHIFTS, VOLUMES, MoveIntent, VolumeIntent
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.storage import records
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
@@ -39,7 +39,7 @@ def dead(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
 
 
 def test_rename_in_read_only_pool_is_retried_at_next_start(dead: Daemon) -> None:
-    id = View(recovery.read(dead.directory / "raft").state).get_by_name(CONTAINERS, "c1")[0]
+    id = View(recovery.read(dead.directory / "raft").state).get_by_name(INSTANCES, "c1")[0]
     volumes, program = dead.directory / "storage-pools/default/containers", dead.program
     trio.run(LocalState(dead.directory / "notes").put, VOLUMES, id, VolumeIntent("rename", "default", "c1", "c2"))
     (volumes / "c1").rename(volumes / "c2")
@@ -61,7 +61,7 @@ def test_failed_move_cleanup_is_kept_for_next_start(dead: Daemon) -> None:
 
 def leave_a_rename_and_take_the_name(dead: Daemon) -> None:
     """Leave a rename of `c1` to `c2` that recovery cannot finish, then create another `c2`."""
-    id = View(recovery.read(dead.directory / "raft").state).get_by_name(CONTAINERS, "c1")[0]
+    id = View(recovery.read(dead.directory / "raft").state).get_by_name(INSTANCES, "c1")[0]
     trio.run(LocalState(dead.directory / "notes").put, VOLUMES, id, VolumeIntent("rename", "default", "c1", "c2"))
     (dead.directory / "containers/c2").mkdir()  # A directory in place of the symlink makes the recovery fail.
     dead.start().wait_ready()
@@ -114,7 +114,7 @@ def test_failed_volume_rename_does_not_block_other_recoveries(dead: Daemon) -> N
 
 def test_partially_shifted_container_cannot_be_copied_or_moved(dead: Daemon) -> None:
     """The result would permanently have the wrong ownership on some files."""
-    id = View(recovery.read(dead.directory / "raft").state).get_by_name(CONTAINERS, "c1")[0]
+    id = View(recovery.read(dead.directory / "raft").state).get_by_name(INSTANCES, "c1")[0]
     shifted = '[{"Isuid":true,"Isgid":true,"Hostid":200000,"Nsid":0,"Maprange":65536}]'
     trio.run(LocalState(dead.directory / "notes").put, SHIFTS, id, ShiftIntent("[]", shifted))
     rootfs = dead.directory / "containers/c1/rootfs"

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from lxdnode.node.instances.records import CONTAINERS, STOPPED
+from lxdnode.node.instances.records import INSTANCES, STOPPED
 from lxdnode.node.instances.running.status_writer import UNREPORTED, StatusReport
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.store.tables import View
@@ -73,7 +73,7 @@ def test_stateful_stop_without_quorum_is_shown(scene: Scene) -> None:
     member.patch(path, {"description": "after its creation"})
     with scene.alone():
         member.kill()
-        id = View(recovery.read(member.directory / "raft").state).get_by_name(CONTAINERS, "stored")[0]
+        id = View(recovery.read(member.directory / "raft").state).get_by_name(INSTANCES, "stored")[0]
         trio.run(LocalState(member.directory / "notes").put, UNREPORTED, id, StatusReport(STOPPED, stateful=True))
         member.start().wait_ready_without_quorum()
         with pytest.raises(ApiError) as failure:

@@ -16,7 +16,7 @@ import trio
 
 from lxdnode.drivers.linux.cgroup import Setting
 from lxdnode.node.images.images import ImageIntent
-from lxdnode.node.instances.records import CONTAINERS
+from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.local_state import LocalState, StateKind
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import View
@@ -289,7 +289,7 @@ def test_interrupted_id_shift_is_completed(server: Daemon, body: dict[str, Any],
     trio.run(
         LocalState(server.directory / "notes").put,
         StateKind("owners", ShiftIntent),
-        view.get_by_name(CONTAINERS, "c1")[0],
+        view.get_by_name(INSTANCES, "c1")[0],
         ShiftIntent("[]", wanted),
     )
     for path in (rootfs / "bin").iterdir():

@@ -16,7 +16,7 @@ import trio.testing
 from lxdnode.api import devlxd
 from lxdnode.node.instances.driver.handle import DevlxdEvents
 from lxdnode.node.instances.lxc.handle import ContainerHandle, listen
-from lxdnode.node.instances.records import CONTAINERS, RUNNING, Instance, expand
+from lxdnode.node.instances.records import INSTANCES, RUNNING, Instance, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from tests.harness.inprocess_api import ApiMember, single_member
 from tests.harness.task_steps import EMPTY_FRAME_TAIL, UPGRADE_REQUEST, measure_steps
@@ -28,7 +28,7 @@ async def devlxd_connection(
 ) -> AsyncIterator[trio.SocketStream]:
     """Connect to the /dev/lxd/sock of a container whose init is `pid`."""
     await site.node.store.transact(
-        lambda draft: draft.put(CONTAINERS, "id", Instance(name="c", member=1)), requestor="test", request="TEST"
+        lambda draft: draft.put(INSTANCES, "id", Instance(name="c", member=1)), requestor="test", request="TEST"
     )
     directory = site.node.directory / "devlxd"
     running: Any = SimpleNamespace(name="c", init=SimpleNamespace(pid=pid, check=lambda: None))

@@ -9,7 +9,7 @@ import trio
 
 from lxdnode.node.instances.intents import MOVES, MoveIntent
 from lxdnode.node.instances.lifecycle.reconcile import InstanceReconciler
-from lxdnode.node.instances.records import CONTAINERS, KIND, Instance
+from lxdnode.node.instances.records import INSTANCES, KIND, Instance
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.locks import Locks
 from lxdnode.node.store.tables import Tx
@@ -28,7 +28,7 @@ class Host:
         runner = SimpleNamespace(discovered=result, apply=self._note("apply"), kill_by_name=self._note("end"))
         data = SimpleNamespace(release=self._note("leave"))
         shared = SimpleNamespace(
-            active_containers=lambda: [("ceph", "c")], snapshots=lambda pool, name: [], is_taken_over=_no
+            active_instances=lambda: [("ceph", "c")], snapshots=lambda pool, name: [], is_taken_over=_no
         )
         storage, containers = SimpleNamespace(shared=shared), SimpleNamespace(runner=runner, root_volumes=data)
         self.changes = InstanceReconciler(cast(Any, node), cast(Any, storage), cast(Any, containers))
@@ -45,7 +45,7 @@ class Host:
         def write(draft: Tx) -> None:
             if draft.find(KIND, "c") is None:
                 draft.register_name(KIND, "c", "id")
-            draft.put(CONTAINERS, "id", Instance(name="c", member=member, pool="ceph"))
+            draft.put(INSTANCES, "id", Instance(name="c", member=member, pool="ceph"))
 
         self.documents.transact(write)
 

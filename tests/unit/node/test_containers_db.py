@@ -11,7 +11,7 @@ from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.config import instance_types, validation, volatile
 from lxdnode.node.instances.lifecycle import creation
-from lxdnode.node.instances.records import CONTAINERS, RUNNING, STATUS, STOPPED, expand
+from lxdnode.node.instances.records import INSTANCES, RUNNING, STATUS, STOPPED, expand
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.networks.used_by import nics_of
 from lxdnode.node.profiles import db as profile_db
@@ -33,7 +33,7 @@ def test_empty_config_value_means_unset(world: ContainerDatabase) -> None:
     world.create("c1", config=loose, devices=plugged, profiles=["strict", "loose"])
     result = expand(world.view, "c1")
     assert result.config["limits.memory"] == "1GB" and "user.x" not in result.config
-    assert result.container.devices == ROOT
+    assert result.record.devices == ROOT
     world.transact(lambda draft: profile_db.replace(draft, "default", "strict", "", {"limits.memory": ""}, plugged))
     assert world.view.get_by_name(PROFILES, "strict")[1] == Profile(name="strict", devices=ROOT)
     world.update("c1", config={"limits.memory": "", "user.y": "1"})
@@ -59,7 +59,7 @@ def test_imported_unsupported_keys_are_kept_and_do_not_block_edits(world: Contai
         world.create("asked", config=newer)
     world.create("c1", config=newer, devices=plugged, source_config=(newer, plugged))
     world.update("c1", config=newer | {"user.x": "1"})
-    assert expand(world.view, "c1").container.devices == plugged
+    assert expand(world.view, "c1").record.devices == plugged
     with pytest.raises(NodeError, match="Unknown configuration key: cluster.future"):
         world.update("c1", config={"cluster.future": "migrate"})
     with pytest.raises(NodeError, match='Invalid device option "io.other"'):
@@ -127,7 +127,7 @@ def test_instance_types() -> None:
 def test_new_container_has_volatile_keys(world: ContainerDatabase) -> None:
     world.create("c1")
     result = expand(world.view, "c1")
-    assert result.container.phase == "created" and result.container.pool == "default"
+    assert result.record.phase == "created" and result.record.pool == "default"
     keys = result.status.volatile
     assert keys["volatile.eth0.name"] == "eth0" and keys["volatile.eth0.hwaddr"].startswith("00:16:3e:")
     assert keys["volatile.apply_template"] == "create" and keys["volatile.last_state.idmap"] == "[]"
@@ -215,14 +215,14 @@ def test_update_cannot_change_root_disk_pool(world: ContainerDatabase) -> None:
 
 def test_state_transition_changes_only_status(world: ContainerDatabase) -> None:
     world.create("c1")
-    revision = world.view.revision(CONTAINERS, "c1")
+    revision = world.view.revision(INSTANCES, "c1")
     world.transact(lambda draft: instance_db.transition(draft, "c1", RUNNING, used_at=5.0, last_state__power="RUNNING"))
     status = world.view.get(STATUS, "c1")
     assert status is not None and (status.state, status.last_used_at) == (RUNNING, 5.0)
     assert instance_db.is_running(world.view, "c1")
     world.transact(lambda draft: instance_db.transition(draft, "c1", STOPPED, apply_template=None))
     assert "volatile.apply_template" not in expand(world.view, "c1").status.volatile
-    assert world.view.revision(CONTAINERS, "c1") == revision
+    assert world.view.revision(INSTANCES, "c1") == revision
 
 
 def test_rename_keeps_pending_create_templates(world: ContainerDatabase) -> None:
@@ -252,7 +252,7 @@ def test_profile_references_match_full_scan(steps: list[tuple[str, str, list[str
     for name in ("x", "y"):
         world.transact(lambda draft, name=name: profile_db.create(draft, Profile(name=name)))
     for step, id, chosen in steps:
-        exists = world.view.get(CONTAINERS, id) is not None
+        exists = world.view.get(INSTANCES, id) is not None
         if step == "create" and not exists:
             world.create(id, devices=ROOT, profiles=chosen)
         elif step == "update" and exists:
@@ -265,7 +265,7 @@ def test_profile_references_match_full_scan(steps: list[tuple[str, str, list[str
         for name in ("default", "x", "y"):
             profile = view.get_by_name(PROFILES, name)[0]
             users = [
-                CONTAINERS.reference(one) for one, container in view.all(CONTAINERS) if profile in container.profiles
+                INSTANCES.reference(one) for one, container in view.all(INSTANCES) if profile in container.profiles
             ]
             assert view.users(PROFILES.reference(profile)) == users
     for id in ("a", "b"):
@@ -298,7 +298,7 @@ def test_live_move_requires_same_name_and_idmap(world: ContainerDatabase) -> Non
     world.transact(
         lambda draft: move_db.complete(draft, "c1", "c1", "op", instance_db.Host(2, 7, HOST.range), live=True)
     )
-    assert expand(world.view, "c1").container.member == 2
+    assert expand(world.view, "c1").record.member == 2
 
 
 def test_update_rollback_does_not_restore_applied_templates(world: ContainerDatabase) -> None:
@@ -309,7 +309,7 @@ def test_update_rollback_does_not_restore_applied_templates(world: ContainerData
     world.transact(lambda draft: instance_db.transition(draft, "c1", RUNNING, apply_template=None))
     world.transact(lambda draft: instance_db.roll_back_update(draft, old, new, HOST))
     result = expand(world.view, "c1")
-    assert result.container == old.container and "volatile.apply_template" not in result.config
+    assert result.record == old.record and "volatile.apply_template" not in result.config
 
 
 def test_update_rollback_does_not_undo_takeover(world: ContainerDatabase) -> None:
@@ -320,7 +320,7 @@ def test_update_rollback_does_not_undo_takeover(world: ContainerDatabase) -> Non
     world.transact(lambda draft: move_db.begin(draft, "c1", "c1", "take", is_abandoned=True))
     world.transact(lambda draft: move_db.complete(draft, "c1", "c1", "take", instance_db.Host(2, 1, HOST.range)))
     world.transact(lambda draft: instance_db.roll_back_update(draft, old, new, HOST))
-    assert expand(world.view, "c1").container.member == 2
+    assert expand(world.view, "c1").record.member == 2
 
 
 def test_second_creation_is_told_that_the_first_is_running() -> None:

@@ -23,7 +23,7 @@ from lxdnode.node.instances.config.instance_keys import DEFAULT_FAILOVER_INTERVA
 from lxdnode.node.instances.fencing import lease as lease_module
 from lxdnode.node.instances.fencing import lease_db
 from lxdnode.node.instances.fencing.lease import LeaseHolder
-from lxdnode.node.instances.records import CONTAINERS, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.members.records import CLUSTERS, Cluster
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.profiles import db as profile_db
@@ -41,8 +41,8 @@ THRESHOLD = 600
 
 
 def configure(tx: Tx, id: str, config: dict[str, str]) -> None:
-    container = expand(tx, id).container
-    tx.put(CONTAINERS, id, msgspec.structs.replace(container, config=container.config | config))
+    container = expand(tx, id).record
+    tx.put(INSTANCES, id, msgspec.structs.replace(container, config=container.config | config))
 
 
 def populate(tx: Tx) -> None:

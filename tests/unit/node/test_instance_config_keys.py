@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from lxdnode.drivers import config
 from lxdnode.drivers.config import InvalidKey, Key, Table
 from lxdnode.drivers.devices.registry import validate_devices
-from lxdnode.node.instances.config.instance_keys import CONTAINER_KEYS, parse_allowance, validate_config
+from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, parse_allowance, validate_config
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_invalid_container_config_gives_lxd_error(key: str, value: str, message:
 
 
 def test_empty_value_is_valid_for_every_key() -> None:
-    validate_config({key.name.replace("*", "x"): "" for key in CONTAINER_KEYS})
+    validate_config({key.name.replace("*", "x"): "" for key in INSTANCE_KEYS})
 
 
 def test_profiles_reject_volatile_and_image_keys() -> None:

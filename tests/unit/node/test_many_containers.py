@@ -13,7 +13,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from lxdnode.api.instance_json import InstanceJsonCache, LiveState, render_container
+from lxdnode.api.instance_json import InstanceJsonCache, LiveState, render_instance
 from lxdnode.api.responses import sync_list
 from lxdnode.node import trio_util
 from lxdnode.node.auth.grants import ADMIN
@@ -22,7 +22,7 @@ from lxdnode.node.exports.recovery_writer import RecoveryWriter
 from lxdnode.node.instances.config import cloud_init
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import (
-    CONTAINERS,
+    INSTANCES,
     KIND,
     SNAPSHOTS,
     STATUS,
@@ -31,7 +31,7 @@ from lxdnode.node.instances.records import (
     Snapshot,
     Status,
     expand,
-    local_containers,
+    local_instances,
 )
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.manager import Networks
@@ -61,9 +61,9 @@ async def node(tmp_path: Path, nursery: trio.Nursery) -> Any:
     def fill(tx: Tx) -> None:
         tx.put(PROFILES, "p", Profile(name="p", config={"limits.memory": "1kB"}))
         for id in IDS:
-            tx.put(CONTAINERS, id, Instance(name=id, member=1, profiles=["p"]))
+            tx.put(INSTANCES, id, Instance(name=id, member=1, profiles=["p"]))
             tx.register_name(KIND, id, id)
-            tx.add_reference(PROFILES.reference("p"), CONTAINERS.reference(id))
+            tx.add_reference(PROFILES.reference("p"), INSTANCES.reference(id))
 
     await store.transact(fill, requestor="test", request="fill")
     return SimpleNamespace(store=store, log=log, member=1, directory=tmp_path)
@@ -72,13 +72,13 @@ async def node(tmp_path: Path, nursery: trio.Nursery) -> Any:
 @pytest.fixture
 def read(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """The IDs of the containers whose records have been read."""
-    ids, decode = set[str](), CONTAINERS.decode
+    ids, decode = set[str](), INSTANCES.decode
 
     def counted(state: Any, group: str, name: str, document: Any) -> Instance:
         ids.add(name)
         return decode(state, group, name, document)
 
-    monkeypatch.setattr(CONTAINERS, "decode", counted)
+    monkeypatch.setattr(INSTANCES, "decode", counted)
     return ids
 
 
@@ -122,14 +122,14 @@ async def test_slow_items_shorten_a_slice(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 async def test_local_containers_follow_changes_without_scan(node: Any, read: set[str]) -> None:
-    assert local_containers(node.log).keys() == set(IDS)
-    await put(node, CONTAINERS, "c0", Instance(name="c0", member=2))
-    await put(node, CONTAINERS, "c1", Instance(name="renamed", member=1))
-    await put(node, CONTAINERS, "new", Instance(name="new", member=1))
+    assert local_instances(node.log).keys() == set(IDS)
+    await put(node, INSTANCES, "c0", Instance(name="c0", member=2))
+    await put(node, INSTANCES, "c1", Instance(name="renamed", member=1))
+    await put(node, INSTANCES, "new", Instance(name="new", member=1))
     await put(node, PROFILES, "p", Profile(name="p"))
-    await node.store.transact(lambda tx: tx.delete(CONTAINERS, "c2"), requestor="test", request="delete")
+    await node.store.transact(lambda tx: tx.delete(INSTANCES, "c2"), requestor="test", request="delete")
     read.clear()
-    local = local_containers(node.log)
+    local = local_instances(node.log)
     assert read == {"c0", "c1", "new"}
     assert local.keys() == {*IDS, "new"} - {"c0", "c2"}
     assert local["c1"].name == "renamed"
@@ -172,7 +172,7 @@ async def test_recovery_jobs_run_in_turn_and_pass_a_blocked_one(
 
 async def test_garbage_collector_does_not_scan_cached_records(node: Any) -> None:
     view = node.store.view()
-    entry = (view.raw_record(CONTAINERS.name, "", "c0"), view.get(CONTAINERS, "c0"))
+    entry = (view.raw_record(INSTANCES.name, "", "c0"), view.get(INSTANCES, "c0"))
     gc.collect()
     assert not any(map(gc.is_tracked, (entry, *entry)))
 
@@ -189,9 +189,9 @@ async def test_interrupted_reader_gets_remaining_containers_again(node: Any) -> 
 async def test_placement_reads_only_changed_containers(node: Any, read: set[str]) -> None:
     usage = placement._Usage()
     usage.update(node.log)
-    await put(node, CONTAINERS, "c0", Instance(name="c0", member=2))
+    await put(node, INSTANCES, "c0", Instance(name="c0", member=2))
     await put(node, SNAPSHOTS, "s", Snapshot(name="s"), "c1")
-    await node.store.transact(lambda tx: tx.delete(CONTAINERS, "c2"), requestor="test", request="delete")
+    await node.store.transact(lambda tx: tx.delete(INSTANCES, "c2"), requestor="test", request="delete")
     read.clear()
     usage.update(node.log)
     assert read == {"c0", "c1"}
@@ -205,15 +205,15 @@ async def test_scheduler_reads_only_changed_containers_and_those_with_dates(node
     scheduler = Scheduler(node, UNUSED, UNUSED)
     await put(node, SNAPSHOTS, "s", Snapshot(name="s", expires_at=2e10), "c1")
     assert [job.due async for job in scheduler._list_jobs()] == [2e10]
-    await put(node, CONTAINERS, "c0", Instance(name="c0", member=1))
+    await put(node, INSTANCES, "c0", Instance(name="c0", member=1))
     read.clear()
     assert [job.due async for job in scheduler._list_jobs()] == [2e10]
     assert read == {"c0", "c1"}
 
 
 async def test_project_usage_expands_one_of_alike_containers(node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    await put(node, CONTAINERS, "c0", Instance(name="c0", member=1, profiles=["p"], config={"limits.memory": "5kB"}))
-    calls, of_container = count(), limits.of_container
+    await put(node, INSTANCES, "c0", Instance(name="c0", member=1, profiles=["p"], config={"limits.memory": "5kB"}))
+    calls, of_container = count(), limits.of_instance
     monkeypatch.setattr(limits, "of_container", lambda instance: (next(calls), of_container(instance))[1])
     assert limits.usage(node.store.view(), "default")["limits.memory"] == (len(IDS) + 4) * 1000
     assert next(calls) == 2
@@ -226,7 +226,7 @@ async def test_project_usage_expands_one_of_alike_containers(node: Any, monkeypa
 async def test_profile_change_expands_one_of_alike_containers(
     node: Any, monkeypatch: pytest.MonkeyPatch, config: dict[str, str], devices: dict[str, Any], affected: list[str]
 ) -> None:
-    await put(node, CONTAINERS, "c0", Instance(name="c0", member=1, profiles=["p"], config={"user.user-data": "own"}))
+    await put(node, INSTANCES, "c0", Instance(name="c0", member=1, profiles=["p"], config={"user.user-data": "own"}))
     previous, calls = node.store.view().get(PROFILES, "p"), count()
     await put(node, PROFILES, "p", Profile(name="p", config=config, devices=devices))
     monkeypatch.setattr(cloud_init, "expand", lambda view, id: (next(calls), expand(view, id))[1])
@@ -261,7 +261,7 @@ async def test_burst_of_changes_rewrites_static_leases_once(
     nursery.start_soon(networks.sync_static_leases, node.log)
     await trio.testing.wait_all_tasks_blocked()
     for id in IDS[:5]:
-        await put(node, CONTAINERS, id, Instance(name=id, member=1))
+        await put(node, INSTANCES, id, Instance(name=id, member=1))
     may_finish.set()
     await trio.testing.wait_all_tasks_blocked()
     assert next(calls) == 2
@@ -273,14 +273,14 @@ async def test_cached_json_follows_everything_that_it_is_rendered_from(node: Any
 
     def check(live: LiveState) -> None:
         view = node.store.view()
-        fresh = msgspec.json.encode(render_container(view, expand(view, "c0"), live, ADMIN))
+        fresh = msgspec.json.encode(render_instance(view, expand(view, "c0"), live, ADMIN))
         assert cache.render(view, "c0", live, ADMIN) == fresh and fresh not in seen
         seen.add(fresh)
 
     online = LiveState({1}, {}, {})
     check(online)
     changes: list[tuple[Table[Any], str, object]] = [
-        (CONTAINERS, "c0", Instance(name="renamed", member=1, profiles=["p"])),
+        (INSTANCES, "c0", Instance(name="renamed", member=1, profiles=["p"])),
         (STATUS, "c0", Status(last_used_at=1000)),
         (PROFILES, "p", Profile(name="other")),
         (MEMBERS, "1", msgspec.structs.replace(node.store.view().get(MEMBERS, "1"), name="alpha")),

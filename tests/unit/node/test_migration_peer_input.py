@@ -9,7 +9,7 @@ import trio.testing
 from lxdnode.api.instance_json import render_snapshot
 from lxdnode.node.auth.grants import ADMIN
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.records import CONTAINERS, Instance
+from lxdnode.node.instances.records import INSTANCES, Instance
 from lxdnode.node.instances.volumes.migration_sink import _snapshot_record
 from lxdnode.node.migration_protocol.messages import Header, Snapshot, decode_subvolumes
 from lxdnode.node.migration_protocol.session import VolumeToSend, send
@@ -43,7 +43,7 @@ async def test_source_times_out_on_silent_sink(
 @pytest.mark.parametrize("sent", [-(1 << 63), -62135596800, 0, 1 << 40, (1 << 63) - 1])
 def test_snapshot_with_any_timestamp_can_be_rendered(sent: int) -> None:
     tx = Tx(State())
-    tx.put(CONTAINERS, "id", Instance(name="c", member=1))
+    tx.put(INSTANCES, "id", Instance(name="c", member=1))
     record = _snapshot_record(tx, "default", Snapshot("s", created_at=sent, last_used_at=sent), with_checkpoints=False)
     assert 1970 <= render_snapshot(tx, "id", record, ADMIN).created_at.year <= 9999
 

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 import trio
 
 from lxdnode.node.instances.intents import MOVES, MoveIntent
-from lxdnode.node.instances.records import CONTAINERS, Instance
+from lxdnode.node.instances.records import INSTANCES, Instance
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.locks import Locks
 from lxdnode.node.moves import db as move_db
@@ -24,7 +24,7 @@ async def test_late_takeover_commit_does_not_leave_container_busy(tmp_path: Path
     log = RaftNode.create(tmp_path / "raft", cluster="c", initial=change(None, member_put(1, voter=True)))
     await nursery.start(log.run)
     store, abandoned = Store(log, 1), Instance(name="c", member=2, pool="ceph")
-    await store.transact(lambda draft: draft.put(CONTAINERS, "id", abandoned), requestor="test", request="create")
+    await store.transact(lambda draft: draft.put(INSTANCES, "id", abandoned), requestor="test", request="create")
     node: Any = SimpleNamespace(
         store=store, member=1, local_state=LocalState(tmp_path), locks=Locks(), directory=tmp_path
     )
@@ -34,4 +34,4 @@ async def test_late_takeover_commit_does_not_leave_container_busy(tmp_path: Path
     await MoveRecovery(node, AsyncMock(), AsyncMock(), AsyncMock()).recover(nursery)
     assert not node.local_state.names(MOVES)
     await log.commit(late.transaction("test", "begin", 1))
-    assert store.view().get(CONTAINERS, "id") == abandoned
+    assert store.view().get(INSTANCES, "id") == abandoned

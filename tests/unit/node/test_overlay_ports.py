@@ -16,7 +16,7 @@ from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.addresses import ports
-from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.networks import acls, used_by
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks.records import NETWORKS, NOUN, OVERLAY, PORT_BACKLOG, PORTS, Acl, Network, Port, ports_of
@@ -91,7 +91,7 @@ def test_port_follows_its_instance_until_deletion(db: Database) -> None:
     port = db.port("a")
     assert (port.hwaddr, port.ipv4, port.ipv6) == ("00:16:3e:00:00:01", "10.0.0.2", "fd00::216:3eff:fe00:1")
     db.transact(lambda tx: instance_db.rename(tx, "a", "b"))
-    db.transact(lambda tx: tx.put(CONTAINERS, "a", replace(expand(tx, "a").container, member=2)))
+    db.transact(lambda tx: tx.put(INSTANCES, "a", replace(expand(tx, "a").record, member=2)))
     assert db.port("a") == replace(port, name="b", member=2)
     ports.require_all(tx := Tx(db.state), "a")
     assert tx.is_empty, "a start needs no quorum"
@@ -242,7 +242,7 @@ def test_overlay_named_like_a_bridge_gives_no_access_to_it(db: Database) -> None
         db.create("a", devices={"eth0": {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}}, project="p")
     db.set_profile(nic({"network": "lxdbr0"}), "p")
     db.create("a", project="p")
-    assert used_by.containers(db.view, "lxdbr0") == []
+    assert used_by.instances(db.view, "lxdbr0") == []
     db.transact(lambda tx: definition_db.mark_deleting(NOUN, tx, own))  # As when its creation is rolled back.
     assert ports_of(db.view, "a") == {}
     assert "lxdbr0" not in [one.parent for one in used_by.nics(db.view)]

@@ -15,8 +15,8 @@ from lxdnode.drivers.storage import archive
 from lxdnode.node.errors import Forbidden, Invalid, TooLarge
 from lxdnode.node.exports import importer
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.config.instance_keys import CONTAINER_KEYS
-from lxdnode.node.instances.records import CONTAINERS, expand
+from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
+from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.networks.records import FORWARDS, NETWORKS, Forward, Network
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import Profile
@@ -73,7 +73,7 @@ def creation(name: str, project: str = "p", **fields: Any) -> Callable[[Tx], obj
 
 
 def test_every_container_key_is_declared() -> None:
-    assert [key.name for key in CONTAINER_KEYS if key.name not in restrictions.KEY_RULES] == []
+    assert [key.name for key in INSTANCE_KEYS if key.name not in restrictions.KEY_RULES] == []
     assert all(PROJECT_KEYS.find(rule.restriction) for rule in restrictions.KEY_RULES.values() if rule.restriction)
 
 
@@ -191,10 +191,10 @@ def test_volumes_cannot_have_unsafe_mount_options() -> None:
     with pytest.raises(Forbidden, match='"block.mount_options" .* custom volume "v" .*restricted.containers.lowlevel'):
         database.transact(add_volume("discard,errors=panic"))
     database.create("c", project="p")
-    old = database.view.get_by_name(CONTAINERS, "c", "p")[1]
+    old = database.view.get_by_name(INSTANCES, "c", "p")[1]
     with pytest.raises(Forbidden, match='"block.mount_options" .* container "c"'):
         database.transact(
-            lambda tx: tx.put(CONTAINERS, "c", replace(old, volume={"block.mount_options": "errors=panic"}))
+            lambda tx: tx.put(INSTANCES, "c", replace(old, volume={"block.mount_options": "errors=panic"}))
         )
 
 
@@ -261,11 +261,11 @@ def test_concurrent_changes_that_together_exceed_a_limit_conflict(
 def test_check_reads_only_the_containers_of_a_limited_project(
     monkeypatch: pytest.MonkeyPatch, config: dict[str, str], expected: set[str]
 ) -> None:
-    database, decode = Database(config), Mock(wraps=CONTAINERS.decode)
+    database, decode = Database(config), Mock(wraps=INSTANCES.decode)
     database.create("own", project="p")
     database.create("foreign")
     creation("new")(tx := Tx(database.state))
-    monkeypatch.setattr(CONTAINERS, "decode", decode)
+    monkeypatch.setattr(INSTANCES, "decode", decode)
     admission.check_transaction(tx)
     assert {call.args[2] for call in decode.call_args_list} == expected
 
@@ -418,5 +418,5 @@ def test_restricted_project_has_a_default_budget_for_records_and_can_still_move_
     assert record_budget.usage(database.view, "p") == 32 << 20
     with pytest.raises(Forbidden, match="limits.database"):
         database.update("c1", config={"volatile.base_image": "x" * 2000})
-    moved = replace(expand(database.view, "c1").container, member=2, phase="moving", operation="x" * 2000)
-    database.transact(lambda tx: tx.put(CONTAINERS, "c1", moved))
+    moved = replace(expand(database.view, "c1").record, member=2, phase="moving", operation="x" * 2000)
+    database.transact(lambda tx: tx.put(INSTANCES, "c1", moved))

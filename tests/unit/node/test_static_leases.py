@@ -7,7 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from lxdnode.drivers.network.dnsmasq import StaticLease
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded, Instance, Status, expand
+from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, Instance, Status, expand
 from lxdnode.node.networks import used_by
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.store.store import Store
@@ -25,8 +25,8 @@ async def store_with(names: str, directory: Path, nursery: trio.Nursery) -> Stor
     store = Store(log, 1)
     await put(store, PROFILES, "p", on("br0"))
     for name in names:
-        await put(store, CONTAINERS, name, Instance(name=name, member=1, pool="default", profiles=["p"]))
-        await put(store, REFS, CONTAINERS.reference(name), Marker(), PROFILES.reference("p"))
+        await put(store, INSTANCES, name, Instance(name=name, member=1, pool="default", profiles=["p"]))
+        await put(store, REFS, INSTANCES.reference(name), Marker(), PROFILES.reference("p"))
         await put(store, STATUS, name, with_address(f"00:16:3e:00:00:0{name}"))
     return store
 
@@ -60,7 +60,7 @@ async def test_only_changed_containers_are_read(
 
     monkeypatch.setattr(used_by, "expand", counted)
     await put(store, STATUS, "a", with_address("00:16:3e:00:00:0f"))
-    await store.transact(lambda draft: draft.delete(CONTAINERS, "b"), requestor="test", request="delete")
+    await store.transact(lambda draft: draft.delete(INSTANCES, "b"), requestor="test", request="delete")
     assert await ends(hosts, store) == {"br0": ["f", "c"]}
     assert read == ["a"]
 
@@ -78,7 +78,7 @@ async def test_full_rescan_after_missed_changes(
     monkeypatch.setattr(watch, "RECENT_LIMIT", 1)
     store, hosts = await store_with("ab", tmp_path / "raft", nursery), used_by.StaticLeases()
     assert await ends(hosts, store) == {"br0": ["a", "b"]}
-    await store.transact(lambda draft: draft.delete(CONTAINERS, "a"), requestor="test", request="delete")
+    await store.transact(lambda draft: draft.delete(INSTANCES, "a"), requestor="test", request="delete")
     await put(store, STATUS, "b", with_address("00:16:3e:00:00:0f"))
     assert await ends(hosts, store) == {"br0": ["f"]}
 

@@ -23,7 +23,7 @@ from lxdnode.node.instances.addresses.maas.devices import (
     sync_device,
 )
 from lxdnode.node.instances.config import volatile
-from lxdnode.node.instances.records import CONTAINERS, Expanded, expand, find_qualified
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand, find_qualified
 from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.state import Node
 
@@ -122,7 +122,7 @@ class Registration:
         try:
             await self._sync(maas, id, before, identifiers)
         except NodeError as error:
-            logger.warning("failed to revert a partial MAAS update, will retry", container=id, error=str(error))
+            logger.warning("failed to revert a partial MAAS update, will retry", instance=id, error=str(error))
             self._enqueue(id, identifiers, _MIN_RETRY_DELAY)
 
     def schedule_sync(self, *instance: Expanded) -> None:
@@ -149,7 +149,7 @@ class Registration:
                 await self._sync_from_database(id, identifiers)
             except NodeError as error:
                 pause = min(max(_MIN_RETRY_DELAY, 2 * pause), _MAX_RETRY_DELAY)
-                logger.warning("failed to update container in MAAS", container=id, error=str(error), retry_in=pause)
+                logger.warning("failed to update container in MAAS", instance=id, error=str(error), retry_in=pause)
             else:
                 pause = 0
                 if self._pending[id] is identifiers:
@@ -161,12 +161,12 @@ class Registration:
             return
         async with self._semaphore, self._lock(id):
             view = self._node.store.view()
-            container = view.get(CONTAINERS, id)
-            if container is None or container.phase in ("pending", "deleting"):
+            record = view.get(INSTANCES, id)
+            if record is None or record.phase in ("pending", "deleting"):
                 names = {*identifiers.names, *(name.replace("--", "_", 1) for name in identifiers.names)}
                 if not any(find_qualified(view, name) not in (None, id) for name in names):
                     await sync_device(maas, self._machine, DeviceSpec(), identifiers)
-            elif container.member == self._node.member:  # Otherwise its member has updated MAAS.
+            elif record.member == self._node.member:  # Otherwise its member has updated MAAS.
                 instance = expand(view, id)
                 await sync_device(
                     maas, self._machine, device_spec(instance), identifiers | device_identifiers(instance)

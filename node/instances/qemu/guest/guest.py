@@ -22,7 +22,7 @@ from lxdnode.node.instances.config.instance_keys import allows_guest_api
 from lxdnode.node.instances.driver.handle import DEVLXD_EVENT_TYPES, DevlxdHandler, InstanceHandle, InstancePaths
 from lxdnode.node.instances.qemu.guest import credentials, share
 from lxdnode.node.instances.qemu.guest.agent import NOT_RUNNING, Agent, time_limit
-from lxdnode.node.instances.records import CONTAINERS, STATUS, Expanded
+from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 
@@ -94,7 +94,7 @@ class Guest:
             (self._directory / "state").write_bytes(msgspec.json.encode(state))
 
         try:
-            await compute(write, queue=f"templates of {instance.project} in {instance.container.pool}")
+            await compute(write, queue=f"templates of {instance.project} in {instance.record.pool}")
             await self._record_cid()
         except BaseException:
             for descriptor in descriptors:
@@ -134,7 +134,7 @@ class Guest:
         value = str(self._state.cid)
 
         def record(tx: Tx) -> None:
-            instance = tx.get(CONTAINERS, self._id)
+            instance = tx.get(INSTANCES, self._id)
             if instance and instance.member == self.node.member and (status := tx.get(STATUS, self._id)):
                 tx.put(STATUS, self._id, msgspec.structs.replace(status, volatile=status.volatile | {_VSOCK_ID: value}))
 
