@@ -1,6 +1,6 @@
-"""The /dev/lxd/sock API, through which a container queries its own configuration (LXD's dev-lxd document).
+"""The /dev/lxd/sock API, through which an instance queries its own configuration (LXD's dev-lxd document).
 
-The container is identified by its socket, and its root user by SO_PEERCRED. For isolation, requests never reach Quart
+The instance is identified by its socket, and its root user by SO_PEERCRED. For isolation, requests never reach Quart
 or the main API's connection code.
 """
 
@@ -42,12 +42,12 @@ from lxdnode.node.trio_util import unwrap_exception_groups
 
 logger = structlog.get_logger(__name__)
 MAX_CONNECTIONS = 32
-"""Maximum concurrent connections per container, counted separately for root and for all other users.
+"""Maximum concurrent connections per instance, counted separately for root and for all other users.
 
 Beyond the limit, root's connections wait and other users' connections are closed.
 """
 _CHUNK = 4096
-"""Bytes per read. Small, because one read may be processed without yielding and containers are untrusted."""
+"""Bytes per read. Small, because one read may be processed without yielding and instances are untrusted."""
 _HEAD_LIMIT = 16 * 2**10
 _DISCONNECT_ERRORS = (
     trio.BrokenResourceError,
@@ -58,7 +58,7 @@ _DISCONNECT_ERRORS = (
 _JSON, _RAW, _TEXT = "application/json", "application/octet-stream", "text/plain; charset=utf-8"
 _STREAM_HEAD = b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n"
 _READABLE = ("user.", "cloud-init.")
-"""The prefixes of the configuration keys that a container can read."""
+"""The prefixes of the configuration keys that an instance can read."""
 
 
 _STARTED = "Started"
@@ -102,7 +102,7 @@ async def serve(
 async def _run_in_slot(
     connection: "_Connection", stream: Stream, slots: trio.CapacityLimiter, task_status: trio.TaskStatus[None]
 ) -> None:
-    """Serve and close a connection. The task has started once it has one of the container's connection `slots`."""
+    """Serve and close a connection. The task has started once it has one of the instance's connection `slots`."""
     with closing(stream):
         async with slots:
             task_status.started()
@@ -118,7 +118,7 @@ async def _root_uid(live: InstanceHandle) -> int | None:
 
 
 class _Connection:
-    """One devlxd connection from inside a container."""
+    """One devlxd connection from inside an instance."""
 
     def __init__(
         self,
@@ -203,7 +203,7 @@ class _Connection:
             state = ""
         if state not in (_STARTED, READY):
             raise _HttpError(400, f'The body must be {{"state": "{READY}"}} or {{"state": "{_STARTED}"}}')
-        with trio.CancelScope(shield=True):  # The container may stop meanwhile.
+        with trio.CancelScope(shield=True):  # The instance may stop meanwhile.
             await self._reports.report_ready(self._id, state == READY)
         return Response(b"", 200, content_type=_RAW)
 
@@ -256,7 +256,7 @@ class _Connection:
         await self._stream.send_all(self._http.send(h11.EndOfMessage()) or b"")
 
     async def _stream_events(self, request: h11.Request, headers: Mapping[str, str], query: str) -> None:
-        """Stream events for changed `user.*` keys and devices until the client disconnects or the container stops."""
+        """Stream events for changed `user.*` keys and devices until the client disconnects or the instance stops."""
         try:
             types = frozenset((fields(query).get("type") or ",".join(DEVLXD_EVENT_TYPES)).split(","))
         except Invalid as error:

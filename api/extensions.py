@@ -121,7 +121,7 @@ BASELINE = (
 ADDITIONAL = (
     # Current clients require it for every form of `lxc list`.
     Extension("api_filtering", "full"),
-    # Lets `lxc list` make one request instead of three per container.
+    # Lets `lxc list` make one request instead of three per instance.
     Extension("container_full", "full"),
     # `lxc info --resources`, and the host's description in `lxc info`.
     Extension("resources_cpu_socket", "full"),
@@ -148,7 +148,7 @@ ADDITIONAL = (
     # `lxc export --compression`: zstd takes a fraction of gzip's time.
     Extension("backup_compression", "full"),
     Extension("backup_compression_algorithm", "full"),
-    # `lxc import FILE NAME --storage POOL`: inspect a backup next to its original container.
+    # `lxc import FILE NAME --storage POOL`: inspect a backup next to its original instance.
     Extension("container_backup_override_pool", "full"),
     Extension("backup_override_name", "full"),
     # Required by `lxc cluster update-certificate`.
@@ -160,9 +160,9 @@ ADDITIONAL = (
     # Current pylxd, lxc and Terraform use only /1.0/instances.
     Extension("instances", "full"),
     Extension("container_exec_user_group_cwd", "full"),
-    # Without it, `lxc copy` of a running container in a cluster needs a live migration or --stateless.
+    # Without it, `lxc copy` of a running instance in a cluster needs a live migration or --stateless.
     Extension("cluster_internal_copy", "full"),
-    # Without it `lxc move NAME --storage POOL` tries to copy a container to its own name.
+    # Without it `lxc move NAME --storage POOL` tries to copy an instance to its own name.
     Extension("instance_pool_move", "full"),
     Extension("images_push_relay", "full"),
     Extension("proxy_nat", "full"),

@@ -1,4 +1,4 @@
-"""Render containers, snapshots and backups as API objects, caching each container's JSON to keep long lists fast."""
+"""Render instances, snapshots and backups as API objects, caching each instance's JSON to keep long lists fast."""
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
@@ -36,12 +36,12 @@ _Key = tuple[int, ...]
 
 @dataclass(frozen=True)
 class LiveState:
-    """Member availability and container power states that this member knows but the database does not.
+    """Member availability and instance power states that this member knows but the database does not.
 
     Attributes:
         members: IDs of the members that are responding.
-        states: Power states of local containers that are not yet committed, by container ID.
-        stored: Uncommitted `stateful` flags, by container ID.
+        states: Power states of local instances that are not yet committed, by instance ID.
+        stored: Uncommitted `stateful` flags, by instance ID.
     """
 
     members: Collection[int]
@@ -49,7 +49,7 @@ class LiveState:
     stored: Mapping[str, bool]
 
     def state(self, view: View, id: str) -> str:
-        """Return a container's power state, or Error if its member is offline."""
+        """Return an instance's power state, or Error if its member is offline."""
         instance = view.get(INSTANCES, id)
         if instance is None or instance.member not in self.members:
             return ERROR
@@ -57,14 +57,14 @@ class LiveState:
 
 
 class InstanceJsonCache:
-    """Cache of container JSON by ID, invalidated by the revisions of the records it was rendered from."""
+    """Cache of instance JSON by ID, invalidated by the revisions of the records it was rendered from."""
 
     def __init__(self) -> None:
         self._complete: dict[str, tuple[_Key, bytes]] = {}
         self._redacted: dict[str, tuple[_Key, bytes]] = {}
 
     def render(self, view: View, id: str, live_state: LiveState, grants: Grants) -> bytes:
-        """Return a container's API object as JSON, from the cache if it is current."""
+        """Return an instance's API object as JSON, from the cache if it is current."""
         instance = view.get(INSTANCES, id)
         assert instance is not None
         key = _key(view, id, instance, live_state)
@@ -88,7 +88,7 @@ class InstanceJsonCache:
         grants: Grants,
         more: Callable[[str], Mapping[str, Any]] | None = None,
     ) -> Iterator[msgspec.Raw]:
-        """Yield the API objects of containers as JSON. `more` returns extra fields for a container ID."""
+        """Yield the API objects of instances as JSON. `more` returns extra fields for an instance ID."""
         for id in ids:
             text = self.render(view, id, live_state, grants)
             yield msgspec.Raw(text if more is None else text[:-1] + b"," + _encoder.encode(more(id))[1:])
@@ -102,7 +102,7 @@ def _key(view: View, id: str, instance: InstanceRecord, live_state: LiveState) -
 
 
 def render_instance(view: View, instance: Expanded, live_state: LiveState, grants: Grants) -> Instance:
-    """Build the API object of a container, as a client with `grants` may see it."""
+    """Build the API object of an instance, as a client with `grants` may see it."""
     record, status = instance.record, instance.status
     state = displayed_state(instance, live_state.state(view, instance.id))
     rendered = Instance(
@@ -131,7 +131,7 @@ def render_instance(view: View, instance: Expanded, live_state: LiveState, grant
 def render_snapshot(
     view: View, id: str, snapshot: SnapshotRecord, grants: Grants, *, size: int = -1, legacy: bool = False
 ) -> Snapshot:
-    """Build the API object of a snapshot of the container `id`. With `legacy`, its name is CONTAINER/SNAPSHOT."""
+    """Build the API object of a snapshot of the instance `id`. With `legacy`, its name is CONTAINER/SNAPSHOT."""
     as_instance = snapshot_db.as_instance(view, id, snapshot)
     rendered = Snapshot(
         architecture=snapshot.architecture,
@@ -152,7 +152,7 @@ def render_snapshot(
 
 
 def render_backup(instance: str, backup: BackupRecord, *, legacy: bool = False) -> Backup | LegacyBackup:
-    """Build the API object of a backup of the container named `instance`."""
+    """Build the API object of a backup of the instance named `instance`."""
     dates = to_datetime(backup.created_at), to_datetime(backup.expires_at)
     if legacy:
         return LegacyBackup(f"{instance}/{backup.name}", *dates, backup.container_only, backup.optimized_storage)

@@ -354,7 +354,7 @@ class _Daemon:
     async def _shut_down(self, parts: Services, server: Server) -> None:
         """Shut down the daemon.
 
-        SIGPWR and `shutdown` stop the containers first; SIGTERM and SIGINT leave them running.
+        SIGPWR and `shutdown` stop the instances first; SIGTERM and SIGINT leave them running.
         """
         if parts.node.shutdown.is_set():
             await parts.instances.boot.stop_all()

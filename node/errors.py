@@ -79,7 +79,7 @@ def not_found(noun: str, name: str) -> NotFound:
 
 
 def instance_busy(action: str) -> NodeError:
-    """Return LXD's error for a container on which another action, such as "create", is running."""
+    """Return LXD's error for an instance on which another action, such as "create", is running."""
     remedy = 'Wait for its result, or roll it back with "lxc operation delete"' if action == "image update" else ""
     return NodeError(with_remedy(f'Instance is busy running a "{action}" operation', remedy))
 

@@ -1,4 +1,4 @@
-"""Entry point to the container services of this member, and their order at daemon startup."""
+"""Entry point to the instance services of this member, and their order at daemon startup."""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -52,7 +52,7 @@ from lxdnode.node.store.tables import Tx, View
 
 
 class InstanceManager:
-    """Manager for the containers on this member.
+    """Manager for the instances on this member.
 
     It constructs the services, such as `lifecycle`, `snapshots` and `moves`, and runs their crash recovery in order.
     """
@@ -106,11 +106,11 @@ class InstanceManager:
         serve_guest: DevlxdHandler,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Supervise containers until cancelled. Reports readiness once the API may create and update containers.
+        """Supervise instances until cancelled. Reports readiness once the API may create and update instances.
 
         Args:
             recorded: Set once this daemon start is recorded in the cluster database. Crash recovery needs quorum, so it
-                waits for this. Containers that need no recovery can start and stop before then.
+                waits for this. Instances that need no recovery can start and stop before then.
             serve_guest: Handler for devlxd connections.
         """
         takeover, began_alone = self.runner.reattacher, not recorded.is_set()
@@ -119,7 +119,7 @@ class InstanceManager:
             held = None if recorded.is_set() else instances_with_intents(self._node.local_state)
             if held is not None:
                 self.boot.may_start.set()
-                if not self._node.log.is_removed:  # The containers of a removed member may be running elsewhere by now.
+                if not self._node.log.is_removed:  # The instances of a removed member may be running elsewhere by now.
                     nursery.start_soon(self.boot.start_instances, lambda id: id not in held)
                 await recorded.wait()
             if began_alone:
@@ -163,7 +163,7 @@ class InstanceManager:
                 self._maas.schedule_sync(instance)
 
     def reconcilers(self) -> list[Reconciler]:
-        """Return the reconcilers that apply container and profile changes to running containers."""
+        """Return the reconcilers that apply instance and profile changes to running instances."""
         return [
             self._changes.reconciler(),
             self.profile_changes.reconciler(),
@@ -171,26 +171,26 @@ class InstanceManager:
         ]
 
     def check_removable(self, view: View, number: int) -> None:
-        """Raise NodeError if a member that is about to be removed still has containers."""
+        """Raise NodeError if a member that is about to be removed still has instances."""
         if held := sorted(instance.qualified_name for _, instance in view.all(INSTANCES) if instance.member == number):
             raise NodeError(f"node still has the following containers: {', '.join(held)}")
 
     def remove_member(self, tx: Tx, number: int) -> None:
-        """Delete the container records of a forcibly removed member, whose data is lost with it."""
+        """Delete the instance records of a forcibly removed member, whose data is lost with it."""
         for id, instance in tx.all(INSTANCES):
             if instance.member == number:
                 db.delete_records(tx, id)
         failover_db.remove_member(tx, number)
 
     async def keep_unknown(self, view: View) -> None:
-        """Keep crash recovery from deleting the volumes of containers that the incoming database `view` lacks."""
+        """Keep crash recovery from deleting the volumes of instances that the incoming database `view` lacks."""
         await drop_orphaned_intents(self._node.local_state, view)
 
     def schedule_maas_cleanup(self, before: View) -> None:
-        """Schedule the removal of the MAAS devices of removed members' containers, which their members cannot do.
+        """Schedule the removal of the MAAS devices of removed members' instances, which their members cannot do.
 
         Args:
-            before: An earlier view of the database, in which the containers still existed.
+            before: An earlier view of the database, in which the instances still existed.
         """
         view = self._node.store.view()
         for id, instance in before.all(INSTANCES):

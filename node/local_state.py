@@ -1,6 +1,6 @@
 """Crash-safe local state files and atomic exchange of paths.
 
-Local state, such as running containers and intent records, concerns only this host and is not replicated. Each entry is
+Local state, such as running instances and intent records, concerns only this host and is not replicated. Each entry is
 a small file that is replaced atomically and synced.
 """
 

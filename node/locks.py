@@ -166,7 +166,7 @@ class Locks:
 
     @property
     def is_any_object_held(self) -> bool:
-        """Whether any container or volume is locked."""
+        """Whether any instance or volume is locked."""
         return any(map(self.holder, self._holders))
 
     @property

@@ -36,7 +36,7 @@ class Node:
         client_keypair: Key pair that this member presents as a TLS client.
         server_keypair: Key pair that it presents as a TLS server. In a cluster, this is the cluster's key pair.
         health_checks: Call its `set` to have the health checks run at once, because a finding has begun or ended.
-        ready: Set once containers may be created and changed.
+        ready: Set once instances may be created and changed.
         shutdown: Set when the host is shutting down.
         shutdown_forced: Set if the shutdown must not wait for running operations.
     """
@@ -154,7 +154,7 @@ class Node:
         await self.deletion_retries.run_or_enqueue(commit, f"member:{self.member}")
 
     async def wait_until_ready(self) -> None:
-        """Wait until startup has progressed far enough for containers to be created and changed.
+        """Wait until startup has progressed far enough for instances to be created and changed.
 
         Raises:
             Unavailable: The daemon is not ready yet and there is no quorum.

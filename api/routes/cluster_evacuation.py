@@ -85,7 +85,7 @@ def _check_mode(mode: str, known: tuple[str, ...]) -> None:
     "POST", "/internal/containers/<id>/relocate", permission=Permission.ADMIN, long_running=True, body=Relocation
 )
 async def relocate_instance(request: ApiRequest) -> Response:
-    """Move a container for the calling member's evacuation or restore. The move continues if the caller dies."""
+    """Move an instance for the calling member's evacuation or restore. The move continues if the caller dies."""
     if request.caller.member is None:
         raise Forbidden()
     body, author = await request.json(Relocation), request.caller.author
@@ -100,7 +100,7 @@ async def relocate_instance(request: ApiRequest) -> Response:
     "POST", "/internal/containers/<id>/resume", permission=Permission.ADMIN, long_running=True, body=Resumption
 )
 async def resume_instance(request: ApiRequest) -> Response:
-    """Start a container that the calling member's evacuation or restore has stopped."""
+    """Start an instance that the calling member's evacuation or restore has stopped."""
     if request.caller.member is None:
         raise Forbidden()
     body, author = await request.json(Resumption), request.caller.author

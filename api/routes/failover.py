@@ -1,4 +1,4 @@
-"""The endpoints for the failover of containers, its status, and their replication."""
+"""The endpoints for the failover of instances, its status, and their replication."""
 
 import msgspec
 from quart.wrappers import Response
@@ -69,7 +69,7 @@ async def fail_over(request: ApiRequest) -> Response:
     "POST", "/internal/containers/<id>/release", permission=Permission.ADMIN, long_running=True, body=Handover
 )
 async def release(request: ApiRequest) -> Response:
-    """Stop a container for the calling member, which takes it over. Responds when it can no longer run here."""
+    """Stop an instance for the calling member, which takes it over. Responds when it can no longer run here."""
     if request.caller.member is None:
         raise Forbidden()
     releases = request.services.instances.failover.releases
@@ -78,7 +78,7 @@ async def release(request: ApiRequest) -> Response:
 
 @blueprint.api_route("GET", "/internal/containers/<id>/diverged", permission=Permission.ADMIN, websocket=True)
 async def send_diverged(request: ApiRequest) -> None:
-    """Send a volume by rsync to the member that has taken over its container. The query has the volume's fields."""
+    """Send a volume by rsync to the member that has taken over its instance. The query has the volume's fields."""
     if request.caller.member is None:
         raise Forbidden()
     volume = msgspec.convert(dict(request.query), VolumeRef)
@@ -90,7 +90,7 @@ async def send_diverged(request: ApiRequest) -> None:
     "POST", "/internal/containers/<id>/replica", permission=Permission.ADMIN, long_running=True, body=ReplicaRequest
 )
 async def receive_replica(request: ApiRequest) -> Response:
-    """Fetch the changes to a container's volumes from the calling member. Responds when the replica is updated."""
+    """Fetch the changes to an instance's volumes from the calling member. Responds when the replica is updated."""
     if request.caller.member is None:
         raise Forbidden()
     await request.services.instances.failover.receive(request.arguments["id"], await request.json(ReplicaRequest))
@@ -99,7 +99,7 @@ async def receive_replica(request: ApiRequest) -> Response:
 
 @blueprint.api_route("GET", "/internal/containers/<id>/replica", permission=Permission.ADMIN)
 async def send_copy(request: ApiRequest) -> Response:
-    """Stream the read-only copy `copy` of one of a container's volumes to its standby member."""
+    """Stream the read-only copy `copy` of one of an instance's volumes to its standby member."""
     if request.caller.member is None:
         raise Forbidden()
     replication = request.services.instances.failover.replication

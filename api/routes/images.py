@@ -344,7 +344,7 @@ def _publish(request: ApiRequest, body: ImagesPost) -> Operation:
 
 
 def _check_source(source: Asked) -> None:
-    """Validate the container or snapshot name of a publish request, with LXD's error messages."""
+    """Validate the instance or snapshot name of a publish request, with LXD's error messages."""
     if not source.name:
         raise NodeError(with_remedy("No source provided", "Set source.name to the container or snapshot to publish"))
     if source.type == "snapshot":
@@ -572,7 +572,7 @@ def _etag(record: Record) -> str:
 
 
 def _last_used(use: ImageUse | None) -> datetime:
-    """Return when an image was last used to create a container, or Go's zero time if it never was."""
+    """Return when an image was last used to create an instance, or Go's zero time if it never was."""
     return to_datetime(use.last_used_at if use else ZERO_TIME)
 
 

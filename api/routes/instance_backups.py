@@ -1,6 +1,6 @@
 """The /1.0/instances/NAME/backups endpoints (API extension `container_backup`).
 
-Any member can list backups. Other requests are forwarded to the member that has the container.
+Any member can list backups. Other requests are forwarded to the member that has the instance.
 """
 
 from collections.abc import Awaitable, Callable

@@ -279,7 +279,7 @@ def _make_symlink(request: ApiRequest, root: Root, target: str, attributes: Attr
 
 
 async def _write(request: ApiRequest, instance: Expanded, path: str, attributes: Attributes, append: bool) -> None:
-    """Stream the request body into a file in the container. A small body needs only two worker thread calls."""
+    """Stream the request body into a file in the instance. A small body needs only two worker thread calls."""
     pieces = _pieces(request.stream())
     first = await anext(pieces)
     runner = request.services.instances.runner

@@ -124,7 +124,7 @@ def _name(request: ApiRequest) -> str:
 
 
 def _volume(request: ApiRequest, instance: Expanded) -> Path:
-    """Return the path of a local container's root volume."""
+    """Return the path of a local instance's root volume."""
     return request.services.storage.instance_path(instance.record.pool, instance.qualified_name)
 
 

@@ -1,6 +1,6 @@
-"""Source and sink operations for migrating containers and volumes between servers, in pull or push mode.
+"""Source and sink operations for migrating instances and volumes between servers, in pull or push mode.
 
-The container, snapshot and volume routes call these functions.
+The instance, snapshot and volume routes call these functions.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -63,12 +63,12 @@ async def send_instance(
     live: bool = False,
     allow_inconsistent: bool = False,
 ) -> Response:
-    """Start the operation that sends a container or snapshot to another server, and return its 202 response.
+    """Start the operation that sends an instance or snapshot to another server, and return its 202 response.
 
     Args:
         target: The sink's operation to push to. If None, wait for the sink to connect (pull mode).
         live: Include the running processes, if the sink asks for them.
-        allow_inconsistent: Do not freeze a running container.
+        allow_inconsistent: Do not freeze a running instance.
     """
     live = live and (target is None or CRIU_SOCKET in target.secrets)
     send = request.services.instances.migrations.send
@@ -136,9 +136,9 @@ async def _push(request: ApiRequest, description: str, resources: Resources, wor
 
 
 async def receive_instance(request: ApiRequest, source: Source, wanted: instance_db.InstanceSpec) -> Response:
-    """Start the operation that creates a container from a migration, and return its 202 response.
+    """Start the operation that creates an instance from a migration, and return its 202 response.
 
-    In push mode, the container's record is created before the response is sent.
+    In push mode, the instance's record is created before the response is sent.
     """
     if not wanted.architecture:
         raise Invalid("Architecture isn't supported: ")
@@ -179,7 +179,7 @@ async def receive_instance(request: ApiRequest, source: Source, wanted: instance
 
 
 async def receive_refresh(request: ApiRequest, source: Source, id: str, name: str) -> Response:
-    """Start the operation that refreshes an existing container from a migration, and return its 202 response."""
+    """Start the operation that refreshes an existing instance from a migration, and return its 202 response."""
     refresh, requestor = request.services.instances.migrations.refresh, request.caller.author
     is_member = source.type == "copy"
     with_snapshots = not (source.container_only or source.instance_only or "/" in source.source)
@@ -202,7 +202,7 @@ async def receive_refresh(request: ApiRequest, source: Source, id: str, name: st
 
 
 async def _from_member(request: ApiRequest, source: Source, name: str) -> Dial:
-    """Start a container copy between cluster members by asking the source's member to send it.
+    """Start an instance copy between cluster members by asking the source's member to send it.
 
     Returns a function that connects to the websockets of the sending operation. The copy is never live, because the
     source keeps running. The member is authenticated by its own key, because removed members also have the cluster key.

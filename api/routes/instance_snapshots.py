@@ -1,6 +1,6 @@
 """The /1.0/instances/NAME/snapshots endpoints.
 
-Any member can read snapshots. Changes to their data are forwarded to the member that has the container.
+Any member can read snapshots. Changes to their data are forwarded to the member that has the instance.
 """
 
 from collections.abc import Iterator
@@ -77,7 +77,7 @@ async def read_snapshot(request: ApiRequest) -> Response:
 
 
 async def _render(request: ApiRequest, view: View, id: str, snapshots: list[Record]) -> Iterator[Snapshot]:
-    """Render snapshots of the container `id` with their sizes, which are unknown if its member does not respond."""
+    """Render snapshots of the instance `id` with their sizes, which are unknown if its member does not respond."""
     member, sizes = expand(view, id).record.member, {}
     only = snapshots[0].name if len(snapshots) == 1 else ""
     with suppress(NodeError):
@@ -94,7 +94,7 @@ async def _render(request: ApiRequest, view: View, id: str, snapshots: list[Reco
 
 @blueprint.api_route("GET", "/internal/containers/<id>/snapshot-sizes", permission=Permission.ADMIN)
 async def list_snapshot_sizes(request: ApiRequest) -> Response:
-    """Get the disk usage of a local container's snapshots, or only of the snapshot `name`. For cluster members only."""
+    """Get the disk usage of a local instance's snapshots, or only of the snapshot `name`. For cluster members only."""
     if request.caller.member is None:
         raise Forbidden()
     view, only = request.node.store.view(), request.query.get("name", "")

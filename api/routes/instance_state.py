@@ -1,4 +1,4 @@
-"""The endpoints that read and change the power state of one container, or of all containers in a project."""
+"""The endpoints that read and change the power state of one instance, or of all instances in a project."""
 
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
@@ -37,7 +37,7 @@ _BULK_FAILURE = "The following instances failed to update state:"
 
 @dataclass(frozen=True)
 class _Action:
-    """A change of the power state. A bulk request applies it to the containers that are in one of `states`."""
+    """A change of the power state. A bulk request applies it to the instances that are in one of `states`."""
 
     description: str
     states: tuple[str, ...]
@@ -106,7 +106,7 @@ async def change_all_states(request: ApiRequest) -> Response:
     """
     body = await request.json(InstancesPut)
     action = _action(body.state)
-    if body.state.action == "start":  # For a single frozen container, `lxc start` asks to unfreeze it instead.
+    if body.state.action == "start":  # For a single frozen instance, `lxc start` asks to unfreeze it instead.
         action = _Action(action.description, (*action.states, FROZEN), _start_or_unfreeze)
     view = await request.view()
     request.node.watermark.check()
@@ -148,7 +148,7 @@ def _action(body: StatePut) -> _Action:
 
 
 def _select(request: ApiRequest, view: View, action: _Action) -> dict[str, Instance]:
-    """Return the containers that a bulk request changes, by ID. A request from a member selects only local ones."""
+    """Return the instances that a bulk request changes, by ID. A request from a member selects only local ones."""
     selected = {}
     for id, instance in view.in_project(INSTANCES, request.project):
         if instance.member == request.node.member:
@@ -182,7 +182,7 @@ async def _run_all(work: Iterable[tuple[str, Callable[[], Awaitable[None]]]]) ->
 
 
 async def _delegate(request: ApiRequest, member: int, body: InstancesPut) -> None:
-    """Have another member apply a bulk request to its own containers, and wait for the result."""
+    """Have another member apply a bulk request to its own instances, and wait for the result."""
     peers = request.node.peers
     headers = {name.decode(): value.decode() for name, value in identity_headers(request.caller)}
 

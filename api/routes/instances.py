@@ -109,9 +109,9 @@ def _listed_type(request: ApiRequest) -> str:
 
 
 async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> Iterator[WithList]:
-    """Render containers with their state, snapshots and backups (API extension `container_full`).
+    """Render instances with their state, snapshots and backups (API extension `container_full`).
 
-    Containers on a member that does not respond have status Error and a null state.
+    Instances on a member that does not respond have status Error and a null state.
     """
     instances = {id: instance async for id in Sliced(ids) if (instance := view.get(INSTANCES, id))}
     project = None if request.all_projects else request.project
@@ -133,7 +133,7 @@ def _backups(request: ApiRequest, view: View, id: str, name: str) -> list[Any]:
 
 
 def _with_snapshots(request: ApiRequest, view: View, id: str, text: bytes) -> WithList:
-    """Add the snapshots to a container's JSON. Each repeats the profiles, so they are rendered as they are sent."""
+    """Add the snapshots to an instance's JSON. Each repeats the profiles, so they are rendered as they are sent."""
     records = snapshot_db.list_snapshots(view, id)
     rendered = (render_snapshot(view, id, one, request.caller.grants, legacy=request.is_legacy) for _, one in records)
     return WithList(text, "snapshots", rendered)
@@ -176,7 +176,7 @@ async def create_instance(request: ApiRequest) -> Response:
         replace(origin, type=origin.type or body.type).check_type(expand(view, refreshed).type)
         return await _refresh(request, refreshed, body, origin)
     if body.source.type == "migration" or isinstance(origin, source.RemoteCopySource):
-        if body.start:  # A migrated container that was running is started.
+        if body.start:  # A migrated instance that was running is started.
             wanted = replace(wanted, config={**wanted.config, "volatile.last_state.power": "RUNNING"})
         return await receive_instance(request, body.source, wanted)
     if isinstance(origin, source.RemoteImageSource):
@@ -195,7 +195,7 @@ async def create_instance(request: ApiRequest) -> Response:
 
 
 async def _refresh(request: ApiRequest, id: str, body: InstancesPost, origin: source.InstanceSource) -> Response:
-    """Start the operation that refreshes an existing container on this member."""
+    """Start the operation that refreshes an existing instance on this member."""
     refreshes, requestor = request.services.instances.refreshes, request.caller.author
     request.node.watermark.check()
     refreshes.check_stopped(id)
@@ -252,7 +252,7 @@ def _resolve_target(request: ApiRequest, view: View, workload: placement.Workloa
 
 
 def _authorize_source(request: ApiRequest, requested: Source) -> None:
-    """Raise Forbidden if the caller may not create a container from a source."""
+    """Raise Forbidden if the caller may not create an instance from a source."""
     if requested.type == "image" and is_remote(requested):  # The image is downloaded into the project.
         request.require_if_inherited(IMAGES_FEATURE, Entitlement.CREATE_IMAGES)
     elif requested.type == "copy":
@@ -264,7 +264,7 @@ def _authorize_source(request: ApiRequest, requested: Source) -> None:
 
 
 async def _import(request: ApiRequest) -> Response:
-    """Create a container from an uploaded backup tarball, on the member `target` or on this one.
+    """Create an instance from an uploaded backup tarball, on the member `target` or on this one.
 
     A disk image in place of the tarball becomes a virtual machine.
 
@@ -465,7 +465,7 @@ def _authorize_move(request: ApiRequest, body: InstancePost) -> None:
 async def _move_in_steps(
     request: ApiRequest, instance: Expanded, body: InstancePost, overrides: MoveOverrides
 ) -> Response:
-    """Change a container's pool, then its project, name and settings, and then its member.
+    """Change an instance's pool, then its project, name and settings, and then its member.
 
     All steps are checked before the first begins. Each is atomic, and is undone if a later one fails.
     """
@@ -535,7 +535,7 @@ def _check_new_name(view: View, instance: Expanded, project: str, name: str) -> 
 
 
 async def _move_from_offline_member(request: ApiRequest, name: str) -> Response | None:
-    """Move a container on shared storage away from an offline member, which takes no part in the move.
+    """Move an instance on shared storage away from an offline member, which takes no part in the move.
 
     Returns None if the member is reachable or the storage is not shared.
     """
@@ -560,7 +560,7 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
 def _plan_member_move(
     request: ApiRequest, instance: Expanded, name: str, live: bool
 ) -> Callable[[Operation], Awaitable[None]]:
-    """Check a move to the member `target`, and return its work. A running container restarts unless it moves `live`."""
+    """Check a move to the member `target`, and return its work. A running instance restarts unless it moves `live`."""
     view = request.node.store.view()
     requestor = request.caller.author
     obstacles = move_volumes.obstacles(view, instance)
@@ -579,7 +579,7 @@ def _plan_member_move(
     is_running = instance.status.state != STOPPED
     if target in obstacles:
         raise Invalid(obstacles[target])
-    # Clients ask for a live move by default, so only the container's key says that a restart is not acceptable.
+    # Clients ask for a live move by default, so only the instance's key says that a restart is not acceptable.
     if instance.config.get("cluster.evacuate") != LIVE_MIGRATE:
         live = live and own.runner.can_checkpoint(instance.type) and not needs_restart(view, instance)
     if is_running and live and not own.runner.can_checkpoint(instance.type):
@@ -618,7 +618,7 @@ async def delete_instance(request: ApiRequest) -> Response:
 
 @blueprint.api_route("GET", "/internal/containers/states", permission=Permission.ADMIN)
 async def list_states(request: ApiRequest) -> Response:
-    """Get the runtime state of this member's containers by ID. For cluster members only."""
+    """Get the runtime state of this member's instances by ID. For cluster members only."""
     if request.caller.member is None:
         raise Forbidden()
     runner, project = request.services.instances.runner, request.query.get("project")
@@ -627,7 +627,7 @@ async def list_states(request: ApiRequest) -> Response:
 
 @blueprint.api_route("POST", "/internal/containers/settle", permission=Permission.ADMIN, body=ChangedProfile)
 async def apply_profile(request: ApiRequest) -> Response:
-    """Apply a changed profile to this member's containers, at the request of the member that changed it.
+    """Apply a changed profile to this member's instances, at the request of the member that changed it.
 
     For cluster members only.
     """
@@ -640,10 +640,10 @@ async def apply_profile(request: ApiRequest) -> Response:
 
 
 async def find_local_instance(request: ApiRequest) -> Expanded:
-    """Return the container named in the request's path, which must be on this member.
+    """Return the instance named in the request's path, which must be on this member.
 
     Raises:
-        OnOtherMember: The container is on another member, to which the request is then forwarded.
+        OnOtherMember: The instance is on another member, to which the request is then forwarded.
         Unavailable: This member's database has not caught up with its host's state, or its start is blocked.
     """
     view: View = await request.view()
@@ -672,7 +672,7 @@ def start_operation(
     deferred_cancel: bool = False,
     delays_shutdown: bool = True,
 ) -> Response:
-    """Start an operation on the container `name` (and those at the URLs in `more`), and return its 202 response."""
+    """Start an operation on the instance `name` (and those at the URLs in `more`), and return its 202 response."""
     resources = {"containers": [instance_db.url(request.project, name), *more]}
     return operation(
         request.node.operations.create(

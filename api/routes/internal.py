@@ -40,7 +40,7 @@ class Certificate(msgspec.Struct):
 
 @blueprint.api_route("GET", "/internal/ready", permission=Permission.ADMIN)
 async def show_ready(request: ApiRequest) -> Response:
-    """Check that the daemon is ready: return 200 once autostart containers have started, otherwise 503."""
+    """Check that the daemon is ready: return 200 once autostart instances have started, otherwise 503."""
     if not (request.services.instances.boot.done.is_set() and request.node.ready.is_set()):
         request.node.store.check_quorum()
         raise Unavailable("LXD daemon setup in progress")
@@ -80,7 +80,7 @@ async def replace_certificate(request: ApiRequest) -> Response:
 
 @blueprint.api_route("PUT", "/internal/shutdown", permission=Permission.ADMIN)
 async def shut_down(request: ApiRequest) -> Response:
-    """Stop this member's containers and then its daemon. The response is sent first.
+    """Stop this member's instances and then its daemon. The response is sent first.
 
     Running operations get `core.shutdown_timeout` minutes to finish, unless `force` is true.
     """

@@ -1,4 +1,4 @@
-"""Internal endpoints that cluster members use to move containers and volumes. Only members may call them."""
+"""Internal endpoints that cluster members use to move instances and volumes. Only members may call them."""
 
 from contextlib import suppress
 
@@ -21,7 +21,7 @@ blueprint = ApiBlueprint("internal_moves", __name__)
     "POST", "/internal/containers/<id>/receive", permission=Permission.ADMIN, long_running=True, body=HandoverRequest
 )
 async def receive_instance(request: ApiRequest) -> Response:
-    """Fetch a container from the calling member and take ownership of it. Responds when the move is done."""
+    """Fetch an instance from the calling member and take ownership of it. Responds when the move is done."""
     if request.caller.member is None:
         raise Forbidden()
     handover = await request.json(HandoverRequest)
@@ -32,7 +32,7 @@ async def receive_instance(request: ApiRequest) -> Response:
 
 @blueprint.api_route("GET", "/internal/containers/<id>/volume", permission=Permission.ADMIN)
 async def send_volume(request: ApiRequest) -> Response:
-    """Stream the volume of a container that is being moved, or that of its snapshot `snapshot`.
+    """Stream the volume of an instance that is being moved, or that of its snapshot `snapshot`.
 
     `custom` selects a custom volume that moves along. It and `snapshot` are then IDs. `disk=1` selects only the disk
     image, without its holes.
@@ -51,7 +51,7 @@ async def send_volume(request: ApiRequest) -> Response:
 
 @blueprint.api_route("GET", "/internal/containers/<id>/files", permission=Permission.ADMIN, websocket=True)
 async def send_files(request: ApiRequest) -> None:
-    """Send the volume of a container that is being moved, or that of its snapshot `snapshot`, by rsync.
+    """Send the volume of an instance that is being moved, or that of its snapshot `snapshot`, by rsync.
 
     `last=1` marks the final pass over these files. `in_place=1` means that the caller overwrites changed files.
     `custom` selects a custom volume that moves along. `no_disk=1` leaves out its disk image.

@@ -26,7 +26,7 @@ async def list_unknown(request: ApiRequest) -> Response:
 
 @blueprint.api_route("POST", "/internal/unknown/adopt", permission=Permission.ADMIN, body=OrphanSelection)
 async def adopt(request: ApiRequest) -> Response:
-    """Recover orphaned volumes as containers, snapshots and custom volumes, reporting any error per volume."""
+    """Recover orphaned volumes as instances, snapshots and custom volumes, reporting any error per volume."""
     return sync(
         await request.services.orphans.adopt((await request.json(OrphanSelection)).names, request.caller.author)
     )

@@ -14,7 +14,7 @@ from lxdnode.node.cluster.recovery import Recovery
 blueprint = ApiBlueprint("internal_recovery", __name__)
 
 BACKUP_LIMIT = 1 << 30
-"""Maximum size in bytes of a database backup to restore. It never contains image or container data."""
+"""Maximum size in bytes of a database backup to restore. It never contains image or instance data."""
 
 
 @blueprint.api_route("GET", "/internal/cluster/standing", permission=Permission.ADMIN, allow_untrusted=True)

@@ -48,7 +48,7 @@ from lxdnode.node.trio_util import Sliced
 blueprint = ApiBlueprint("networks", __name__)
 
 _PUBLIC_KEYS = frozenset({"bridge.mtu", "dns.domain", "ipv4.address", "ipv4.nat", "ipv6.address", "ipv6.nat"})
-"""The keys that restricted clients see of a shared network. Their containers can observe these values anyway."""
+"""The keys that restricted clients see of a shared network. Their instances can observe these values anyway."""
 
 
 @blueprint.api_route(
@@ -245,7 +245,7 @@ async def show_state(request: ApiRequest) -> Response:
     )
     state = "up" if interface.is_up else "down"
     bridge = interface.bridge
-    if bridge and not request.caller.is_admin:  # The ports belong to the containers of all projects.
+    if bridge and not request.caller.is_admin:  # The ports belong to the instances of all projects.
         bridge = replace(bridge, upper_devices=[])
     details = interface.bond, bridge, interface.vlan
     return sync(NetworkState(addresses, counters, interface.hwaddr, interface.mtu, state, interface.kind, *details))

@@ -110,7 +110,7 @@ def _merged(record: Record, body: ProfilePut) -> Fields:
 
 
 async def _change(request: ApiRequest, content: Content) -> Response:
-    """Update a profile with the fields computed by `content`, and apply it to the containers that use it."""
+    """Update a profile with the fields computed by `content`, and apply it to the instances that use it."""
     project, name = _project(request), request.arguments["name"]
     request.check_etag_early(_etag(_find(await request.view(), project, name)))
     body = await request.json(ProfilePut)

@@ -39,7 +39,7 @@ async def list_pools(request: ApiRequest) -> Response:
         key=lambda item: item[1].name,
     )
     if request.recursion:
-        await take_turn()  # The users of each may be all containers.
+        await take_turn()  # The users of each may be all instances.
         return sync_list(_render(request, view, id, record, None) for id, record in pools)
     return sync([_url(record.name) for _id, record in pools])
 

@@ -151,7 +151,7 @@ async def _change(request: ApiRequest, body: VolumeSnapshotPut) -> Response:
 
 
 def _change_root_snapshot(request: ApiRequest, body: VolumeSnapshotPut, tx: Tx) -> None:
-    """Change the description of a root volume's snapshot. Its expiry date belongs to the container's snapshot."""
+    """Change the description of a root volume's snapshot. Its expiry date belongs to the instance's snapshot."""
     instance, owner = tx.get_by_name(INSTANCES, request.arguments["name"], request.project)
     id, old = instance_db.find(tx, instance, request.arguments["snapshot"])
     request.check_etag(_etag(Record(name=old.name, description=old.volume_description, expires_at=old.expires_at)))
@@ -203,7 +203,7 @@ def _custom(request: ApiRequest, view: View) -> tuple[int, str]:
 def _all(request: ApiRequest, view: View) -> list[Record]:
     """Return the snapshots of the storage volume named in the request's path.
 
-    For a container's root volume, the container's snapshots are returned as volume snapshots.
+    For an instance's root volume, the instance's snapshots are returned as volume snapshots.
     """
     volume = find(request, view)
     if volume.kind != "container":

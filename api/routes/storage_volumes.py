@@ -499,7 +499,7 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
     pool, content = request.arguments["pool"], partial(_content, request, body, merges)
 
     def change_root(tx: Tx) -> None:
-        old = find(request, tx.peek)  # Use peek, because this scans all containers and only one should cause conflicts.
+        old = find(request, tx.peek)  # Use peek, because this scans all instances and only one should cause conflicts.
         volumes_db.replace_root(tx, tx.get_by_name(POOLS, pool)[1], old.project, old.name, *content(old))
 
     if volume.kind == "container":

@@ -62,7 +62,7 @@ class HTTPConnection(TrioASGIHTTPConnection):
             if (response := await self.respond(request, send)) is not None:
                 await self._send_response(send, response)
         finally:
-            # Tasks that the view has started inherit Quart's context, and may live as long as a container does. They
+            # Tasks that the view has started inherit Quart's context, and may live as long as an instance does. They
             # must not keep the connection and the body in memory.
             del request.scope, request.body, request._send_push_promise
             request.routing_exception = None

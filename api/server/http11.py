@@ -52,7 +52,7 @@ _INERT = (
     (b"x-content-type-options", b"nosniff"),
     (b"content-security-policy", b"sandbox; default-src 'none'; frame-ancestors 'none'"),
 )
-"""Default response headers. A container's file that ran as a page or script could use the web UI's login."""
+"""Default response headers. An instance's file that ran as a page or script could use the web UI's login."""
 _IGNORED = frozenset({b"sec-websocket-extensions", b"sec-websocket-protocol"})
 _NO_HANDSHAKE = (
     "A websocket request needs Connection: Upgrade, a Sec-WebSocket-Key, Sec-WebSocket-Version: 13, and no body"

@@ -11,7 +11,7 @@ NEVER = datetime(1, 1, 1, tzinfo=UTC)
 
 
 class BackupsPost(msgspec.Struct):
-    """Request to create a container backup. An empty `name` is generated; `expires_at` is a newer name for `expiry`."""
+    """Request to create an instance backup. An empty `name` is generated; `expires_at` is a newer name for `expiry`."""
 
     name: Name = ""
     expiry: datetime | None = None
@@ -23,13 +23,13 @@ class BackupsPost(msgspec.Struct):
 
 
 class BackupPost(msgspec.Struct):
-    """Request to rename a container backup."""
+    """Request to rename an instance backup."""
 
     name: Name = ""
 
 
 class Backup(msgspec.Struct):
-    """A container backup. `container_only` is the older name of `instance_only`."""
+    """An instance backup. `container_only` is the older name of `instance_only`."""
 
     name: str
     created_at: datetime
@@ -40,7 +40,7 @@ class Backup(msgspec.Struct):
 
 
 class LegacyBackup(msgspec.Struct):
-    """A container backup under /1.0/containers. `name` has the form `CONTAINER/BACKUP`."""
+    """An instance backup under /1.0/containers. `name` has the form `CONTAINER/BACKUP`."""
 
     name: str
     creation_date: datetime

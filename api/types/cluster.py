@@ -90,7 +90,7 @@ class ClusterMember(msgspec.Struct):
 
 
 class MemberStatePost(msgspec.Struct):
-    """Request body to evacuate or restore a member. `mode` overrides `cluster.evacuate` of all containers.
+    """Request body to evacuate or restore a member. `mode` overrides `cluster.evacuate` of all instances.
 
     A restore with the mode `skip` moves and starts nothing.
     """

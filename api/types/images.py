@@ -16,10 +16,10 @@ class AliasName(msgspec.Struct):
 
 
 class Source(msgspec.Struct):
-    """Source of a new image: container, snapshot, image (on another server) or url.
+    """Source of a new image: instance, snapshot, image (on another server) or url.
 
     With no `type` and `mode` set to push, another server will upload the image. `project` is the project of the
-    container, or of the image on the other server.
+    instance, or of the image on the other server.
     """
 
     type: str = ""
@@ -85,7 +85,7 @@ class UpdateSource(msgspec.Struct):
 class Image(msgspec.Struct):
     """An image. `update_source` is present only if it was downloaded from another server.
 
-    A container that is created from the image without a list of profiles gets `profiles`.
+    An instance that is created from the image without a list of profiles gets `profiles`.
     """
 
     auto_update: bool

@@ -13,7 +13,7 @@ Devices = dict[str, dict[str, str]]
 
 
 class Source(msgspec.Struct, rename={"base_image": "base-image"}):
-    """Source of a new container. `type` is image, none, copy or migration, and determines which fields apply."""
+    """Source of a new instance. `type` is image, none, copy or migration, and determines which fields apply."""
 
     type: str = ""
     mode: str = ""
@@ -38,7 +38,7 @@ class Source(msgspec.Struct, rename={"base_image": "base-image"}):
 
 
 class RebuildPost(msgspec.Struct):
-    """Request to rebuild a container from an image, or without files if the source's type is `none`."""
+    """Request to rebuild an instance from an image, or without files if the source's type is `none`."""
 
     source: Source = msgspec.field(default_factory=Source)
 
@@ -55,9 +55,9 @@ class UpdatePost(msgspec.Struct):
 
 
 class InstancesPost(msgspec.Struct):
-    """Request to create a container.
+    """Request to create an instance.
 
-    Omitting `profiles` selects the default profile. `type` is the instance type, and `start` starts the container once
+    Omitting `profiles` selects the default profile. `type` is the instance type, and `start` starts the instance once
     it is created.
     """
 
@@ -76,7 +76,7 @@ class InstancesPost(msgspec.Struct):
 
 
 class InstancePut(msgspec.Struct):
-    """Request to update a container. PATCH merges config by key and devices by name, and keeps omitted fields."""
+    """Request to update an instance. PATCH merges config by key and devices by name, and keeps omitted fields."""
 
     architecture: str = ""
     config: dict[str, str] | None = None
@@ -97,7 +97,7 @@ class Target(msgspec.Struct):
 
 
 class InstancePost(msgspec.Struct):
-    """Request to rename, move or migrate a container.
+    """Request to rename, move or migrate an instance.
 
     `live` (the default) includes the state of running processes. `pool` and `project` move it within this server.
     A move can override `config`, `devices` and `profiles`. Go clients send these three names capitalized.
@@ -121,7 +121,7 @@ class InstancePost(msgspec.Struct):
 
 
 class StatePut(msgspec.Struct):
-    """Request to change a container's power state. `timeout` is in seconds, and -1 means no limit."""
+    """Request to change an instance's power state. `timeout` is in seconds, and -1 means no limit."""
 
     action: str = ""
     timeout: int = -1
@@ -130,13 +130,13 @@ class StatePut(msgspec.Struct):
 
 
 class InstancesPut(msgspec.Struct):
-    """Request to change the power state of all containers in a project."""
+    """Request to change the power state of all instances in a project."""
 
     state: StatePut = msgspec.field(default_factory=StatePut)
 
 
 class ExecPost(msgspec.Struct, rename={"wait_for_websocket": "wait-for-websocket", "record_output": "record-output"}):
-    """Request to run a command in a container.
+    """Request to run a command in an instance.
 
     `cwd` defaults to the home directory for root, and `/` for other users.
     """
@@ -173,7 +173,7 @@ class ChangedProfile(msgspec.Struct):
 
 
 class Instance(msgspec.Struct):
-    """A container. `location` is the name of the cluster member that it is on."""
+    """An instance. `location` is the name of the cluster member that it is on."""
 
     architecture: str
     config: dict[str, str]
@@ -195,7 +195,7 @@ class Instance(msgspec.Struct):
 
 
 class SnapshotsPost(msgspec.Struct):
-    """Request to create a container snapshot. An empty `name` is generated; `expires_at` defaults to
+    """Request to create an instance snapshot. An empty `name` is generated; `expires_at` defaults to
     `snapshots.expiry`.
     """
 
@@ -205,13 +205,13 @@ class SnapshotsPost(msgspec.Struct):
 
 
 class SnapshotPut(msgspec.Struct):
-    """Request to update a container snapshot. Only the expiry date can change; the year 1 means never."""
+    """Request to update an instance snapshot. Only the expiry date can change; the year 1 means never."""
 
     expires_at: datetime | None = None
 
 
 class SnapshotPost(msgspec.Struct):
-    """Request to rename or migrate a container snapshot."""
+    """Request to rename or migrate an instance snapshot."""
 
     name: Name = ""
     migration: bool = False
@@ -220,7 +220,7 @@ class SnapshotPost(msgspec.Struct):
 
 
 class Snapshot(msgspec.Struct):
-    """A container snapshot. `size` is its disk usage in bytes, or -1 if that is unknown.
+    """An instance snapshot. `size` is its disk usage in bytes, or -1 if that is unknown.
 
     Under /1.0/containers, `name` has the form `CONTAINER/SNAPSHOT`.
     """
@@ -241,7 +241,7 @@ class Snapshot(msgspec.Struct):
 
 
 class State(msgspec.Struct):
-    """A container's runtime state and resource usage. `network` is null if it is not running.
+    """An instance's runtime state and resource usage. `network` is null if it is not running.
 
     `started_at` is in the year 1 while it is stopped. A disk's `total` is its quota in bytes, or 0.
     `exit_status` tells how an application ended last, with 128 + N for signal N.
@@ -272,6 +272,6 @@ class Output(msgspec.Struct):
 
 
 class FailoverPost(msgspec.Struct):
-    """Request to fail over a container. With `accept_loss`, it goes ahead even if the replica cannot be updated."""
+    """Request to fail over an instance. With `accept_loss`, it goes ahead even if the replica cannot be updated."""
 
     accept_loss: bool = False

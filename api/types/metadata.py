@@ -18,7 +18,7 @@ class Template(msgspec.Struct):
 
 
 class MetadataPut(msgspec.Struct):
-    """Request to change a container's metadata.yaml. Omitted fields are empty in a PUT, and unchanged in a PATCH."""
+    """Request to change an instance's metadata.yaml. Omitted fields are empty in a PUT, and unchanged in a PATCH."""
 
     architecture: str | None = None
     creation_date: int | None = None

@@ -88,7 +88,7 @@ class Lease(msgspec.Struct):
 
 
 class NetworkAclPut(msgspec.Struct):
-    """The editable fields of a network ACL. `ingress` filters traffic to containers, and `egress` traffic from them."""
+    """The editable fields of a network ACL. `ingress` filters traffic to instances, and `egress` traffic from them."""
 
     description: str = ""
     egress: list[Rule] = []

@@ -31,7 +31,7 @@ class ProfilePost(msgspec.Struct):
 
 
 class Profile(msgspec.Struct):
-    """A profile. `used_by` lists the URLs of the containers that use it."""
+    """A profile. `used_by` lists the URLs of the instances that use it."""
 
     name: str
     description: str

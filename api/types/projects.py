@@ -38,7 +38,7 @@ class ProjectState(msgspec.Struct):
 
 
 class Project(msgspec.Struct):
-    """A project. `used_by` lists the URLs of its containers, profiles, images and custom volumes."""
+    """A project. `used_by` lists the URLs of its instances, profiles, images and custom volumes."""
 
     name: str
     description: str

@@ -48,7 +48,7 @@ def _own_address(server: dict[str, Any]) -> str:
         if cluster_address := server["config"].get("cluster.https_address"):
             return with_port(cluster_address)
         raise ApiError("this server does not listen on the network. Run: lxc config set core.https_address :8443")
-    # The first address of a wildcard listener may be that of a bridge for containers.
+    # The first address of a wildcard listener may be that of a bridge for instances.
     by_host = {address.rpartition(":")[0].strip("[]"): address for address in addresses}
     preferred = [*os.environ.get("SSH_CONNECTION", "").split()[2:3], _default_source_address()]
     return next((by_host[host] for host in preferred if host in by_host), addresses[0])

@@ -55,7 +55,7 @@ class ClusterLeave:
         """Leave the cluster once the Raft log shows that this member was removed.
 
         The member that removed it may have crashed before asking it to leave. A member with data of its own is left
-        unchanged: its containers may have been recreated elsewhere, so an administrator must check before they start.
+        unchanged: its instances may have been recreated elsewhere, so an administrator must check before they start.
         """
         if not await raft.wait_until(lambda: raft.is_removed):
             return
@@ -113,7 +113,7 @@ class ClusterLeave:
     async def _local_data(self) -> list[str]:
         """List the data that exists only on this member and so prevents a reset to an empty server.
 
-        This covers containers, custom volumes, the trash, orphaned volumes, and pools that cannot be scanned.
+        This covers instances, custom volumes, the trash, orphaned volumes, and pools that cannot be scanned.
         """
         node, view = self._node, self._node.store.view()
         instance_names = [record.qualified_name for _id, record in view.all(INSTANCES) if record.member == node.member]

@@ -46,12 +46,12 @@ class OrphanMetadata:
     """The recovered metadata of an orphaned volume.
 
     Attributes:
-        record: The container, custom volume or volume snapshot that it was.
+        record: The instance, custom volume or volume snapshot that it was.
         source: Description of where the metadata came from.
-        id: ID of the container.
+        id: ID of the instance.
         volume: For a volume snapshot, the name of its custom volume.
         project: For a volume snapshot, the project of its custom volume.
-        root_volume: For a container or its snapshot, the entry of its volume in `backup.yaml`.
+        root_volume: For an instance or its snapshot, the entry of its volume in `backup.yaml`.
         disk_size: Bytes of a virtual machine's disk, or 0.
     """
 
@@ -70,8 +70,8 @@ class PreviousDatabase:
 
     Attributes:
         member: This server's member ID in that database.
-        is_stale: The database was older than the host's state. It is then not used for ephemeral containers or those
-            with host privileges, because their files may belong to a different container by now.
+        is_stale: The database was older than the host's state. It is then not used for ephemeral instances or those
+            with host privileges, because their files may belong to a different instance by now.
     """
 
     name: str
@@ -229,7 +229,7 @@ _parse_backup_yaml = lru_cache(maxsize=1)(backup_format.read_backup_config)  # A
 
 
 def _find_entry(described: BackupConfig, snapshot: str) -> BackupInstance | None:
-    """Return the entry in a `backup.yaml` for a snapshot, or for the container if `snapshot` is ""."""
+    """Return the entry in a `backup.yaml` for a snapshot, or for the instance if `snapshot` is ""."""
     if not snapshot:
         return described.container or described.instance
     return next((entry for entry in described.snapshots if entry.name.rpartition("/")[2] == snapshot), None)
@@ -251,7 +251,7 @@ def _with_detected_idmap(former: OrphanMetadata, path: Path, host: Range | None)
 
 
 def _infer_instance(name: str, volume: Path, host: Range | None) -> BackupInstance:
-    """Infer a container's configuration from its image metadata and the ownership of its files."""
+    """Infer an instance's configuration from its image metadata and the ownership of its files."""
     is_vm = is_vm_volume(volume)
     shifted = {} if is_vm else {"volatile.last_state.idmap": _detect_disk_idmap(rootfs_of(volume), host)}
     architecture, properties = host_architectures()[0], dict[str, str]()

@@ -45,7 +45,7 @@ from lxdnode.node.storage.snapshots_db import check_name_available
 from lxdnode.node.store.tables import Tx, View
 
 _HAS_IDENTITY = {"hwaddr", "ipv4.address", "ipv6.address", "host_name"}
-"""The keys of a NIC that two containers cannot share."""
+"""The keys of a NIC that two instances cannot share."""
 _CUSTOM = (Kind.CUSTOM, Kind.CUSTOM_SNAPSHOT)
 
 
@@ -83,7 +83,7 @@ class Orphans:
 
     async def scan(self) -> list[OrphanResult]:
         """Return all orphaned volumes, each with the result that adopting it would have."""
-        tx = Tx(self._node.log.state)  # One dry-run transaction for all, since a snapshot needs its container.
+        tx = Tx(self._node.log.state)  # One dry-run transaction for all, since a snapshot needs its instance.
 
         async def write(orphan: _Orphan, recovered: OrphanMetadata) -> None:
             self._write_records(tx, orphan, recovered)
@@ -91,7 +91,7 @@ class Orphans:
         return await self._for_each(await self._find_all(), write)
 
     async def adopt(self, names: Collection[str], requestor: str) -> list[OrphanResult]:
-        """Recreate the container, snapshot and custom volume records of orphans. A running container keeps running."""
+        """Recreate the instance, snapshot and custom volume records of orphans. A running instance keeps running."""
         await self._node.wait_until_ready()
         storage = self._storage
 
@@ -152,7 +152,7 @@ class Orphans:
             yield chosen
 
     async def _delete(self, orphan: _Orphan) -> None:
-        """Delete an orphaned volume, and its symlink unless that points to a same-named container in another pool."""
+        """Delete an orphaned volume, and its symlink unless that points to a same-named instance in another pool."""
         driver = self._storage.driver(orphan.pool)
         await driver.delete_volume(orphan.volume)
         instance = orphan.volume.name.partition("/")[0]
@@ -176,7 +176,7 @@ class Orphans:
         host, projects = self._instances.runner.range, project_names(self._node.store.view())
         results, metadata = dict[_Orphan, OrphanResult](), dict[_Orphan, OrphanMetadata]()
         descriptions = dict[str, dict[Volume, bytes]]()
-        for orphan in volumes:  # Read everything first: adopting a container leads to a new `backup.yaml`.
+        for orphan in volumes:  # Read everything first: adopting an instance leads to a new `backup.yaml`.
             try:
                 driver = self._storage.driver(orphan.pool)
                 if isinstance(driver, RecoverableDriver) and orphan.pool not in descriptions:
@@ -206,14 +206,14 @@ class Orphans:
         return [results[orphan] for orphan in volumes]
 
     def _missing_profiles(self, orphan: _Orphan, recovered: OrphanMetadata) -> str:
-        """Return a remark that names the profiles which an adopted container loses, or "" if all exist."""
+        """Return a remark that names the profiles which an adopted instance loses, or "" if all exist."""
         view, project = self._node.store.view(), split_qualified(orphan.volume.name)[0]
         names = recovered.record.profiles if isinstance(recovered.record, BackupInstance) else []
         missing = ", ".join(name for name in names if not profile_ids(view, project, [name]))
         return f", without the missing profiles {missing}" if missing else ""
 
     def _write_records(self, tx: Tx, orphan: _Orphan, recovered: OrphanMetadata) -> str:
-        """Write the records for an orphaned volume, and return the ID of its container or custom volume.
+        """Write the records for an orphaned volume, and return the ID of its instance or custom volume.
 
         Raises:
             NodeError: The volume cannot be adopted.
@@ -256,10 +256,10 @@ class Orphans:
         return id
 
     def _parent_instance_id(self, tx: Tx, orphan: _Orphan) -> str:
-        """Return the ID of the container to which an orphaned snapshot belongs.
+        """Return the ID of the instance to which an orphaned snapshot belongs.
 
         Raises:
-            NodeError: This member has no such container in the snapshot's pool.
+            NodeError: This member has no such instance in the snapshot's pool.
         """
         name = orphan.volume.name.partition("/")[0]
         id = find_qualified(tx, name)
@@ -280,7 +280,7 @@ def _check_not_reserved(view: View, orphan: _Orphan) -> None:
 
 
 def _check_name(tx: Tx, orphan: _Orphan) -> None:
-    """Raise NodeError if an existing container has the same name as an orphaned one."""
+    """Raise NodeError if an existing instance has the same name as an orphaned one."""
     project, name = split_qualified(orphan.volume.name)
     if tx.find(KIND, name, project) is not None:
         member = name_of(tx, instance_db.owner(tx, project, name))
@@ -296,9 +296,9 @@ def _check_project_exists(view: View, project: str) -> None:
 
 
 def _as_separate_instance(saved: BackupInstance, name: str, expanded: Devices) -> BackupInstance:
-    """Keep the data that a failover has left behind from competing with the container, which runs elsewhere.
+    """Keep the data that a failover has left behind from competing with the instance, which runs elsewhere.
 
-    It gets none of that container's addresses and ports, and its disks refer to the volumes that were left with it.
+    It gets none of that instance's addresses and ports, and its disks refer to the volumes that were left with it.
     """
     _original, marker, time = name.partition("/")[0].rpartition(DIVERGED)
     if not marker:

@@ -125,15 +125,15 @@ class Recovery:
         raise NotFound
 
     def losses(self) -> list[str]:
-        """Describe the containers, custom volumes, images and network forwards that a recovery would lose.
+        """Describe the instances, custom volumes, images and network forwards that a recovery would lose.
 
         These are the ones that only other members have. If the database is older than the host's state, this member's
-        containers and volumes are included. This call blocks.
+        instances and volumes are included. This call blocks.
         """
         return _dropped(self._as_sole_member(self._node.log.state))
 
     def member_losses(self, name: str) -> list[str]:
-        """Describe the containers and custom volumes that forcibly removing a member would lose.
+        """Describe the instances and custom volumes that forcibly removing a member would lose.
 
         Raises:
             NotFound: There is no such member.
@@ -279,7 +279,7 @@ class Recovery:
                 await restored.pools.create_missing(restored.tx, undo)
                 session = await self._begin(contents, epoch, restored.tx)
             result = await self._adopt(session, contents, [])
-            if not restored.is_same_cluster:  # Otherwise containers without a record may be using them.
+            if not restored.is_same_cluster:  # Otherwise instances without a record may be using them.
                 await self._remove_dropped_networks(before)
             problems = await self._await_pools_and_networks()
             await self._record_instance_states()
@@ -314,7 +314,7 @@ class Recovery:
         return problems
 
     async def _record_instance_states(self) -> None:
-        """Replace the states that the containers had at the time of a backup with their actual ones."""
+        """Replace the states that the instances had at the time of a backup with their actual ones."""
         runner = self._resources.instances.runner
         await runner.discovered.wait()
         for id, _instance in self._node.store.view().all(INSTANCES):

@@ -62,7 +62,7 @@ class ResourceManagers:
 
         Args:
             is_stale: The database is older than this host's state, and no member will be left to update it. This
-                member's container, volume and trash records are then deleted too.
+                member's instance, volume and trash records are then deleted too.
         """
         for _id, member in list(tx.all(MEMBERS)):
             if member.number != own and member.phase != "removed":
@@ -78,7 +78,7 @@ class ResourceManagers:
             self.storage.delete_volume_records(tx, own)
 
     def check_empty(self, view: View, own: int) -> None:
-        """Raise Invalid if a joining server has containers, images, volumes or projects, which would be lost."""
+        """Raise Invalid if a joining server has instances, images, volumes or projects, which would be lost."""
         by_kind = {
             "containers": [record.qualified_name for _id, record in view.all(INSTANCES)],
             "images": self.images.fingerprints(view),
@@ -118,7 +118,7 @@ def _source(pool: Pool, member: int) -> str:
 
 
 def drop_in_progress(tx: Tx, member: int) -> None:
-    """Delete the records of partly created or deleted objects, and roll back unfinished container moves.
+    """Delete the records of partly created or deleted objects, and roll back unfinished instance moves.
 
     This is for a restored backup, or a database older than its host, in which `member` is the only member. Those
     operations have since ended with an unknown outcome. Crash recovery would treat them as interrupted, and delete

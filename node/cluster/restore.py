@@ -163,7 +163,7 @@ class RestoredDatabase:
         if not (address and member_db.is_clustered(tx)):
             member_db.make_standalone(tx, self.member)
         if self.is_new_member and (groups := tx.raw_records(CLUSTER_GROUPS.name, "")):
-            # A project that is restricted to some groups must be able to import its containers.
+            # A project that is restricted to some groups must be able to import its instances.
             tx.put(MEMBER_SETTINGS, id, MemberSettings(groups=tuple(sorted({DEFAULT_GROUP, *groups}))))
 
     def _member_at_own_address(self) -> Member | None:
@@ -217,7 +217,7 @@ class RestoredDatabase:
         for id, other in self._present.all(MEMBERS):
             if other.number != self.member:
                 tx.put(MEMBERS, id, msgspec.structs.replace(other, phase="removed", voter=False))
-        # A replica may be all that is left of a container. It becomes orphaned volumes.
+        # A replica may be all that is left of an instance. It becomes orphaned volumes.
         for id in self._present.state.groups(REPLICAS.name):
             if replica := self._present.get(REPLICAS, str(self.member), id):
                 tx.put(REPLICAS, str(self.member), replica, id)

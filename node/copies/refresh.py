@@ -1,8 +1,8 @@
-"""Refresh a stopped container from its source (API extension `container_incremental_copy`).
+"""Refresh a stopped instance from its source (API extension `container_incremental_copy`).
 
 New snapshots and the new files are first received into pending snapshots. Marking the intent record as complete decides
 the refresh: a crash before that leaves the previous copy, and after it the next daemon process finishes the refresh. As
-in LXD, the container's configuration is left to the client.
+in LXD, the instance's configuration is left to the client.
 
 A rebuild (API extension `instances_rebuild`) replaces the files in the same way, with those of an image.
 """
@@ -52,7 +52,7 @@ _DISK_IDMAP = "volatile.last_state.idmap"
 
 
 class RefreshSource(Source, Protocol):
-    """The source of a refresh: a container on this member, or an incoming migration."""
+    """The source of a refresh: an instance on this member, or an incoming migration."""
 
     @property
     def disk_idmap(self) -> str:
@@ -62,11 +62,11 @@ class RefreshSource(Source, Protocol):
         """Announce which snapshots will be transferred."""
 
     async def validate(self, path: Path, snapshot: str) -> None:
-        """Validate and sync the received files of a snapshot, or of the container if `snapshot` is ""."""
+        """Validate and sync the received files of a snapshot, or of the instance if `snapshot` is ""."""
 
 
 class Refreshes:
-    """Refreshes this member's containers. Methods raise NodeError, or DriverError if a host operation fails."""
+    """Refreshes this member's instances. Methods raise NodeError, or DriverError if a host operation fails."""
 
     def __init__(self, node: Node, storage: Storage, instances: Lifecycle, reports: StatusWriter) -> None:
         self._node = node
@@ -76,7 +76,7 @@ class Refreshes:
         self.cleanup = Task("refresh-cleanup", self._delete_replaced_files, after=node.ready)
 
     def check_stopped(self, id: str, action: str = "refresh") -> None:
-        """Raise Invalid if the container to refresh or rebuild is running."""
+        """Raise Invalid if the instance to refresh or rebuild is running."""
         if self._instances.runner.live(id) is not None:
             name = self._reports.name(id)
             raise Invalid(f'Cannot {action} running instance "{name}": stop it first')
@@ -84,7 +84,7 @@ class Refreshes:
     async def from_local(
         self, id: str, origin: CopySource | SnapshotSource, requestor: str, exclude_older: bool = False
     ) -> None:
-        """Refresh a container from a container or snapshot on this member."""
+        """Refresh an instance from an instance or snapshot on this member."""
         if origin.id == id:
             raise Invalid("A container cannot be refreshed from itself: restore a snapshot of it instead")
         await self._node.wait_until_ready()
@@ -118,10 +118,10 @@ class Refreshes:
         before_commit: Callable[[], Awaitable[None]] | None = None,
         exclude_older: bool = False,
     ) -> None:
-        """Make a container's files and snapshots identical to those of a source.
+        """Make an instance's files and snapshots identical to those of a source.
 
         Args:
-            snapshots: The source's snapshots, oldest first, or None to leave the container's snapshots as they are.
+            snapshots: The source's snapshots, oldest first, or None to leave the instance's snapshots as they are.
                 They are matched by name and creation time, because names such as `snap0` are reused.
             before_commit: Awaited when all data has arrived and passed its checks. A failure still changes nothing.
             exclude_older: See `missing_snapshots`.
@@ -144,13 +144,13 @@ class Refreshes:
             await self._replace_files(id, intent, receive, requestor, before_commit)
 
     async def rebuild(self, id: str, origin: InstanceSource, requestor: str) -> None:
-        """Replace a container's files with those of a local image, or with none. Its snapshots are kept."""
+        """Replace an instance's files with those of a local image, or with none. Its snapshots are kept."""
         await self._node.wait_until_ready()
         async with self._instances.exclusive(id, Action.REBUILD):
             await self.rebuild_locked(id, origin, requestor)
 
     async def rebuild_locked(self, id: str, origin: InstanceSource, requestor: str) -> None:
-        """Rebuild a container whose lock the caller holds."""
+        """Rebuild an instance whose lock the caller holds."""
         self.check_stopped(id, "rebuild")
         await self._finish(id, requestor)
         record, instance = intents.readable(self._node, id), expand(self._node.store.view(), id)
@@ -199,7 +199,7 @@ class Refreshes:
         requestor: str,
         before_commit: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """Run `stage` to fill the pending snapshots of an intent record, then make them the container's."""
+        """Run `stage` to fill the pending snapshots of an intent record, then make them the instance's."""
         async with Rollback() as undo:
             await self._node.local_state.put(REFRESHES, id, intent)
             undo.add("delete the received data", self._clean_up, id, intent)
@@ -253,13 +253,13 @@ class Refreshes:
                 await driver.copy_volume(stage.volume, _pending_volume(instance, key))
         limit = self._storage.disk_limit(instance.pool, instance.project)
         size = root_quota(expand(self._node.store.view(), id))
-        # On a `dir` pool, the files arrive within the container's own quota.
+        # On a `dir` pool, the files arrive within the instance's own quota.
         async with limit.filling(stage.volume, size) if driver.clones_volumes else nullcontext():
             with interruptible():
                 await receiver.run_pass(stage, "")
 
     async def _finish(self, id: str, requestor: str) -> None:
-        """Finish or roll back a container's unfinished refresh, if it has one. The caller must hold its lock."""
+        """Finish or roll back an instance's unfinished refresh, if it has one. The caller must hold its lock."""
         if (intent := self._node.local_state.get(REFRESHES, id)) is None:
             return
         if self._node.store.view().get(INSTANCES, id) is None:
@@ -268,13 +268,13 @@ class Refreshes:
         try:
             if intent.is_complete:
                 await self._commit(id, intent, requestor)
-        except Exception:  # The container may be used after a failure, and a retry would overwrite those changes.
+        except Exception:  # The instance may be used after a failure, and a retry would overwrite those changes.
             await self._clean_up(id, intent)  # Not on cancellation: the next daemon process finishes the refresh.
             raise
         await self._clean_up(id, intent)
 
     async def _commit(self, id: str, intent: RefreshIntent, requestor: str) -> None:
-        """Replace a container's files and snapshots with the received ones. Each step can be repeated after a crash."""
+        """Replace an instance's files and snapshots with the received ones. Each step can be repeated after a crash."""
         instance = intents.current(self._node, id)
         pool, name = instance.pool, instance.qualified_name
         commit = partial(
@@ -345,7 +345,7 @@ class Refreshes:
 
 @dataclass(frozen=True, kw_only=True)
 class _LocalSource(LocalSource):
-    """A container or snapshot on this member as the source of a refresh."""
+    """An instance or snapshot on this member as the source of a refresh."""
 
     disk_idmap: str
     type: str
@@ -367,7 +367,7 @@ class _LocalSource(LocalSource):
 
 
 def _stage_record(instance: Instance) -> Snapshot:
-    """Return the record of a stage. With the container's own settings, it satisfies the project's restrictions."""
+    """Return the record of a stage. With the instance's own settings, it satisfies the project's restrictions."""
     return Snapshot(name="", config=instance.config, devices=instance.devices, profiles=instance.profiles)
 
 

@@ -1,6 +1,6 @@
-"""Send containers to other servers and receive them, using LXD's migration protocol.
+"""Send instances to other servers and receive them, using LXD's migration protocol.
 
-This module converts between containers and migration messages. The wire protocol is implemented in `node.migration`.
+This module converts between instances and migration messages. The wire protocol is implemented in `node.migration`.
 """
 
 import uuid
@@ -67,7 +67,7 @@ _NO_CRIU = (
 
 
 class Migrations:
-    """Migrates containers between this member and other servers. Methods raise NodeError with LXD's messages."""
+    """Migrates instances between this member and other servers. Methods raise NodeError with LXD's messages."""
 
     def __init__(
         self, node: Node, storage: Storage, instances: Lifecycle, refreshes: Refreshes, reports: StatusWriter
@@ -88,7 +88,7 @@ class Migrations:
             raise NodeError(_NO_CRIU.format(side))
 
     def is_live(self, id: str, wanted: bool) -> bool:
-        """Return whether a migration will be live, which requires `wanted` and a running container.
+        """Return whether a migration will be live, which requires `wanted` and a running instance.
 
         Raises:
             NodeError: The migration would be live, but CRIU is not installed.
@@ -112,11 +112,11 @@ class Migrations:
         with_checkpoints: bool,
         is_admin: bool = False,
     ) -> None:
-        """Create a container from an incoming migration, and start it if it was moved while running.
+        """Create an instance from an incoming migration, and start it if it was moved while running.
 
         Args:
-            on_reserved: Called once the container's name is reserved.
-            live_migration: Accept a live migration if the source container is running.
+            on_reserved: Called once the instance's name is reserved.
+            live_migration: Accept a live migration if the source instance is running.
             with_checkpoints: Accept the checkpoints of stateful snapshots.
         """
         id = str(uuid.uuid4())
@@ -153,7 +153,7 @@ class Migrations:
         with_checkpoints: bool,
         exclude_older: bool = False,
     ) -> None:
-        """Refresh an existing container from an incoming migration.
+        """Refresh an existing instance from an incoming migration.
 
         Args:
             with_snapshots: Also add and delete snapshots to match the source.
@@ -166,7 +166,7 @@ class Migrations:
             self._node, self._storage, checkpoints, id, kind, sockets, report, lambda: None, False, with_checkpoints
         )
         try:
-            # The source locks its container first, so two opposite refreshes fail instead of waiting for each other.
+            # The source locks its instance first, so two opposite refreshes fail instead of waiting for each other.
             with interruptible():
                 snapshots = await sink.receive_header()
             await self._refreshes.refresh(
@@ -178,9 +178,9 @@ class Migrations:
         await sink.accept()
 
     async def _resume(self, id: str, sink: InstanceSink, requestor: str) -> None:
-        """Restore and resume a live-migrated container, after which the source stops its copy.
+        """Restore and resume a live-migrated instance, after which the source stops its copy.
 
-        On failure, the local container is deleted and the source keeps running.
+        On failure, the local instance is deleted and the source keeps running.
         """
         try:
             async with self._instances.exclusive(id, Action.START):
@@ -202,9 +202,9 @@ class Migrations:
         live_migration: bool = False,
         allow_inconsistent: bool = False,
     ) -> None:
-        """Send a container or one of its snapshots to the migration sink connected to `sockets`.
+        """Send an instance or one of its snapshots to the migration sink connected to `sockets`.
 
-        A running container is frozen for the final pass, unless `allow_inconsistent` is set. It then resumes on the
+        A running instance is frozen for the final pass, unless `allow_inconsistent` is set. It then resumes on the
         target if `live_migration` is set, and here otherwise.
         """
         await self._node.wait_until_ready()
@@ -234,7 +234,7 @@ class Migrations:
 
     @asynccontextmanager
     async def _live_cutover(self, view: View, id: str) -> AsyncIterator[Path]:
-        """Checkpoint a running container for a live migration, and yield the directory that holds the checkpoint."""
+        """Checkpoint a running instance for a live migration, and yield the directory that holds the checkpoint."""
         instance, live = expand(view, id), self._instances.runner.live(id)
         if live is None:
             raise NodeError("The container stopped during the migration")
@@ -293,7 +293,7 @@ async def _freeze_with_timeout(freeze: Freezer) -> AsyncIterator[None]:
 
 
 def with_local_pool(view: View, wanted: instance_db.InstanceSpec) -> instance_db.InstanceSpec:
-    """Return an incoming container's specification with its root disk on a pool that exists here.
+    """Return an incoming instance's specification with its root disk on a pool that exists here.
 
     Raises:
         Invalid: No suitable storage pool was found.

@@ -15,7 +15,7 @@ _RECENT = timedelta(days=1)
 
 
 async def check_failover(context: Context) -> list[Finding]:
-    """Check that this member's containers with `cluster.failover=true` would fail over, and that failovers finish."""
+    """Check that this member's instances with `cluster.failover=true` would fail over, and that failovers finish."""
     failover = context.require_daemon().failover
     findings = [*_instances(context, failover), *_recent_failovers(context)]
     if failover.lease.error:

@@ -22,7 +22,7 @@ from lxdnode.node.store.tables import View
 
 
 def check_limits(context: Context) -> Iterator[Finding]:
-    """Check that sizes are enforced, and that containers have the limits that their projects count. Blocks."""
+    """Check that sizes are enforced, and that instances have the limits that their projects count. Blocks."""
     for pool_id, pool in context.view.all(POOLS):
         if pool.member_state(context.member).state == "created":
             driver = find_driver(pool.driver)(context.directory, pool.name, pool.config_for(context.member))

@@ -1,6 +1,6 @@
 """Evacuate this member, and restore it (doc/maintenance.md).
 
-An evacuation stores no plan. What remains to be done follows from the records of the containers: where they
+An evacuation stores no plan. What remains to be done follows from the records of the instances: where they
 are, where they came from, and whether they are waiting to be started. Running it again therefore finishes it.
 """
 
@@ -36,13 +36,13 @@ from lxdnode.node.trio_util import run_until
 logger = structlog.get_logger(__name__)
 _LOCK = "evacuation"
 _RETRY_INTERVAL = 2.0
-"""Seconds between attempts to start a container whose member is unreachable."""
+"""Seconds between attempts to start an instance whose member is unreachable."""
 _STALL = 8.0
 """Seconds for which a member may be silent before a step that needs it fails."""
 _RECHECK_INTERVAL = 0.1
 """Heartbeats cause no event."""
 _SETTLE_TIMEOUT = 60.0
-"""Seconds to wait for the creation, deletion or move of a container that is in progress."""
+"""Seconds to wait for the creation, deletion or move of an instance that is in progress."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class Job:
     Attributes:
         report: Receives progress messages.
         mode: Overrides `cluster.evacuate` unless it is "".
-        on_stopped: Receives each container that an evacuation leaves stopped, and the reason.
+        on_stopped: Receives each instance that an evacuation leaves stopped, and the reason.
     """
 
     requestor: str
@@ -68,13 +68,13 @@ class Evacuations:
         self._node = node
         self.steps = steps
         self._unstarted: set[str] = set()
-        """The containers that `finish_move` has yet to start."""
+        """The instances that `finish_move` has yet to start."""
 
     async def evacuate(self, job: Job) -> None:
-        """Mark this member as evacuated, and move or stop its containers in `boot.stop.priority` order.
+        """Mark this member as evacuated, and move or stop its instances in `boot.stop.priority` order.
 
         Raises:
-            NodeError: Some containers failed, or were stopped although their mode did not ask for that. The others
+            NodeError: Some instances failed, or were stopped although their mode did not ask for that. The others
                 have been handled, and the member stays evacuated, as it does after a cancellation.
         """
         member = self._node.member
@@ -85,10 +85,10 @@ class Evacuations:
         await self._run(job, "evacuate", is_due, plan.STOP_PRIORITY, self._evacuate_instance)
 
     async def restore(self, job: Job) -> None:
-        """Put this member back into service, and bring back its containers in `boot.autostart.priority` order.
+        """Put this member back into service, and bring back its instances in `boot.autostart.priority` order.
 
         Raises:
-            NodeError: Some containers failed. The others have been handled, and the member is in service.
+            NodeError: Some instances failed. The others have been handled, and the member is in service.
         """
         member = self._node.member
 
@@ -99,23 +99,23 @@ class Evacuations:
         await self._run(job, "restore", is_due, "boot.autostart.priority", self._restore_instance)
 
     async def move_with_restart(self, job: Job, id: str, target: int, name: str, *, stateful: bool = False) -> None:
-        """Stop a container of this member, move it to the member `target`, and start it there under `name`.
+        """Stop an instance of this member, move it to the member `target`, and start it there under `name`.
 
         Args:
             stateful: Keep the running state of a virtual machine for which `policy.moves_saved_state` holds.
 
         Raises:
-            NodeError: The move or the start failed. The container runs here again, unless the message says otherwise.
+            NodeError: The move or the start failed. The instance runs here again, unless the message says otherwise.
         """
         former = self._get(id).name
         await self._relocate(job, id, target, policy.LIVE_MIGRATE if stateful else policy.MIGRATE, name)
         await self._start_or_return(job, id, self._node.member, former)
 
     def interrupted_moves(self, leaving: Collection[str]) -> list[str]:
-        """Return the IDs of the containers that were stopped for a move which the previous daemon process left undone.
+        """Return the IDs of the instances that were stopped for a move which the previous daemon process left undone.
 
         Args:
-            leaving: IDs of the containers that it was sending.
+            leaving: IDs of the instances that it was sending.
         """
         stopped = (self._get(id) for id, status in self._node.store.view().all(STATUS) if status.stopped_for)
         self._unstarted = {one.id for one in stopped if self._awaits_restart(one, was_leaving=one.id in leaving)}
@@ -126,13 +126,13 @@ class Evacuations:
         member = self._node.member
         is_local = instance.record.member == member
         is_own = instance.status.stopped_for == member
-        if settings_of(view, member).evacuated:  # Its other containers are stopped on purpose.
+        if settings_of(view, member).evacuated:  # Its other instances are stopped on purpose.
             return was_leaving or (is_own and not is_local and bool(db.origin_of(instance)))
         is_left_to_failover = is_local and is_protected(view, instance.id)
         return (was_leaving or is_own) and not is_left_to_failover
 
     async def finish_move(self, id: str) -> None:
-        """Start a container of `interrupted_moves` on whichever member has it now. Failures are logged."""
+        """Start an instance of `interrupted_moves` on whichever member has it now. Failures are logged."""
         job = Job(f"member:{self._node.member}", lambda _text: None)
         with log_recovery_errors(instance=id), suppress(NotFound):
             while True:
@@ -152,7 +152,7 @@ class Evacuations:
             await self._start(job, id)
 
     def _turn(self, id: str) -> AbstractAsyncContextManager[None]:
-        """Keep `finish_move` and an evacuation or restore from working on one container at the same time."""
+        """Keep `finish_move` and an evacuation or restore from working on one instance at the same time."""
         return self._node.locks.hold_briefly(f"{_LOCK}:{id}")
 
     async def _run(
@@ -171,7 +171,7 @@ class Evacuations:
             request = f"{action} member {name}"
             await self._transact(job, request, lambda tx: db.set_evacuated(tx, member, action == "evacuate"))
             seen, failures = set[str](), []
-            # A container that was already on its way to this member shows up in a later round.
+            # An instance that was already on its way to this member shows up in a later round.
             while due := [instance for instance in self._instances(seen) if is_due(instance)]:
                 seen.update(instance.id for instance in due)
                 for instance in plan.in_order(due, priority):
@@ -208,7 +208,7 @@ class Evacuations:
         is_due: Callable[[Expanded], bool],
         handle: Callable[[Job, Expanded], Awaitable[None]],
     ) -> str:
-        """Handle one container once it is idle, and return why that failed, or "" if it succeeded."""
+        """Handle one instance once it is idle, and return why that failed, or "" if it succeeded."""
         id = instance.id
         try:
             with cancellation.step():
@@ -250,7 +250,7 @@ class Evacuations:
             await self._stop(job, instance, decision)
             return
         job.report(f'Migrating {_label(instance)} to "{self._name(decision.target)}"')
-        # A container that is here because another member was evacuated still returns to that member.
+        # An instance that is here because another member was evacuated still returns to that member.
         if db.origin_of(instance) not in (other.number for other in members(view)):
             await self._set_origin(job, instance, member)
         try:
@@ -265,7 +265,7 @@ class Evacuations:
             await self._start_or_return(job, id, member)
 
     async def _stop(self, job: Job, instance: Expanded, decision: plan.Decision) -> None:
-        """Stop a container. Raise NodeError unless that is what was asked for, because `lxc` shows only errors."""
+        """Stop an instance. Raise NodeError unless that is what was asked for, because `lxc` shows only errors."""
         job.report(f"Stopping {_label(instance)}")
         self._unstarted.discard(instance.id)
         await self.steps.stop(instance.id, job.requestor, decision.mode)
@@ -313,7 +313,7 @@ class Evacuations:
         await trio.sleep_forever()
 
     async def _start_or_return(self, job: Job, id: str, source: int, former_name: str = "") -> None:
-        """Start a container that has been moved. If it cannot start there, move it back to `source` and start it."""
+        """Start an instance that has been moved. If it cannot start there, move it back to `source` and start it."""
         target = self._get(id).record.member
         try:
             await self._start(job, id)
@@ -345,7 +345,7 @@ class Evacuations:
             await self._on_owner(id, "resume", request, partial(self.steps.start, id, job.requestor))
 
     async def _on_owner(self, id: str, step: str, body: object, local: Callable[[], Awaitable[None]]) -> None:
-        """Run a step on the member that has a container: call `local`, or send `body` to that member.
+        """Run a step on the member that has an instance: call `local`, or send `body` to that member.
 
         Raises:
             Unavailable: That member is or goes offline.

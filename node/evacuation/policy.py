@@ -1,4 +1,4 @@
-"""Decide what an evacuation does with a container, from `cluster.evacuate` and the container's devices."""
+"""Decide what an evacuation does with an instance, from `cluster.evacuate` and the instance's devices."""
 
 from collections.abc import Mapping
 
@@ -33,7 +33,7 @@ _PORTABLE_NICS = ("bridged", "macvlan", "overlay")
 
 
 def requested_mode(instance: Expanded, override: str) -> str:
-    """Return the mode of the request, `override`, or else the container's `cluster.evacuate`."""
+    """Return the mode of the request, `override`, or else the instance's `cluster.evacuate`."""
     mode = override or instance.config.get("cluster.evacuate", "")
     return mode if mode in MODES else AUTO
 
@@ -55,7 +55,7 @@ def _host_device(view: View, instance: Expanded) -> str:
 
 
 def backup_obstacle(view: View, id: str) -> str:
-    """Return a sentence about the backups that keep a container from moving, or "" if it has none."""
+    """Return a sentence about the backups that keep an instance from moving, or "" if it has none."""
     names = ", ".join(backup_db.names_preventing_move(view, id))
     return names and f"It has backups, which a move would delete. Download and delete them first: {names}"
 
@@ -86,7 +86,7 @@ def moves_saved_state(view: View, instance: Expanded) -> bool:
 
 
 def move_mode(view: View, instance: Expanded, override: str) -> str:
-    """Return the mode for a container that moves. `auto` remains only for one that may be moved live."""
+    """Return the mode for an instance that moves. `auto` remains only for one that may be moved live."""
     if (mode := requested_mode(instance, override)) != AUTO:
         return LIVE_MIGRATE if mode == LIVE_MIGRATE else MIGRATE
     if needs_restart(view, instance) or _host_device(view, instance) or live_obstacle(instance):
@@ -108,6 +108,6 @@ def _is_portable(view: View, project: str, device: Mapping[str, str]) -> bool:
 
 
 def should_run(instance: Expanded) -> bool:
-    """Return whether a container is running, or was stopped only by an evacuation or a shutdown of its host."""
+    """Return whether an instance is running, or was stopped only by an evacuation or a shutdown of its host."""
     was_running = instance.status.volatile.get("volatile.last_state.power") == "RUNNING"
     return bool(instance.status.stopped_for) or (was_running and not is_false(instance.config.get("boot.autostart")))

@@ -1,4 +1,4 @@
-"""The steps of an evacuation or restore that run on the member that has the container: stop, move and start."""
+"""The steps of an evacuation or restore that run on the member that has the instance: stop, move and start."""
 
 import uuid
 from collections.abc import Callable
@@ -27,14 +27,14 @@ logger = structlog.get_logger(__name__)
 
 
 class Relocation(msgspec.Struct):
-    """Request to move a container for an evacuation, a restore or a stateless move.
+    """Request to move an instance for an evacuation, a restore or a stateless move.
 
     Attributes:
         member: ID of the member that is being evacuated or restored, or that a stateless move leaves.
-        target: ID of the member to move the container to.
+        target: ID of the member to move the instance to.
         mode: `auto`, `migrate` or `live-migrate`.
         requestor: The client that asked for the evacuation or restore, for the lifecycle events.
-        name: The container's name after the move, or "" to keep it.
+        name: The instance's name after the move, or "" to keep it.
     """
 
     member: int
@@ -45,15 +45,15 @@ class Relocation(msgspec.Struct):
 
 
 class Resumption(msgspec.Struct):
-    """Request to start a container after an evacuation or restore has moved it. See `Relocation` for `requestor`."""
+    """Request to start an instance after an evacuation or restore has moved it. See `Relocation` for `requestor`."""
 
     requestor: dict[str, str] = {}
 
 
 class EvacuationSteps:
-    """Stops, moves and starts this member's containers. Each step waits for other work on its container.
+    """Stops, moves and starts this member's instances. Each step waits for other work on its instance.
 
-    Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
+    Methods take instance IDs, and raise NodeError, or DriverError if a host operation fails.
     """
 
     def __init__(self, node: Node, instances: Lifecycle, moves: MoveSource, reports: StatusWriter) -> None:
@@ -65,17 +65,17 @@ class EvacuationSteps:
         self.in_background = instances.runner.start_task
 
     async def stop(self, id: str, requestor: str, mode: str) -> None:
-        """Stop a container until this member is restored. `mode` is one of `policy.STOP_MODES`."""
+        """Stop an instance until this member is restored. `mode` is one of `policy.STOP_MODES`."""
         async with self._node.locks.hold(id, Action.STOP):
             intents.current(self._node, id)
             if live := self._runner.live(id):
                 await self._stop(id, self._node.member, requestor, live, mode)
 
     async def finish_stop(self, id: str, requestor: str) -> None:
-        """Complete a shutdown that the previous daemon process began, unless the container has been started since.
+        """Complete a shutdown that the previous daemon process began, unless the instance has been started since.
 
         Raises:
-            Unavailable: The database does not show the container's last start or stop yet.
+            Unavailable: The database does not show the instance's last start or stop yet.
         """
         async with self._node.locks.hold(id, Action.STOP):
             if self._reports.pending_report(id):
@@ -84,7 +84,7 @@ class EvacuationSteps:
                 await self._stop(id, member, requestor, live)
 
     async def _stop(self, id: str, member: int, requestor: str, live: InstanceHandle, mode: str = policy.STOP) -> None:
-        """Stop a locked container, after recording that it must run again."""
+        """Stop a locked instance, after recording that it must run again."""
         is_stopping = bool(self._get(id).status.stopped_for)  # An interrupted attempt may have begun the shutdown.
         if live.running.alive:
             await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=member))
@@ -107,7 +107,7 @@ class EvacuationSteps:
         return True
 
     async def relocate(self, id: str, request: Relocation, requestor: str) -> None:
-        """Move a container. Unless the move is live, it arrives stopped. After a failure it runs here as before."""
+        """Move an instance. Unless the move is live, it arrives stopped. After a failure it runs here as before."""
         await self._node.wait_until_ready()
         try:
             await self._relocate(id, request, requestor)
@@ -165,14 +165,14 @@ class EvacuationSteps:
             await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=request.member))
 
     def _needs_early_stop(self, id: str, request: Relocation) -> bool:
-        """Return whether nothing can be copied while a container runs: it is on a shared pool."""
+        """Return whether nothing can be copied while an instance runs: it is on a shared pool."""
         return request.mode != policy.LIVE_MIGRATE and self._moves.is_shared(id)
 
     def _may_checkpoint(self, live: InstanceHandle) -> bool:
         return self._runner.can_checkpoint(live.type) and not live.is_frozen
 
     async def start(self, id: str, requestor: str) -> None:
-        """Start a container if it was running before the evacuation or restore."""
+        """Start an instance if it was running before the evacuation or restore."""
         await self._node.wait_until_ready()
         async with self._node.locks.hold(id, Action.START):
             instance = intents.current(self._node, id)

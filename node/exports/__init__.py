@@ -1,1 +1,1 @@
-"""Export and import of container backup tarballs."""
+"""Export and import of instance backup tarballs."""

@@ -45,10 +45,10 @@ class BackupVolume(msgspec.Struct):
 
 
 class BackupInstance(msgspec.Struct):
-    """A container or snapshot entry in `backup.yaml`. Only the last component of a snapshot's name is used.
+    """An instance or snapshot entry in `backup.yaml`. Only the last component of a snapshot's name is used.
 
     Attributes:
-        overlay_addresses: The IP addresses of a container's NICs on overlays, by device. LXD ignores this field.
+        overlay_addresses: The IP addresses of an instance's NICs on overlays, by device. LXD ignores this field.
     """
 
     name: str = ""
@@ -67,7 +67,7 @@ class BackupInstance(msgspec.Struct):
 
 
 def to_backup_instance(view: View, instance: Expanded) -> BackupInstance:
-    """Convert a container or snapshot to its `backup.yaml` entry."""
+    """Convert an instance or snapshot to its `backup.yaml` entry."""
     return BackupInstance(
         name=instance.name,
         type=instance.type,
@@ -179,12 +179,12 @@ def _without_nulls(document: Any) -> Any:
 async def write(
     view: View, instance: Expanded, snapshots: list[Snapshot], pool: Pool, location: str, *, optimized: bool = False
 ) -> tuple[bytes, bytes]:
-    """Return the contents of `index.yaml` and `backup.yaml` for a container.
+    """Return the contents of `index.yaml` and `backup.yaml` for an instance.
 
     Encoding runs in a worker thread: with all the keys that an image can add, it takes seconds per snapshot.
 
     Args:
-        location: Name of the container's cluster member.
+        location: Name of the instance's cluster member.
         optimized: The backup holds storage driver send streams instead of plain files.
     """
     description = await compute(_describe, view, instance, snapshots, pool, location)
@@ -231,7 +231,7 @@ def write_header(subvolumes: list[Subvolume]) -> bytes:
 
 
 def _common_fields(instance: Expanded) -> dict[str, Any]:
-    """Return the `backup.yaml` fields that containers and snapshots have in common."""
+    """Return the `backup.yaml` fields that instances and snapshots have in common."""
     return {
         "architecture": instance.record.architecture,
         "config": dict(instance.local),

@@ -1,6 +1,6 @@
 """Reject backup imports whose configuration is dangerous to the host.
 
-This covers settings that grant host privileges, expose other users' data or can starve other containers. The user who
+This covers settings that grant host privileges, expose other users' data or can starve other instances. The user who
 imports a backup did not write its configuration and may not know what it contains. Setting the same keys explicitly is
 allowed.
 """
@@ -29,7 +29,7 @@ _PRIVILEGED_KEYS = (
     *(f"security.syscalls.{name}" for name in ("allow", "deny", "blacklist", "whitelist")),
 )
 """Keys that are privileged with any value. A syscall filter also applies to the daemon's own processes as they enter
-the container, and could make a call that drops host privileges fail or falsely succeed.
+the instance, and could make a call that drops host privileges fail or falsely succeed.
 """
 _KERNEL_LIMITS = "limits.kernel."
 _PRIVILEGED_IF_TRUE = (
@@ -46,19 +46,19 @@ btrfs subvolumes that escape its disk quota.
 """
 _DELAY_KEYS = ("boot.autostart.delay", "boot.host_shutdown_timeout")
 _MAX_DELAY = 3600
-"""Maximum seconds for which a container may delay other containers' autostart or the host's shutdown."""
+"""Maximum seconds for which an instance may delay other instances' autostart or the host's shutdown."""
 _PROCESSES, _IDS = "limits.processes", "security.idmap.size"
 _ROUTES_AND_VLANS = ("ipv4.routes", "ipv6.routes", "vlan.tagged")
 _SUBNETS = ("maas.subnet.ipv4", "maas.subnet.ipv6")
 _SCHEDULE, _MAX_SNAPSHOTS_PER_HOUR = "snapshots.schedule", 4
-"""Snapshots use disk space outside the container's quota, and space in the cluster database."""
+"""Snapshots use disk space outside the instance's quota, and space in the cluster database."""
 _UPDATES = "updates.schedule"
 """An update would run the backup's command in any private image that the project's logins can pull."""
 _MAX_DEVICES = 64
-"""A bridge has 1023 ports for all containers."""
+"""A bridge has 1023 ports for all instances."""
 _ZFS_STREAMS = "ZFS send streams (the kernel trusts their contents)"
 Bridges = Set[tuple[str, str | None]]
-"""(bridge, VLAN) pairs that containers may attach to. The VLAN is "" for untagged and None for any."""
+"""(bridge, VLAN) pairs that instances may attach to. The VLAN is "" for untagged and None for any."""
 
 
 def privileged_settings(config: Mapping[str, str], devices: Devices, bridges: Bridges) -> list[str]:
@@ -80,7 +80,7 @@ def privileged_settings(config: Mapping[str, str], devices: Devices, bridges: Br
 
 
 def privileged_settings_of_instance(view: View, instance: Expanded) -> list[str]:
-    """Return the privileged keys and devices of a container, including those from its profiles."""
+    """Return the privileged keys and devices of an instance, including those from its profiles."""
     return privileged_settings(instance.config, instance.devices, _allowed_bridges(view, instance.project))
 
 
@@ -88,14 +88,14 @@ def _exceeds(value: str, limit: int) -> bool:
     try:
         return parse_integer(value) > limit
     except ValueError:
-        return False  # Container creation rejects the invalid value.
+        return False  # Instance creation rejects the invalid value.
 
 
 def _is_harmless(device: Mapping[str, str], bridges: Bridges) -> bool:
     """Return whether a device is safe to import from an untrusted backup.
 
     A NIC with `host_name` is unsafe because firewalls trust interfaces by name. A NIC with a MAAS subnet is unsafe
-    because the container gets an address and a DNS name there. Routes divert the host's traffic.
+    because the instance gets an address and a DNS name there. Routes divert the host's traffic.
     """
     if device.get("type") != "nic":
         is_generated = device.get("type") == "disk" and device.get("source") in GENERATED_SOURCES
@@ -114,7 +114,7 @@ def _bridge_and_vlan(nic: Mapping[str, str]) -> tuple[str, str]:
 
 
 def _allowed_bridges(view: View, project: str) -> Bridges:
-    """Return the bridges that imported containers may use: managed bridges and those of the default profile.
+    """Return the bridges that imported instances may use: managed bridges and those of the default profile.
 
     Any other host bridge or VLAN may lead to the management network. An Open vSwitch port without a VLAN is a member of
     all VLANs. The project's overlays are included, with `OVERLAY` in place of a VLAN.
@@ -136,7 +136,7 @@ def _describe(name: str, device: Mapping[str, str]) -> str:
 
 
 def check_backup(view: View, project: str, index: Index, saved: Iterable[BackupInstance]) -> None:
-    """Check that a backup's container and snapshots request no host privileges, directly or through profiles.
+    """Check that a backup's instance and snapshots request no host privileges, directly or through profiles.
 
     Raises:
         NodeError: The backup has privileged settings. The message lists them.

@@ -1,6 +1,6 @@
-"""Import containers from uploaded backup tarballs (API extension `container_backup`).
+"""Import instances from uploaded backup tarballs (API extension `container_backup`).
 
-An import never replaces an existing container, which LXD 3.3 did by mistake.
+An import never replaces an existing instance, which LXD 3.3 did by mistake.
 """
 
 import re
@@ -158,7 +158,7 @@ class ImportOptions:
     """Options of a backup import.
 
     Attributes:
-        name: Name of the new container, or "" to use the name in the backup.
+        name: Name of the new instance, or "" to use the name in the backup.
         pool: Target storage pool, or "" to use the pool in the backup.
         trusted: Allow configuration that grants privileges on this host.
         devices: Keys to override, by device name. Snapshots keep their devices.
@@ -174,7 +174,7 @@ class ImportOptions:
 async def restore(
     node: Node, instances: Lifecycle, tarball: Tarball, operation: str, requestor: str, options: ImportOptions
 ) -> None:
-    """Create a stopped container and its snapshots from a backup tarball, then remove the tarball.
+    """Create a stopped instance and its snapshots from a backup tarball, then remove the tarball.
 
     Raises:
         NodeError: The import failed. Messages match LXD's.
@@ -279,7 +279,7 @@ async def _read_nested_subvolumes(tarball: Tarball) -> tuple[Subvolume, ...]:
 
 
 async def _read_metadata(tarball: Tarball) -> tuple[BackupConfig, BackupInstance, list[BackupInstance]]:
-    """Return the metadata of a backup tarball, with its container and snapshot entries.
+    """Return the metadata of a backup tarball, with its instance and snapshot entries.
 
     Raises:
         Invalid: The backup metadata is missing or invalid.
@@ -333,7 +333,7 @@ def choose_pool(view: View, project: str, wanted: str) -> str:
 
 
 def spec_from_backup(project: str, name: str, saved: BackupInstance, pool: str) -> instance_db.InstanceSpec:
-    """Build a container creation request from a backup entry, dropping the recorded power state.
+    """Build an instance creation request from a backup entry, dropping the recorded power state.
 
     Args:
         pool: Pool for the root disk, or "" to keep the original one.
@@ -362,16 +362,16 @@ def _with_volume(snapshot: Snapshot, description: BackupConfig) -> Snapshot:
 
 
 def with_new_name(instance: instance_db.InstanceSpec, name: str) -> instance_db.InstanceSpec:
-    """Return a container specification with a new name and without its UUID and generated addresses.
+    """Return an instance specification with a new name and without its UUID and generated addresses.
 
-    They are dropped because the original container may still exist.
+    They are dropped because the original instance may still exist.
     """
     config = {key: value for key, value in instance.config.items() if key != UUID and not _HWADDR_KEY.fullmatch(key)}
     return replace(instance, name=name, config=config, overlay_addresses={})
 
 
 def override_root_pool(view: View, instance: instance_db.InstanceSpec, pool: str) -> Devices:
-    """Return a container's devices with the root disk on `pool`, overriding or adding one if necessary."""
+    """Return an instance's devices with the root disk on `pool`, overriding or adding one if necessary."""
     profiles = [
         profile for _, profile in find_profiles_for_create(view, instance.project, list(instance.profiles or ()))
     ]

@@ -1,4 +1,4 @@
-"""Create, rename and delete backups of this member's containers (API extension `container_backup`).
+"""Create, rename and delete backups of this member's instances (API extension `container_backup`).
 
 Backup files are stored in `backups/` on this member only. They are named by record ID, so a rename does not touch them.
 Leftovers from a daemon crash are cleaned up at startup. The snapshot scheduler deletes expired backups.
@@ -43,9 +43,9 @@ _STAGING_PREFIX = ".stage-"
 
 
 class Backups:
-    """Manager for the container backups on this member.
+    """Manager for the instance backups on this member.
 
-    Methods take container and backup IDs. They raise NodeError with LXD's messages, or DriverError if a host operation
+    Methods take instance and backup IDs. They raise NodeError with LXD's messages, or DriverError if a host operation
     fails.
     """
 
@@ -67,10 +67,10 @@ class Backups:
         return backup_path(self._node.directory, id)
 
     async def create(self, instance: str, backup: Backup, requestor: str, compressor: str = "") -> None:
-        """Create a backup of a container.
+        """Create a backup of an instance.
 
-        A running container is first copied, frozen for the last part of the copy, and keeps running while the copy is
-        packed. A stopped container cannot be started during the backup.
+        A running instance is first copied, frozen for the last part of the copy, and keeps running while the copy is
+        packed. A stopped instance cannot be started during the backup.
 
         Args:
             compressor: Compression algorithm. Defaults to the server's `backups.compression_algorithm`.
@@ -82,7 +82,7 @@ class Backups:
         stage = self.directory / f"{_STAGING_PREFIX}{id}"
         await self._transact(requestor, "create", lambda tx: backup_db.instances.reserve(tx, instance, id, backup))
         async with AsyncExitStack() as stack, Rollback() as undo:
-            # A running container is unlocked while tar packs. A snapshot deleted then would be exported empty.
+            # A running instance is unlocked while tar packs. A snapshot deleted then would be exported empty.
             stack.enter_context(self._node.locks.pin(instance, Action.BACKUP))
             undo.add("delete the backup record", self._delete_record, instance, id)
             undo.add("remove the backup file", large_files.unlink, self.path(id))
@@ -144,7 +144,7 @@ class Backups:
             await self._pack(target, instance, copy, container_only, compressor)
 
     async def _capture(self, stack: AsyncExitStack, instance: Expanded, stage: Path, freezer: Freezer | None) -> Path:
-        """Return a consistent copy of a running container: a clone that lasts as long as `stack`, or `stage`."""
+        """Return a consistent copy of a running instance: a clone that lasts as long as `stack`, or `stage`."""
         driver = self._storage.driver(instance.record.pool)
         volume = root_volume(instance.record)
         if driver.capabilities.subvolumes:
@@ -234,7 +234,7 @@ class Backups:
 
 
 def _check_not_deleted(view: View, instance: str) -> None:
-    if view.get(INSTANCES, instance) is None:  # An ephemeral container has stopped.
+    if view.get(INSTANCES, instance) is None:  # An ephemeral instance has stopped.
         raise NodeError("Cannot finish the backup: the container was deleted during the backup")
 
 
@@ -244,7 +244,7 @@ def _mark_created(tx: Tx, instance: str, id: str) -> None:
 
 
 def _unfinished(view: View, member: int) -> list[tuple[str, str]]:
-    """Return (container ID, backup ID) for each backup on a member that is being created or deleted."""
+    """Return (instance ID, backup ID) for each backup on a member that is being created or deleted."""
     return [
         (owner, id)
         for owner in sorted(view.state.groups(BACKUPS.name))

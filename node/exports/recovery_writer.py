@@ -1,8 +1,8 @@
 """Keep the files current from which a pool's contents can be recovered without the database.
 
-These are the `backup.yaml` in each container's volume, and the descriptions of custom volumes. They are written in the
+These are the `backup.yaml` in each instance's volume, and the descriptions of custom volumes. They are written in the
 background shortly after a change. Rejected: writing them in each operation, as LXD does, which slows every operation
-down and makes a container with a full disk unable to start.
+down and makes an instance with a full disk unable to start.
 """
 
 from collections import OrderedDict
@@ -46,13 +46,13 @@ _SLOT_TIMEOUT = 0.05
 """Seconds after which the next job starts although the previous one still runs, for example waiting for a lock."""
 _TABLES = (INSTANCES, STATUS, SNAPSHOTS, PORTS, PROFILES, POOLS, VOLUMES, VOLUME_SNAPSHOTS)
 _Job = tuple[Callable[[str], Awaitable[None]], str]
-"""A function that writes recovery files, and the ID of its container or pool."""
+"""A function that writes recovery files, and the ID of its instance or pool."""
 _Records = dict[HostVolume, tuple[Volume, VolumeSnapshot | None]]
 """The records that describe each custom volume and snapshot of a pool."""
 
 
 class RecoveryWriter:
-    """Writes the recovery files of this member's containers and custom volumes."""
+    """Writes the recovery files of this member's instances and custom volumes."""
 
     def __init__(self, node: Node, storage: Storage) -> None:
         self._node = node

@@ -1,1 +1,1 @@
-"""Restart protected containers on another member when theirs fails (doc/failover.md)."""
+"""Restart protected instances on another member when theirs fails (doc/failover.md)."""

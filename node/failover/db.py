@@ -1,4 +1,4 @@
-"""Queries and transaction functions for replicas and for the failover of a container."""
+"""Queries and transaction functions for replicas and for the failover of an instance."""
 
 import time
 import uuid
@@ -50,7 +50,7 @@ _FILE_KEYS = ("volatile.last_state.idmap", "volatile.apply_template")
 
 
 def volumes_of(view: View, instance: Expanded, *, incomplete: bool = False) -> Iterator[list[VolumeRef]]:
-    """Yield a container's root volume and each attached custom volume, as a list that starts with its snapshots.
+    """Yield an instance's root volume and each attached custom volume, as a list that starts with its snapshots.
 
     Args:
         incomplete: Include the snapshots that are being created or deleted.
@@ -88,7 +88,7 @@ def replicated_volumes(view: View, instance: Expanded, *, incomplete: bool = Fal
 
 
 def file_state(view: View, instance: Expanded, volume: VolumeRef) -> dict[str, str]:
-    """Return the configuration keys that describe the files of one of a container's volumes."""
+    """Return the configuration keys that describe the files of one of an instance's volumes."""
     if volume.kind is Kind.CUSTOM:
         config = volumes_db.locate(view, volume.id)[1].config
         return {key: config[key] for key in IDMAP_KEYS if key in config}
@@ -110,12 +110,12 @@ def copy_of(replica: Replica, volume: VolumeRef) -> Copy | None:
 
 
 def missing_volume(view: View, instance: Expanded, replica: Replica) -> str:
-    """Return the name of a volume that a container needs and that a replica lacks, or "" if it is complete."""
+    """Return the name of a volume that an instance needs and that a replica lacks, or "" if it is complete."""
     return next((group[-1].name for group in replicated_volumes(view, instance) if not copy_of(replica, group[-1])), "")
 
 
 def standby_obstacles(view: View, instance: Expanded, states: Members) -> dict[int, str]:
-    """Return, by member ID, why each other member could not start a container from a replica, or "" if it could."""
+    """Return, by member ID, why each other member could not start an instance from a replica, or "" if it could."""
     workload = failover_policy.workload(instance)
 
     def obstacle(member: Member) -> str:
@@ -127,7 +127,7 @@ def standby_obstacles(view: View, instance: Expanded, states: Members) -> dict[i
 
 
 def _name_conflict(view: View, instance: Expanded, member: int) -> str:
-    """Describe the other data that a member has under the name of one of a container's volumes, or return ""."""
+    """Describe the other data that a member has under the name of one of an instance's volumes, or return ""."""
     for _name, disk in failover_policy.volume_disks(instance):
         if failover_policy.is_replicated(view, disk["pool"]) and volumes_db.find(view, instance.project, disk, member):
             return f'has its own volume "{disk["source"]}" in pool "{disk["pool"]}" (rename or delete it)'
@@ -141,9 +141,9 @@ def diverged_suffix(at: float) -> str:
 
 
 def diverged_name(kind: Kind, name: str, id: str, suffix: str) -> str:
-    """Return the name under which a volume of the container `id` is kept as an orphan.
+    """Return the name under which a volume of the instance `id` is kept as an orphan.
 
-    A container's name is shortened so that it can be adopted. It then ends with a part of the ID, to stay unique.
+    An instance's name is shortened so that it can be adopted. It then ends with a part of the ID, to stay unique.
     """
     if kind not in (Kind.CONTAINER, Kind.SNAPSHOT):
         return name + suffix
@@ -157,10 +157,10 @@ def diverged_name(kind: Kind, name: str, id: str, suffix: str) -> str:
 
 
 def assign_standby(tx: Tx, id: str, owner: int, standby: int, move: str = "") -> None:
-    """Make a member the one to which a container is replicated.
+    """Make a member the one to which an instance is replicated.
 
     Raises:
-        NodeError: The container is no longer on the member `owner`.
+        NodeError: The instance is no longer on the member `owner`.
     """
     _check_owner(tx, id, owner, move)
     replicas = dict(replicas_of(tx, id)) | {member: one for member, one in cached_replicas(tx, id) if member == standby}
@@ -176,7 +176,7 @@ def current_replica(view: View, id: str, owner: int, standby: int, move: str = "
     """Return the replica that a standby is to update from the member `owner`.
 
     Raises:
-        NodeError: The container has another owner or another standby by now.
+        NodeError: The instance has another owner or another standby by now.
     """
     _check_owner(view, id, owner, move)
     replica = view.get(REPLICAS, str(standby), id)
@@ -186,10 +186,10 @@ def current_replica(view: View, id: str, owner: int, standby: int, move: str = "
 
 
 def put_replica(tx: Tx, id: str, owner: int, standby: int, replica: Replica, move: str = "") -> None:
-    """Record what a standby has of a container. A complete replica replaces those on other members.
+    """Record what a standby has of an instance. A complete replica replaces those on other members.
 
     Raises:
-        NodeError: The container has another owner or another standby by now.
+        NodeError: The instance has another owner or another standby by now.
     """
     current_replica(tx, id, owner, standby, move)
     for member, other in list(replicas_of(tx, id)) if replica.copies else ():
@@ -201,7 +201,7 @@ def put_replica(tx: Tx, id: str, owner: int, standby: int, replica: Replica, mov
 
 
 def exchange_roles(tx: Tx, id: str, source: int, target: int) -> None:
-    """Record that the replica of a moved container has become its volumes, and its old volumes the replica."""
+    """Record that the replica of a moved instance has become its volumes, and its old volumes the replica."""
     replica = current_replica(tx, id, target, target)
     for member, other in list(tx.all(REPLICAS, id)):
         tx.put(REPLICAS, member, msgspec.structs.replace(other, state="discarded"), id)
@@ -215,7 +215,7 @@ def exchange_roles(tx: Tx, id: str, source: int, target: int) -> None:
 
 
 def cached_replicas(view: View, id: str) -> list[tuple[int, Replica]]:
-    """Return (member ID, record) for the replicas of a container that are only kept for a move back."""
+    """Return (member ID, record) for the replicas of an instance that are only kept for a move back."""
     return [(int(member), replica) for member, replica in view.all(REPLICAS, id) if replica.state == "cached"]
 
 
@@ -225,7 +225,7 @@ def _can_be_cached(tx: Tx, replica: Replica) -> bool:
 
 
 def may_replicate(view: View, id: str, member: int, move: str) -> bool:
-    """Return whether a container is on a member, and in the move `move`, or in none if that is ""."""
+    """Return whether an instance is on a member, and in the move `move`, or in none if that is ""."""
     instance = view.get(INSTANCES, id)
     if instance is None or instance.member != member or instance.phase == "deleting":
         return False
@@ -254,20 +254,20 @@ def remove_member(tx: Tx, number: int) -> None:
 
 
 def is_failing_over(view: View, id: str, member: int) -> bool:
-    """Return whether a member has taken over a container, and has yet to create or activate its volumes."""
+    """Return whether a member has taken over an instance, and has yet to create or activate its volumes."""
     instance = view.get(INSTANCES, id)
     return instance is not None and (instance.member, instance.operation) == (member, FAILING_OVER)
 
 
 def is_fenced(view: View, id: str) -> bool:
-    """Return whether the lease under which a container ran has expired."""
+    """Return whether the lease under which an instance ran has expired."""
     instance = view.get(INSTANCES, id)
     lease = view.get(LEASES, str(instance.member)) if instance else None
     return lease is not None and lease.state == "expired" and id in lease.containers
 
 
 def is_assigned(view: View, id: str, member: int) -> bool:
-    """Return whether the lease of a protected container's member has expired, and `member` is to take over."""
+    """Return whether the lease of a protected instance's member has expired, and `member` is to take over."""
     instance = view.get(INSTANCES, id)
     lease = view.get(LEASES, str(instance.member)) if instance else None
     is_target = lease is not None and lease.state == "expired" and lease.targets.get(id) == member
@@ -275,14 +275,14 @@ def is_assigned(view: View, id: str, member: int) -> bool:
 
 
 def unstarted_on(view: View, instance: Expanded) -> tuple[int, ...]:
-    """Return the IDs of the members that have taken over a container that should run, and have not started it."""
+    """Return the IDs of the members that have taken over an instance that should run, and have not started it."""
     past = view.get(FAILOVERS, instance.id)
     is_waiting = past and past.last_used_at == instance.status.last_used_at and failover_policy.should_run(instance)
     return past.tried if past and is_waiting else ()
 
 
 def handover_obstacle(view: View, id: str, source: int) -> str:
-    """Return why a container cannot be handed over from the member `source`, or "" if it can."""
+    """Return why an instance cannot be handed over from the member `source`, or "" if it can."""
     instance = view.get(INSTANCES, id)
     if instance is None or instance.member != source:
         return "it has been moved or deleted"
@@ -296,7 +296,7 @@ def request_handover(tx: Tx, id: str, handover: Handover) -> None:
     """Record a handover. Only one that accepts a loss replaces another that is pending.
 
     Raises:
-        Invalid: The container cannot be handed over.
+        Invalid: The instance cannot be handed over.
     """
     name = expand(tx, id).name
     if reason := handover_obstacle(tx, id, handover.source):
@@ -307,16 +307,16 @@ def request_handover(tx: Tx, id: str, handover: Handover) -> None:
 
 
 def abort_handover(tx: Tx, id: str, handover: Handover, error: str) -> None:
-    """Abort a handover if it is still pending. The container's member may then start it again."""
+    """Abort a handover if it is still pending. The instance's member may then start it again."""
     if pending_handover(tx, id) == handover:
         tx.put(HANDOVERS, id, msgspec.structs.replace(handover, error=error))
 
 
 class Release(msgspec.Struct, frozen=True):
-    """A member's confirmation that it has killed a container for the handover `token`.
+    """A member's confirmation that it has killed an instance for the handover `token`.
 
     Attributes:
-        replica_taken_at: That of the replica which has all of the container's data, or 0 if there is none.
+        replica_taken_at: That of the replica which has all of the instance's data, or 0 if there is none.
     """
 
     token: str
@@ -324,7 +324,7 @@ class Release(msgspec.Struct, frozen=True):
 
 
 def _takeover_reason(view: View, id: str, member: int, release: Release | None) -> str:
-    """Return why a member may take over a container, which certainly no longer runs, or raise NodeError."""
+    """Return why a member may take over an instance, which certainly no longer runs, or raise NodeError."""
     handover = pending_handover(view, id)
     if handover and handover.target == member and not handover_obstacle(view, id, handover.source):
         is_released = release is not None and release.token == handover.token
@@ -338,7 +338,7 @@ def _takeover_reason(view: View, id: str, member: int, release: Release | None) 
 
 
 def take_over(tx: Tx, id: str, host: instance_db.Host, release: Release | None = None) -> None:
-    """Make a container and its custom volumes belong to the member at `host`, which must then call `finish`.
+    """Make an instance and its custom volumes belong to the member at `host`, which must then call `finish`.
 
     The records are rolled back to what the member's replica has, as far as they describe files.
 
@@ -346,7 +346,7 @@ def take_over(tx: Tx, id: str, host: instance_db.Host, release: Release | None =
         release: The old member's confirmation. Without one, its lease must have expired.
 
     Raises:
-        NodeError: The container's member is back, or the container cannot be taken over.
+        NodeError: The instance's member is back, or the instance cannot be taken over.
     """
     reason = _takeover_reason(tx, id, host.member, release)
     instance = expand(tx, id)
@@ -451,13 +451,13 @@ def _add_events(tx: Tx, instance: Expanded, target: int, reason: str, replica: R
 
 
 def finish(tx: Tx, id: str, member: int, fetched: Divergence | None = None) -> None:
-    """Record that a member has the volumes of a container that it has taken over, and no longer needs the replica.
+    """Record that a member has the volumes of an instance that it has taken over, and no longer needs the replica.
 
     Args:
         fetched: The former member's volumes, if their files have replaced those of the replica.
 
     Raises:
-        NodeError: The container has failed over again.
+        NodeError: The instance has failed over again.
     """
     if not is_failing_over(tx, id, member):
         raise NodeError("The container has failed over to another member")
@@ -473,7 +473,7 @@ def finish(tx: Tx, id: str, member: int, fetched: Divergence | None = None) -> N
 
 
 def keep_stopped(tx: Tx, id: str) -> None:
-    """Keep a stopped container from starting by itself, because another copy of it may be running."""
+    """Keep a stopped instance from starting by itself, because another copy of it may be running."""
     instance = expand(tx, id).record
     tx.is_mandatory = True
     tx.put(INSTANCES, id, msgspec.structs.replace(instance, config=instance.config | {"boot.autostart": "false"}))

@@ -47,7 +47,7 @@ class DivergedData:
     # On the new member
 
     async def fetch(self, id: str) -> Divergence | None:
-        """Update the volumes that were created from a container's replica with the files on its old member.
+        """Update the volumes that were created from an instance's replica with the files on its old member.
 
         This uses rsync, because a read-only pool cannot take the snapshot that a send stream needs. After an error, the
         volumes are a mixture of both states.
@@ -96,7 +96,7 @@ class DivergedData:
     # On the old member
 
     async def send(self, id: str, volume: VolumeRef, socket: Socket) -> None:
-        """Send the files of one of a container's volumes to its new member. This member's database may be stale."""
+        """Send the files of one of an instance's volumes to its new member. This member's database may be stale."""
         local_state = self._node.local_state
         if id in intents.instances_with_intents(local_state) or volume_snapshots.has_intents(local_state, volume.id):
             raise NodeError("An interrupted operation has left the container's files in an unknown state")
@@ -145,7 +145,7 @@ class DivergedData:
         await self._replication.forget(id)
 
     async def _wait_for_takeover(self, id: str) -> bool:
-        """Wait while the new member may still fetch files. Return whether it is online and has the container."""
+        """Wait while the new member may still fetch files. Return whether it is online and has the instance."""
         node = self._node
 
         def is_finished() -> bool:

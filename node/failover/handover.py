@@ -1,4 +1,4 @@
-"""Fail over one container while its member may still be running (doc/failover.md, "Handovers")."""
+"""Fail over one instance while its member may still be running (doc/failover.md, "Handovers")."""
 
 import uuid
 from collections.abc import Collection
@@ -33,14 +33,14 @@ logger = structlog.get_logger(__name__)
 _CLEAN_TIMEOUT = 120.0
 """Seconds for the replication in a handover that accepts a loss. After that, the target fetches the files itself."""
 _START_TIMEOUT = 60.0
-"""Seconds for which a client waits for the container's start on its new member, which keeps trying afterwards."""
+"""Seconds for which a client waits for the instance's start on its new member, which keeps trying afterwards."""
 
 
 def plan(node: Node, id: str, reason: str, *, accepts_loss: bool, exclude: Collection[int] = ()) -> Handover:
-    """Return a handover of a container to the best member that is not in `exclude`.
+    """Return a handover of an instance to the best member that is not in `exclude`.
 
     Raises:
-        Invalid: The container is not protected, or no member can take it over.
+        Invalid: The instance is not protected, or no member can take it over.
     """
     view = node.store.view()
     instance = expand(view, id)
@@ -71,10 +71,10 @@ async def abort(node: Node, id: str, handover: Handover, error: str) -> None:
 
 
 async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
-    """Wait until a container has been handed over, and runs if it should.
+    """Wait until an instance has been handed over, and runs if it should.
 
     Raises:
-        NodeError: The handover was aborted, or the container does not start.
+        NodeError: The handover was aborted, or the instance does not start.
     """
     view = node.store.view
 
@@ -94,7 +94,7 @@ async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
 
 
 async def obtain_release(node: Node, id: str, handover: Handover) -> db.Release | None:
-    """On the target, have the container's member release it. Return None once that is no longer needed.
+    """On the target, have the instance's member release it. Return None once that is no longer needed.
 
     Raises:
         Unavailable: That member has refused or does not respond, and its lease has not expired.
@@ -140,10 +140,10 @@ class Releases:
         self._replication = replication
 
     async def release(self, id: str, handover: Handover) -> db.Release:
-        """Stop a container and replicate it. If that is impossible and the handover accepts a loss, kill it.
+        """Stop an instance and replicate it. If that is impossible and the handover accepts a loss, kill it.
 
         Raises:
-            NodeError, DriverError, OSError: The container may still be running.
+            NodeError, DriverError, OSError: The instance may still be running.
         """
         runner = self._instances.runner
         await runner.wait_until_discovered()
@@ -160,7 +160,7 @@ class Releases:
             try:
                 with trio.move_on_at(deadline):
                     results.append(await self._release_cleanly(id, handover))
-            except Exception as error:  # The container is killed instead.
+            except Exception as error:  # The instance is killed instead.
                 logger.warning("failed to release a container cleanly", id=id, error=error_message(error))
             done.set()
 
@@ -173,14 +173,14 @@ class Releases:
         return db.Release(handover.token)
 
     def _pending(self, id: str, handover: Handover) -> Expanded:
-        """Return the container of a handover, or raise NodeError if the handover is no longer pending."""
+        """Return the instance of a handover, or raise NodeError if the handover is no longer pending."""
         view = self._node.store.view()
         if pending_handover(view, id) != handover or db.handover_obstacle(view, id, self._node.member):
             raise NodeError("The failover has been aborted")
         return expand(view, id)
 
     async def _release_cleanly(self, id: str, handover: Handover) -> float:
-        """Shut a container down, and return the result of `_flush`."""
+        """Shut an instance down, and return the result of `_flush`."""
         runner = self._instances.runner
         if failure := await self._instances.pool_failure(id):
             raise NodeError(failure)
@@ -199,7 +199,7 @@ class Releases:
         return await self._flush(id, handover)
 
     async def _flush(self, id: str, handover: Handover) -> float:
-        """Make a container's data available to the target. Return the replica's `taken_at`, or 0 if it needs none."""
+        """Make an instance's data available to the target. Return the replica's `taken_at`, or 0 if it needs none."""
         view = self._node.store.view()
         instance = self._pending(id, handover)
         for *_snapshots, volume in db.volumes_of(view, instance):

@@ -87,7 +87,7 @@ class _Jobs:
             try:
                 delay, retry = await work(), _FIRST_RETRY
                 self.errors.pop(key, None)
-            except Exception as error:  # One container must not keep the others from being protected.
+            except Exception as error:  # One instance must not keep the others from being protected.
                 cause = first_exception(error)
                 if (message := error_message(cause)) != self.errors.get(key):
                     trace = error if is_internal_error(cause) else None
@@ -129,11 +129,11 @@ class Failover:
         self._limiter = trio.CapacityLimiter(_MAX_TAKEOVERS)
         self._jobs: _Jobs | None = None
         self._eligible: dict[str, object] = {}
-        """This member's containers that can fail over, each with the facts whose change calls for a replication."""
+        """This member's instances that can fail over, each with the facts whose change calls for a replication."""
         self._requested: set[str] = set()
-        """This member's containers that ask for failover or are failing over. Membership concerns no others."""
+        """This member's instances that ask for failover or are failing over. Membership concerns no others."""
         self._moved: set[str] = set()
-        """The containers for which a move has given this member a replica or parent copies."""
+        """The instances for which a move has given this member a replica or parent copies."""
 
     async def run(self, raft: RaftNode) -> None:
         """Follow the database until cancelled."""
@@ -162,7 +162,7 @@ class Failover:
         for id in self._affected(view, change):
             try:
                 self._follow_instance(jobs, view, id)
-            except Exception as error:  # One container's records must not crash the daemon at every start.
+            except Exception as error:  # One instance's records must not crash the daemon at every start.
                 logger.error("failed to check the failover of a container", id=id, exc_info=error)
         if change is None or before != self._eligible.keys() or tables & {SETTINGS.name, CLUSTERS.name}:
             self.lease.update(frozenset(self._eligible))
@@ -179,7 +179,7 @@ class Failover:
                 jobs.request("set aside diverged data", key, self.diverged.set_aside)
 
     def _affected(self, view: View, change: Change | None) -> Iterable[str]:
-        """Return the IDs of the containers that a change may concern."""
+        """Return the IDs of the instances that a change may concern."""
         if change is None or any(table in (*_MEMBERSHIP, DIVERGENCES.name) for table, _group, _name in change.keys):
             ids = {*self._eligible, *self._requested, *view.state.groups(REPLICAS.name)}
         else:
@@ -233,7 +233,7 @@ class Failover:
             self._jobs.request("start", id, self._takeovers.start)
 
     async def receive(self, id: str, request: ReplicaRequest) -> None:
-        """Update this member's replica of a container. Raises NodeError or DriverError."""
+        """Update this member's replica of an instance. Raises NodeError or DriverError."""
         await self._node.wait_until_ready()
         await self.move_recovery.finish_departure(id)
         await self.standby.receive(id, request)
@@ -277,18 +277,18 @@ class Failover:
                 self._jobs.request("replicate", id, self._replicate)
 
     def check_replicated(self, id: str) -> None:
-        """Raise Invalid unless a container is replicated to a standby."""
+        """Raise Invalid unless an instance is replicated to a standby."""
         view = self._node.store.view()
         if not (failover_policy.is_eligible(view, id) and failover_policy.needs_replica(view, expand(view, id))):
             raise Invalid(f"The container has no replica: that needs {FAILOVER}=true and a btrfs or ZFS pool")
 
     async def replicate(self, id: str) -> None:
-        """Update the replica of one of this member's containers now. Raises NodeError or DriverError."""
+        """Update the replica of one of this member's instances now. Raises NodeError or DriverError."""
         await self._node.wait_until_ready()
         await self.replication.replicate(id)
 
     def errors(self, id: str) -> list[str]:
-        """Describe the work for a container that keeps failing on this member."""
+        """Describe the work for an instance that keeps failing on this member."""
         errors = self._jobs.errors if self._jobs else {}
         return [f"failed to {action}: {error}" for (action, own), error in errors.items() if own == id]
 
@@ -302,7 +302,7 @@ class Failover:
         return any(map(self._is_replicated, self._eligible))
 
     def _with_newer_data(self) -> set[str]:
-        """Return the IDs of the protected containers that have a replica, and whose pools are worth waiting for."""
+        """Return the IDs of the protected instances that have a replica, and whose pools are worth waiting for."""
         node = self._node
         view = node.store.view()
         own = (expand(view, id) for id in self.lease.listed() if not db.handover_obstacle(view, id, node.member))
@@ -314,11 +314,11 @@ class Failover:
         }
 
     async def prepare_restart(self) -> None:
-        """Let the containers run until the next daemon process, and keep them from failing over to older data."""
+        """Let the instances run until the next daemon process, and keep them from failing over to older data."""
         await self.lease.announce_stop(self._with_newer_data(), self._node.settings.number(HEALING_RESTART_GRACE))
 
     async def disown(self) -> list[str]:
-        """On a member that its cluster has excluded, cancel the start of the containers that may have failed over.
+        """On a member that its cluster has excluded, cancel the start of the instances that may have failed over.
 
         Returns:
             Their IDs, for `db.keep_stopped`.
@@ -335,7 +335,7 @@ class Failover:
         return ids
 
     async def shut_down(self) -> None:
-        """Replicate the stopped containers, so that their failover loses nothing, and stop the fence."""
+        """Replicate the stopped instances, so that their failover loses nothing, and stop the fence."""
         replicated = set()
 
         async def replicate(id: str) -> None:
@@ -355,7 +355,7 @@ class Failover:
 
 
 def _facts(view: View, id: str, members: Members) -> object:
-    """Return what makes a container's replica incomplete or misplaced when it changes, and whether it is stopped."""
+    """Return what makes an instance's replica incomplete or misplaced when it changes, and whether it is stopped."""
     instance = expand(view, id)
     volumes = db.replicated_volumes(view, instance)
     settings = (instance.config.get(FAILOVER_STANDBY), status.interval(instance))

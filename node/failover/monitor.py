@@ -1,4 +1,4 @@
-"""On the leader, expire the leases of silent members, and fail over their containers and those on failed pools."""
+"""On the leader, expire the leases of silent members, and fail over their instances and those on failed pools."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -41,7 +41,7 @@ _POLL_INTERVAL = 0.5
 _OUTAGE = 10.0
 """Seconds without quorum after which its return counts as a cold start. An election is much shorter."""
 _HANDOVER_RETRY = 30.0
-"""Seconds between attempts to take a container from a failed pool."""
+"""Seconds between attempts to take an instance from a failed pool."""
 
 
 class ColdStart:
@@ -131,7 +131,7 @@ def _assign(tx: Tx, member: int, planned: Lease) -> None:
 
 
 def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease:
-    """Return an expired lease with a target or a problem for each container that is still on its member."""
+    """Return an expired lease with a target or a problem for each instance that is still on its member."""
     view, reachable = node.store.view(), node.members.reachable()
     targets, problems = dict(lease.targets), dict[str, str]()
     for id in lease.containers:
@@ -154,7 +154,7 @@ def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease
 
 
 def _reason_to_wait(node: Node, instance: Expanded, lease: Lease, cold_start: ColdStart) -> str:
-    """Return why a fenced container waits for its member although it could fail over, or ""."""
+    """Return why a fenced instance waits for its member although it could fail over, or ""."""
     view = node.store.view()
     member = instance.record.member
     if settings_of(view, member).evacuated and (mode := instance.config.get("cluster.evacuate")) in STOP_MODES:
@@ -169,7 +169,7 @@ def _reason_to_wait(node: Node, instance: Expanded, lease: Lease, cold_start: Co
 
 
 async def _abort_stranded_handovers(node: Node) -> None:
-    """Abort the handovers that their targets cannot finish, so that the containers can start again."""
+    """Abort the handovers that their targets cannot finish, so that the instances can start again."""
     view = node.store.view()
     for id, pending in [(id, record) for id, record in view.all(HANDOVERS) if not record.error]:
         if node.log.liveness().get(pending.target, math.inf) > OFFLINE_AFTER:
@@ -181,10 +181,10 @@ async def _abort_stranded_handovers(node: Node) -> None:
 
 
 async def _leave_failed_pools(node: Node, attempts: dict[str, float]) -> None:
-    """Request the handover of each protected container whose pool has failed.
+    """Request the handover of each protected instance whose pool has failed.
 
     Args:
-        attempts: The time of each recent request, by container ID. It is updated.
+        attempts: The time of each recent request, by instance ID. It is updated.
     """
     now = trio.current_time()
     for id in [id for id, at in attempts.items() if now - at > _HANDOVER_RETRY]:
@@ -197,6 +197,6 @@ async def _leave_failed_pools(node: Node, attempts: dict[str, float]) -> None:
                 continue
             if pool := failover_policy.failed_pool(expand(view, id), node.members, member):
                 attempts[id] = now
-                with suppress(Invalid):  # The container's status says why no member can take it.
+                with suppress(Invalid):  # The instance's status says why no member can take it.
                     planned = handover.plan(node, id, f'its storage pool "{pool}" had failed', accepts_loss=True)
                     await handover.request(node, id, planned, "leader")

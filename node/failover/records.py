@@ -7,24 +7,24 @@ from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.store.tables import Record, Table, View
 
 FAILING_OVER = "failover"
-"""The `operation` of a container in the phase `moving` whose new member has yet to create or activate its volumes."""
+"""The `operation` of an instance in the phase `moving` whose new member has yet to create or activate its volumes."""
 _CLOCK_DRIFT = 1.02
 """Upper bound on the ratio between the speeds of two hosts' clocks."""
 
 
 class Lease(Record, frozen=True):
-    """Database record of a member's right to run protected containers and hold external addresses, keyed by member ID.
+    """Database record of a member's right to run protected instances and hold external addresses, keyed by member ID.
 
     Attributes:
         token: Random value that identifies one acquisition.
         state: Only the member makes it `active`. Once `revoked`, it cannot be renewed. It is `expired` when the last
             renewal has certainly run out.
         duration: Seconds for which a renewal is valid.
-        grace: Seconds that the member may need to kill its containers after that.
-        containers: IDs of the containers that the member's fence kills. Only these can fail over.
-        targets: For an expired lease, the ID of the member that is to take over each container.
-        problems: For an expired lease, why each of the other containers cannot fail over.
-        awaited: IDs of the containers whose newest data was only on the member when its daemon was stopped on purpose.
+        grace: Seconds that the member may need to kill its instances after that.
+        instances: IDs of the instances that the member's fence kills. Only these can fail over.
+        targets: For an expired lease, the ID of the member that is to take over each instance.
+        problems: For an expired lease, why each of the other instances cannot fail over.
+        awaited: IDs of the instances whose newest data was only on the member when its daemon was stopped on purpose.
             They are fenced like the others, but fail over only by force.
     """
 
@@ -44,14 +44,14 @@ class Lease(Record, frozen=True):
 
 
 class Handover(Record, frozen=True):
-    """Database record of the request to fail over one container, whatever its member's lease, keyed by container ID.
+    """Database record of the request to fail over one instance, whatever its member's lease, keyed by instance ID.
 
-    While it is pending, the member `source` does not start the container. The member `target` takes over once `source`
+    While it is pending, the member `source` does not start the instance. The member `target` takes over once `source`
     has confirmed the kill, or its lease has expired.
 
     Attributes:
         token: Random value that identifies this request. A confirmation is valid for no other.
-        reason: Why the container fails over, as a clause.
+        reason: Why the instance fails over, as a clause.
         accepts_loss: Go ahead even if the replica cannot be brought up to date.
         error: Why the handover was aborted, or "" while it is pending.
     """
@@ -65,15 +65,15 @@ class Handover(Record, frozen=True):
 
 
 class PastFailover(Record, frozen=True):
-    """Database record of a container's latest failover, keyed by container ID.
+    """Database record of an instance's latest failover, keyed by instance ID.
 
     Attributes:
-        count: Number of failovers that the container has had.
+        count: Number of failovers that the instance has had.
         at: Unix time of the takeover.
         source: ID of the former member.
         lost_since: Unix time from which any writes on the former member are missing, or 0 if none are.
-        last_used_at: That of the container's status at the takeover. While they are equal, it has not started since.
-        tried: IDs of the members that have taken the container over since its last start.
+        last_used_at: That of the instance's status at the takeover. While they are equal, it has not started since.
+        tried: IDs of the members that have taken the instance over since its last start.
     """
 
     count: int
@@ -89,7 +89,7 @@ class VolumeRef(Record, frozen=True):
     """A volume on a host.
 
     Attributes:
-        id: ID of the container, custom volume or snapshot that it holds.
+        id: ID of the instance, custom volume or snapshot that it holds.
         name: The storage driver's name for the volume.
     """
 
@@ -113,9 +113,9 @@ class Copy(Record, frozen=True):
 
 
 class Replica(Record, frozen=True):
-    """Database record of a container's replica on a standby member, keyed by container ID and member ID.
+    """Database record of an instance's replica on a standby member, keyed by instance ID and member ID.
 
-    It can outlive the container's record.
+    It can outlive the instance's record.
 
     Attributes:
         copies: The last complete set of volumes and snapshots, or none during the first transfer.
@@ -136,11 +136,11 @@ class Divergence(Record, frozen=True):
     It then deletes this record.
 
     Attributes:
-        container: ID of the container.
+        instance: ID of the instance.
         name: Its qualified name at the time.
         suffix: It ends with the UTC time of the failover.
-        backups: Names of the container's backups there, by ID. They have no other record any longer.
-        copies: Names of the replica's copies from which the container was taken over, by volume ID.
+        backups: Names of the instance's backups there, by ID. They have no other record any longer.
+        copies: Names of the replica's copies from which the instance was taken over, by volume ID.
         states: By volume ID, the keys that described the files on this member, as in `Copy.state`. It is empty if
             the files must not be fetched, because the member had not finished a takeover itself.
     """
@@ -162,25 +162,25 @@ FAILOVERS = Table("failovers", PastFailover)
 
 
 def pending_handover(view: View, id: str) -> Handover | None:
-    """Return a container's handover, unless there is none or it was aborted."""
+    """Return an instance's handover, unless there is none or it was aborted."""
     handover = view.get(HANDOVERS, id)
     return handover if handover and not handover.error else None
 
 
 def replicas_of(view: View, id: str) -> Iterator[tuple[int, Replica]]:
-    """Yield (member ID, record) for a container's replicas that serve a failover: any empty one, then newest first."""
+    """Yield (member ID, record) for an instance's replicas that serve a failover: any empty one, then newest first."""
     pairs = ((int(member), replica) for member, replica in view.all(REPLICAS, id))
     kept = (pair for pair in pairs if pair[1].state in ("current", "superseded"))
     return iter(sorted(kept, key=lambda pair: (bool(pair[1].copies), -pair[1].taken_at)))
 
 
 def has_diverged(view: View, member: int, id: str) -> bool:
-    """Return whether a member has data of a container that has failed over, and has yet to set it aside."""
+    """Return whether a member has data of an instance that has failed over, and has yet to set it aside."""
     return any(divergence.container == id for _key, divergence in view.all(DIVERGENCES, str(member)))
 
 
 def is_volume_handed_over(view: View, volume: str) -> bool:
-    """Return whether a replicated custom volume belongs to a container whose handover is pending."""
+    """Return whether a replicated custom volume belongs to an instance whose handover is pending."""
     ids = (id for id, handover in view.all(HANDOVERS) if not handover.error)
     return any(
         copy.volume.id == volume for id in ids for _, replica in replicas_of(view, id) for copy in replica.copies

@@ -1,4 +1,4 @@
-"""Replicate the volumes of this member's protected containers to their standby members.
+"""Replicate the volumes of this member's protected instances to their standby members.
 
 The owner captures read-only copies and asks the standby to fetch them (`standby.py`). It keeps the last copy of each
 volume as the parent of the next stream.
@@ -39,7 +39,7 @@ from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import run_until
 
 SENT = "sent-"
-"""Prefix of the set of copies that a container's own member keeps."""
+"""Prefix of the set of copies that an instance's own member keeps."""
 _REPLACE_AFTER = 600.0
 """Seconds for which a standby may be offline, as for a reboot, before a complete transfer to another one begins."""
 _MAX_TRANSFERS = 4
@@ -48,11 +48,11 @@ _CONFLICTS = (Effect.REPLACES_FILES, Effect.SNAPSHOTS)
 
 
 class Interrupted(NodeError):
-    """A replication gave way to another operation, such as the container's deletion."""
+    """A replication gave way to another operation, such as the instance's deletion."""
 
 
 class ReplicaRequest(msgspec.Struct):
-    """Request from a container's member, asking the standby to update its replica.
+    """Request from an instance's member, asking the standby to update its replica.
 
     Attributes:
         replica: What the standby has afterwards.
@@ -82,13 +82,13 @@ async def prune_all(storage: Storage, set_name: str, kept: Callable[[str], Colle
     """Delete the copies of a set in all pools, except those that `kept` names for a pool."""
     for driver in storage.mounted_drivers():
         if replicas := registry.replicas_of(driver):
-            async with storage.mount_lock(driver.pool):  # The pool may be deleted right after its last container.
+            async with storage.mount_lock(driver.pool):  # The pool may be deleted right after its last instance.
                 if driver.is_mounted:
                     await replicas.prune(set_name, kept(driver.pool))
 
 
 class Replication:
-    """The sending side of replication. Methods take container IDs, and raise NodeError or DriverError."""
+    """The sending side of replication. Methods take instance IDs, and raise NodeError or DriverError."""
 
     def __init__(self, node: Node, storage: Storage, runner: Runner, reports: StatusWriter) -> None:
         self._node = node
@@ -100,7 +100,7 @@ class Replication:
         self._running: dict[str, trio.CancelScope] = {}
 
     async def replicate(self, id: str) -> float:
-        """Bring a container's replica up to date, choosing a standby if necessary. Return its new `taken_at`."""
+        """Bring an instance's replica up to date, choosing a standby if necessary. Return its new `taken_at`."""
         node = self._node
         async with node.locks.hold_named(SENT + id, "replicate"):
             if not intents.has_replicated_move(node.local_state, id):
@@ -128,7 +128,7 @@ class Replication:
 
     @asynccontextmanager
     async def preempted(self, id: str) -> AsyncIterator[None]:
-        """Lock the parent copies of a moving container. A replication may have them, and be waiting for the move."""
+        """Lock the parent copies of a moving instance. A replication may have them, and be waiting for the move."""
         if scope := self._running.get(id):
             scope.cancel()
         async with self._node.locks.hold_named(SENT + id, "move"):
@@ -179,12 +179,12 @@ class Replication:
                 yield block
 
     async def cached(self) -> set[str]:
-        """Return the IDs of the containers for which this member keeps parent copies."""
+        """Return the IDs of the instances for which this member keeps parent copies."""
         sets = [name for replicas in all_replicas(self._storage) for name in await replicas.sets()]
         return {name.removeprefix(SENT) for name in sets if name.startswith(SENT)}
 
     async def forget(self, id: str) -> None:
-        """Delete the parent copies of a container that this member no longer replicates."""
+        """Delete the parent copies of an instance that this member no longer replicates."""
         if has_diverged(self._node.store.view(), self._node.member, id):
             return  # `is_unchanged` needs them.
         async with self._node.locks.hold_named(SENT + id, "replicate"):
@@ -193,7 +193,7 @@ class Replication:
             await prune_all(self._storage, SENT + id, partial(self._cached_parents, id))
 
     def _cached_parents(self, id: str, pool: str) -> set[str]:
-        """Return the names of the copies in a pool from which a container's move back can start."""
+        """Return the names of the copies in a pool from which an instance's move back can start."""
         view = self._node.store.view()
         instance = view.get(INSTANCES, id)
         if instance is None or instance.member != self._node.member:
@@ -204,7 +204,7 @@ class Replication:
         return {copy.name for copy in copies if copy.volume.pool == pool and not copy.volume.kind.is_snapshot}
 
     async def is_unchanged(self, id: str, volume: VolumeRef, name: str) -> bool:
-        """Return whether one of a container's volumes has the same files as its parent copy `name`."""
+        """Return whether one of an instance's volumes has the same files as its parent copy `name`."""
         driver = self._storage.driver(volume.pool)
         ignored = (BACKUP_YAML,) if volume.kind is Kind.CONTAINER else ()
         async with (
@@ -226,7 +226,7 @@ class Replication:
 
     @asynccontextmanager
     async def _locked(self, id: str) -> AsyncIterator[None]:
-        """Lock a container and its replicated volumes."""
+        """Lock an instance and its replicated volumes."""
         node = self._node
         async with node.locks.hold(id, Action.SCHEDULED), AsyncExitStack() as stack:
             check_created(intents.readable(node, id))
@@ -236,7 +236,7 @@ class Replication:
             yield
 
     async def _capture(self, id: str, previous: Replica, only: Collection[str] | None = None) -> ReplicaRequest:
-        """Capture a locked container's volumes at one instant, and the snapshots that the replica `previous` lacks.
+        """Capture a locked instance's volumes at one instant, and the snapshots that the replica `previous` lacks.
 
         Args:
             only: IDs of the volumes to capture, if not all.
@@ -334,14 +334,14 @@ class Replication:
 
 
 def _preferred_standbys(view: View, instance: Expanded, candidates: Set[int], *, has_standby: bool) -> set[int]:
-    """Return the candidates on which a container would follow its placement group best if its member failed."""
+    """Return the candidates on which an instance would follow its placement group best if its member failed."""
     if (group := placement_groups.find(view, instance.project, instance.config)) is None:
         return set(candidates)
     peers = Counter[int]()
     for id, member in placement_groups.locations(view, group).items():
         if member != instance.record.member:
             peers[member] += 1
-        # Of two containers whose standbys conflict, only one must change. Otherwise they could swap forever.
+        # Of two instances whose standbys conflict, only one must change. Otherwise they could swap forever.
         elif id < instance.id or (id != instance.id and not has_standby):
             peers.update(standby for standby, replica in replicas_of(view, id) if replica.state == "current")
     scheduled = [number for number in candidates if not placement.unscheduled(view, number)]

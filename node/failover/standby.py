@@ -1,4 +1,4 @@
-"""Keep the replicas of other members' containers: receive them, turn them into volumes, and delete them."""
+"""Keep the replicas of other members' instances: receive them, turn them into volumes, and delete them."""
 
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -22,18 +22,18 @@ from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)
 RECEIVED = "received-"
-"""Prefix of the set of copies that makes up a container's replica."""
+"""Prefix of the set of copies that makes up an instance's replica."""
 
 
 class Standby:
-    """The receiving side of replication. Methods take container IDs, and raise NodeError or DriverError."""
+    """The receiving side of replication. Methods take instance IDs, and raise NodeError or DriverError."""
 
     def __init__(self, node: Node, storage: Storage) -> None:
         self._node = node
         self._storage = storage
 
     async def receive(self, id: str, request: ReplicaRequest) -> None:
-        """Fetch the new copies of a container's volumes, and then record them as its replica.
+        """Fetch the new copies of an instance's volumes, and then record them as its replica.
 
         Until that commit, the previous replica stays complete.
         """
@@ -88,14 +88,14 @@ class Standby:
             await replicas_in(self._storage, pool).prune(RECEIVED + id, kept)
 
     def _copies(self, instance: Expanded) -> list[tuple[VolumeRef, Copy]]:
-        """Return each of a container's volumes that this member's replica has, with its copy."""
+        """Return each of an instance's volumes that this member's replica has, with its copy."""
         view = self._node.store.view()
         replica = view.get(REPLICAS, str(self._node.member), instance.id) or Replica()
         volumes = (volume for group in db.replicated_volumes(view, instance, incomplete=True) for volume in group)
         return [(volume, copy) for volume in volumes if (copy := db.copy_of(replica, volume))]
 
     async def check_promotable(self, instance: Expanded) -> None:
-        """Check that the replica's data is present, and that the names of the container's volumes are free here."""
+        """Check that the replica's data is present, and that the names of the instance's volumes are free here."""
         copies = self._copies(instance)
         present = await self._names(instance.id, {volume.pool for volume, _copy in copies})
         if copies != self._copies(instance):  # A replication has just replaced them.
@@ -110,7 +110,7 @@ class Standby:
         return None
 
     async def promote(self, instance: Expanded) -> None:
-        """Create a container's volumes from its replica, replacing those of an interrupted attempt."""
+        """Create an instance's volumes from its replica, replacing those of an interrupted attempt."""
         async with self._node.locks.hold_named(RECEIVED + instance.id, "failover"):
             for volume, copy in self._copies(instance):
                 await self._storage.driver(volume.pool).delete_volume(host_volume(volume))
@@ -133,7 +133,7 @@ class Standby:
     async def dispose(self, id: str) -> None:
         """Delete a replica that is no longer needed.
 
-        If the container's record was dropped with its member, the replica may be the only data left. It then becomes
+        If the instance's record was dropped with its member, the replica may be the only data left. It then becomes
         orphaned volumes, which `lxd-node adopt` recovers.
         """
         node, key = self._node, str(self._node.member)

@@ -1,4 +1,4 @@
-"""Describe how well a container is protected, for the API, the metrics and the health checks."""
+"""Describe how well an instance is protected, for the API, the metrics and the health checks."""
 
 import re
 import time
@@ -30,7 +30,7 @@ _LATE_FACTOR, _LATE_MARGIN = 2, 30
 
 
 class LastFailover(msgspec.Struct):
-    """A container's latest failover.
+    """An instance's latest failover.
 
     Attributes:
         source: The member that it left.
@@ -47,7 +47,7 @@ class LastFailover(msgspec.Struct):
 
 
 class FailoverStatus(msgspec.Struct):
-    """The protection of a container that has `cluster.failover=true`.
+    """The protection of an instance that has `cluster.failover=true`.
 
     Attributes:
         status: `Protected`, `Degraded` if its replica is late, `Unprotected` or `Failing over`.
@@ -73,13 +73,13 @@ class FailoverStatus(msgspec.Struct):
 
 
 def interval(instance: Expanded) -> int:
-    """Return the seconds between a container's replications."""
+    """Return the seconds between an instance's replications."""
     value = instance.config.get(FAILOVER_INTERVAL, "")  # Anything, if it was imported before the key existed.
     return int(value) if re.fullmatch("[0-9]{1,9}", value) else DEFAULT_FAILOVER_INTERVAL
 
 
 def requested(view: View, member: int | None = None) -> Iterator[Expanded]:
-    """Yield the containers that ask for failover, optionally only those of one member."""
+    """Yield the instances that ask for failover, optionally only those of one member."""
     for id, instance in view.all(INSTANCES):
         if (
             member in (None, instance.member)
@@ -90,7 +90,7 @@ def requested(view: View, member: int | None = None) -> Iterator[Expanded]:
 
 
 def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatus:
-    """Return the protection of a container that asks for failover."""
+    """Return the protection of an instance that asks for failover."""
     owner = instance.record.member
     status = FailoverStatus(instance.name, instance.project, name_of(view, owner))
     replicas = [(member, replica) for member, replica in replicas_of(view, instance.id) if member != owner]
@@ -122,12 +122,12 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
 
 
 def is_late(instance: Expanded, status: FailoverStatus) -> bool:
-    """Return whether a container's replica is much older than its interval allows."""
+    """Return whether an instance's replica is much older than its interval allows."""
     return (status.replica_age or 0) > _LATE_FACTOR * interval(instance) + _LATE_MARGIN
 
 
 def is_down(view: View, instance: Expanded, members: Members) -> bool:
-    """Return whether a container should run, but has been fenced, has lost its pool or has yet to start elsewhere."""
+    """Return whether an instance should run, but has been fenced, has lost its pool or has yet to start elsewhere."""
     owner = instance.record.member
     is_lost = db.is_fenced(view, instance.id) or failover_policy.failed_pool(instance, members, owner)
     return failover_policy.should_run(instance) and bool(is_lost or db.unstarted_on(view, instance))
@@ -148,7 +148,7 @@ def _progress(view: View, instance: Expanded) -> str:
 
 
 def _failure(view: View, instance: Expanded, members: Members) -> str:
-    """Describe the failure of a container's member or pool, or return ""."""
+    """Describe the failure of an instance's member or pool, or return ""."""
     owner = instance.record.member
     lease = view.get(LEASES, str(owner))
     if lease and lease.state != "active":
@@ -158,7 +158,7 @@ def _failure(view: View, instance: Expanded, members: Members) -> str:
 
 
 def _why_unprotected(view: View, instance: Expanded, standbys: list[int], members: Members) -> str:
-    """Return why a container would not fail over, given the IDs of the members that have a complete replica."""
+    """Return why an instance would not fail over, given the IDs of the members that have a complete replica."""
     lease = view.get(LEASES, str(instance.record.member))
     if lease and instance.id in lease.problems:
         return lease.problems[instance.id]

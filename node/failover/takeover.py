@@ -1,4 +1,4 @@
-"""Take over containers from a member that has released them or whose lease has expired, and start them."""
+"""Take over instances from a member that has released them or whose lease has expired, and start them."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -60,7 +60,7 @@ class Takeovers:
         self._failed_starts = Counter[str]()
 
     async def take_over(self, id: str) -> bool:
-        """Take over a container that has been assigned to this member. Return False if it no longer is."""
+        """Take over an instance that has been assigned to this member. Return False if it no longer is."""
         node = self._node
         async with node.locks.hold(id, Action.MOVE):
             await node.store.confirm()
@@ -99,7 +99,7 @@ class Takeovers:
         logger.warning("taking over container", instance=instance.qualified_name)
 
     async def _create_volumes(self, instance: Expanded) -> Divergence | None:
-        """Create a container's local volumes with the newest data available, and return what the old member gave."""
+        """Create an instance's local volumes with the newest data available, and return what the old member gave."""
         await self._standby.promote(instance)
         try:
             return await self._diverged.fetch(instance.id)
@@ -136,9 +136,9 @@ class Takeovers:
         storage.link_all(pool, name)
 
     async def start(self, id: str) -> None:
-        """Start a container of this member that was running before its failover, or before it was fenced.
+        """Start an instance of this member that was running before its failover, or before it was fenced.
 
-        After a failover, a container that keeps failing to start is handed over to a member that has not tried yet.
+        After a failover, an instance that keeps failing to start is handed over to a member that has not tried yet.
         """
         node = self._node
         try:
@@ -156,7 +156,7 @@ class Takeovers:
     async def _start(self, id: str) -> None:
         node, runner = self._node, self._instances.runner
         if id in self._lease.fence.fenced() and (live := runner.live(id)):
-            await live.running.kill()  # A frozen container has yet to be thawed.
+            await live.running.kill()  # A frozen instance has yet to be thawed.
             await live.ended.wait()
         await node.log.wait_until(lambda: not self._lease.is_handing_over(id))
         async with node.locks.hold(id, Action.START):

@@ -1,4 +1,4 @@
-"""Choose the member that takes over a container."""
+"""Choose the member that takes over an instance."""
 
 from collections.abc import Collection, Mapping
 
@@ -13,10 +13,10 @@ from lxdnode.node.state import Node
 
 
 def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], exclude: Collection[int] = ()) -> int:
-    """Return the ID of the member that is to take over a container, or raise NodeError with the reason.
+    """Return the ID of the member that is to take over an instance, or raise NodeError with the reason.
 
     Args:
-        targets: The members that have been chosen for other containers, by container ID.
+        targets: The members that have been chosen for other instances, by instance ID.
         exclude: IDs of the members that have failed to start this one.
     """
     view = node.store.view()

@@ -308,7 +308,7 @@ def _former_ids(segments: Iterable[list[Chunk]], names: frozenset[tuple[str, str
 def _concerns(transaction: Transaction, query: HistoryQuery) -> bool:
     object, ids = query.object, query.ids
     for write in transaction.writes:
-        # Snapshots and backups are grouped by the ID of their container, and volumes by that of their pool.
+        # Snapshots and backups are grouped by the ID of their instance, and volumes by that of their pool.
         if write.name in ids or write.group in ids or object in (_key(write), write.name):
             return True
         if (write.table, write.group, write.name) in query.names:

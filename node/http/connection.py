@@ -18,7 +18,7 @@ from lxdnode.node.http import h11_limits
 T = TypeVar("T")
 _READ_SIZE = 256 * 1024
 MAX_RESPONSE_BYTES = 64 << 20
-"""Maximum size in bytes of a buffered response from a member. Enough for the state of many thousands of containers."""
+"""Maximum size in bytes of a buffered response from a member. Enough for the state of many thousands of instances."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Keep the connections that the daemon makes for a restricted client away from the cluster's hosts and containers.
+"""Keep the connections that the daemon makes for a restricted client away from the cluster's hosts and instances.
 
 Services on those addresses often trust whoever can reach them, such as a cloud's metadata server on 169.254.169.254.
 """

@@ -28,7 +28,7 @@ from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
 
 _LAST_USED_RESOLUTION = 60.0
-"""Resolution of an image's last-used time in seconds, so that creating many containers does not write it each time."""
+"""Resolution of an image's last-used time in seconds, so that creating many instances does not write it each time."""
 _FINGERPRINT = re.compile(r"[0-9a-f]{1,64}")
 _MAX_RECORD_SIZE = 256 << 10
 """Maximum size of a new image record in bytes. This is half the transaction limit, since deletion rewrites it and more.

@@ -51,7 +51,7 @@ class DownloadOptions:
             a fingerprint must not give access to a private image.
         auto_update: Keep the image up to date. Ignored if it was requested by its full fingerprint.
         public: The image is going to be made public.
-        cached: The image is downloaded implicitly, to create a container.
+        cached: The image is downloaded implicitly, to create an instance.
         record_source: Record the update source even if the image was requested by its full fingerprint.
         check: Called after the download. Raises if the image is no longer wanted.
     """
@@ -295,7 +295,7 @@ class Downloads:
     async def for_instance(
         self, project: str, source: Remote, requestor: str, report: ProgressCallback, *, secret: str = ""
     ) -> str:
-        """Return the fingerprint of the remote image from which to create a container, downloading it if necessary.
+        """Return the fingerprint of the remote image from which to create an instance, downloading it if necessary.
 
         A local auto-updated copy is used even if the server has a newer image.
         """

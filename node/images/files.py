@@ -77,7 +77,7 @@ class IncomingImage:
 
         Args:
             limit_size: Fail if the image would take more than half of the free space. A remote server can send any
-                amount, even unprompted during an auto-update, and the database and containers share the disk.
+                amount, even unprompted during an auto-update, and the database and instances share the disk.
             upload: Counts the image towards its project's disk limit.
         """
         self._directory = directory

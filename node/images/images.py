@@ -389,7 +389,7 @@ class Images:
         await self.reconcile(old)
 
     async def record_use(self, project: str, fingerprint: str) -> None:
-        """Update an image's last-used time after a container was created from it."""
+        """Update an image's last-used time after an instance was created from it."""
         if db.is_use_recent(self._node.store.view(), project, fingerprint):
             return  # Even a transaction without writes would contact the other members.
         await self._transact(

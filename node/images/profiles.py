@@ -1,4 +1,4 @@
-"""The profiles that an image gives to a container that is created without any (API extension `image_profiles`).
+"""The profiles that an image gives to an instance that is created without any (API extension `image_profiles`).
 
 Projects that share an image but not their profiles each have their own list. A list holds profile IDs, so renaming or
 deleting a profile writes no image. The default profile is listed by name, because renaming its project changes its ID.
@@ -24,7 +24,7 @@ from lxdnode.node.store.tables import Tx, View
 
 
 def names(view: View, project: str, image: Image) -> list[str]:
-    """Return the names of the profiles that an image gives to a container in `project`, in order."""
+    """Return the names of the profiles that an image gives to an instance in `project`, in order."""
     owner_id = project_id(view, effective_project(view, project, PROFILES_FEATURE))
     listed = []
     for id in image.profiles.get(owner_id or "", [DEFAULT]):
@@ -36,7 +36,7 @@ def names(view: View, project: str, image: Image) -> list[str]:
 
 
 def replace(tx: Tx, project: str, prefix: str, profiles: Sequence[str]) -> None:
-    """Set the profiles that an image gives to the containers in `project`.
+    """Set the profiles that an image gives to the instances in `project`.
 
     Raises:
         Invalid: A profile does not exist or is listed twice, or some members would ignore the list.

@@ -121,9 +121,9 @@ class Image(Record, frozen=True):
 
     Attributes:
         split: The metadata and the root file system are separate files.
-        cached: The image was downloaded implicitly to create a container, and can expire.
+        cached: The image was downloaded implicitly to create an instance, and can expire.
         update_source: Where to check for a newer version. None if the image was not requested by alias.
-        profiles: The profiles for new containers, by the ID of the project that owns them (see `profiles.py`). A
+        profiles: The profiles for new instances, by the ID of the project that owns them (see `profiles.py`). A
             project without an entry uses its default profile.
         type: The type of the instances that the image creates.
         disk_size: Bytes of a virtual machine's disk, or 0.
@@ -150,7 +150,7 @@ class Image(Record, frozen=True):
 
 
 class ImageUse(Record, frozen=True):
-    """Database record of an image's last use. It is separate so that creating containers never conflicts with edits."""
+    """Database record of an image's last use. It is separate so that creating instances never conflicts with edits."""
 
     last_used_at: float = 0.0
 

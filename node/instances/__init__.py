@@ -1,1 +1,1 @@
-"""Containers: database records, configuration validation, and operations on this cluster member."""
+"""Instances: database records, configuration validation, and operations on this cluster member."""

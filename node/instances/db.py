@@ -1,4 +1,4 @@
-"""Queries and transaction functions for container records, including their names, references and claims.
+"""Queries and transaction functions for instance records, including their names, references and claims.
 
 Nothing here touches the host. Error messages match LXD's, and an operation reports a NodeError in its `err` field.
 """
@@ -60,7 +60,7 @@ from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 Reconfigure = Callable[[Tx], None]
-"""Calls `update` for a container that has just arrived in another project, and still has its former profiles."""
+"""Calls `update` for an instance that has just arrived in another project, and still has its former profiles."""
 DEFAULT_PROFILES = ("default",)
 _NOTHING: Mapping[str, str] = MappingProxyType({})
 _CREATING = "Failed creating instance record"
@@ -69,7 +69,7 @@ RENAME_RUNNING_ERROR = "Renaming of running container not allowed"
 
 @dataclass(frozen=True)
 class Host:
-    """Properties of a container's host that transaction functions need.
+    """Properties of an instance's host that transaction functions need.
 
     Attributes:
         member: ID of the cluster member.
@@ -86,16 +86,16 @@ class Host:
 
 @dataclass(frozen=True)
 class InstanceSpec:
-    """Specification of a container to create.
+    """Specification of an instance to create.
 
     Attributes:
         profiles: Profile names, or None for the default profile.
         volume: Root volume configuration. Keys that the pool's driver does not support are dropped.
         trigger: Template trigger for the first start, or "" for none.
         created_at: Unix timestamp, or None for now.
-        source_config: Configuration and devices of the source container. Unsupported keys in it, such as those of a
+        source_config: Configuration and devices of the source instance. Unsupported keys in it, such as those of a
             newer server, are preserved.
-        is_adopted: The container's volume is already here, so its configuration may exceed the bounds.
+        is_adopted: The instance's volume is already here, so its configuration may exceed the bounds.
         is_restored: It comes from a backup or an orphaned volume, so it may break its placement group.
         overlay_addresses: The IP addresses that its NICs on overlays get if they are free, by device.
     """
@@ -120,15 +120,15 @@ class InstanceSpec:
 
 
 def url(project: str, name: str) -> str:
-    """Return the API URL of a container, for an operation's resources. The slash in `CT/SNAP` is not escaped."""
+    """Return the API URL of an instance, for an operation's resources. The slash in `CT/SNAP` is not escaped."""
     return with_project(f"/1.0/containers/{quote(name)}", project)
 
 
 def find(view: View, project: str, name: str) -> str:
-    """Return the ID of the container with this name.
+    """Return the ID of the instance with this name.
 
     Raises:
-        NotFound: There is no such container.
+        NotFound: There is no such instance.
     """
     if (id := view.find(INSTANCES.kind, name, project)) is None or view.get(INSTANCES, id) is None:
         raise NotFound("Instance not found")  # Ansible's connection plugins compare this text.
@@ -136,16 +136,16 @@ def find(view: View, project: str, name: str) -> str:
 
 
 def owner(view: View, project: str, name: str) -> int:
-    """Return the ID of the cluster member that holds the named container.
+    """Return the ID of the cluster member that holds the named instance.
 
     Raises:
-        NotFound: There is no such container.
+        NotFound: There is no such instance.
     """
     return _get(view, find(view, project, name)).member
 
 
 def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -> Instance:
-    """Insert a container in the `pending` phase, reserving its name, MAC addresses and UID/GID range."""
+    """Insert an instance in the `pending` phase, reserving its name, MAC addresses and UID/GID range."""
     project = get_project(tx, wanted.project).name  # Conflicts with a concurrent deletion of the project.
     validation.check_name(wanted.name)
     member_db.check_not_witness(tx, host.member)
@@ -221,7 +221,7 @@ def mark_created(
     volatile: Mapping[str, str] = _NOTHING,
     volume: Mapping[str, str] = _NOTHING,
 ) -> None:
-    """Mark a pending container as created, and add the snapshots, `volatile.*` keys and volume keys from its source.
+    """Mark a pending instance as created, and add the snapshots, `volatile.*` keys and volume keys from its source.
 
     Raises:
         NotFound: Another member has aborted the creation.
@@ -252,10 +252,10 @@ def update(
     is_restored: bool = False,
     **fields: Any,
 ) -> None:
-    """Validate and store a new configuration for a container.
+    """Validate and store a new configuration for an instance.
 
     Args:
-        is_restored: The container had this configuration before, so the checks on new settings are skipped.
+        is_restored: The instance had this configuration before, so the checks on new settings are skipped.
         **fields: New values for `description`, `ephemeral` and `architecture`.
     """
     old = expand(tx, id)
@@ -312,13 +312,13 @@ def update(
 
 
 def put(tx: Tx, id: str, old: Instance, new: Instance) -> None:
-    """Store a container record and update its references to profiles, pools and networks."""
+    """Store an instance record and update its references to profiles, pools and networks."""
     tx.put(INSTANCES, id, new)
     _update_references(tx, id, _references(tx, old), _references(tx, new))
 
 
 def _volume_config(view: View, pool_name: str, wanted: InstanceSpec, root: Mapping[str, str]) -> dict[str, str]:
-    """Return the configuration of a new container's volume: its source's, or else its root disk's `initial.*` keys."""
+    """Return the configuration of a new instance's volume: its source's, or else its root disk's `initial.*` keys."""
     pool = view.get(POOLS, view.find(POOLS.kind, pool_name) or "")
     if pool is None:
         return {}
@@ -332,11 +332,11 @@ def _volume_config(view: View, pool_name: str, wanted: InstanceSpec, root: Mappi
 
 
 def record_rebuild(tx: Tx, id: str, image_keys: Mapping[str, str], architecture: str) -> None:
-    """Record that a container's files were replaced by an image, so that its next start is like a first one.
+    """Record that an instance's files were replaced by an image, so that its next start is like a first one.
 
     Args:
         image_keys: The image's `image.*` keys and `volatile.base_image`.
-        architecture: The image's architecture, or "" to keep the container's.
+        architecture: The image's architecture, or "" to keep the instance's.
     """
     old = _get(tx, id)
     config = {key: value for key, value in old.config.items() if not key.startswith("image.")}
@@ -350,7 +350,7 @@ def record_rebuild(tx: Tx, id: str, image_keys: Mapping[str, str], architecture:
 
 
 def check_with_profiles(view: View, id: str, host: Host) -> None:
-    """Raise NodeError if a container is invalid together with the current version of its profiles."""
+    """Raise NodeError if an instance is invalid together with the current version of its profiles."""
     instance = expand(view, id)
     profiles = [
         profile for _, profile in validation.find_profiles_for_update(view, instance.project, instance.profiles)
@@ -371,7 +371,7 @@ def check_volatile(old: Expanded, config: Mapping[str, str]) -> None:
 def roll_back_update(tx: Tx, old: Expanded, new: Expanded, host: Host) -> None:
     """Roll back an update from `old` to `new` that could not be applied on the host.
 
-    Concurrent changes are kept: status reports, root volume keys and custom volume renames. A container that another
+    Concurrent changes are kept: status reports, root volume keys and custom volume renames. An instance that another
     member has taken over is left unchanged.
     """
     now = expand(tx, old.id)
@@ -386,7 +386,7 @@ def roll_back_update(tx: Tx, old: Expanded, new: Expanded, host: Host) -> None:
 
 
 def _without_deleted_profiles(view: View, instance: Instance) -> Instance:
-    """Return a container record without its deleted profiles, making sure that it keeps a root disk."""
+    """Return an instance record without its deleted profiles, making sure that it keeps a root disk."""
     left = {id: profile for id in instance.profiles if (profile := view.get(PROFILES, id)) is not None}
     expanded = apply_profiles(list(left.values()), {}, instance.devices)[1]
     devices = snapshot_db.with_root_pool(instance.devices, expanded, instance.pool)
@@ -403,7 +403,7 @@ def _revert_changed_keys(old: Mapping[str, Any], new: Mapping[str, Any], now: Ma
 
 
 def restore_snapshot(tx: Tx, id: str, snapshot: str, host: Host, *, stateful: bool = False) -> None:
-    """Reset a container's records to a snapshot, given by ID. The caller restores the volume.
+    """Reset an instance's records to a snapshot, given by ID. The caller restores the volume.
 
     Args:
         stateful: The snapshot's checkpoint is restored too.
@@ -439,13 +439,13 @@ def set_disk_idmap(tx: Tx, id: str, disk_map: str) -> None:
 
 
 def _update_volatile(tx: Tx, id: str, volatile: Mapping[str, str]) -> None:
-    """Merge `volatile.*` keys into a container's status."""
+    """Merge `volatile.*` keys into an instance's status."""
     status = tx.get(STATUS, id) or Status()
     tx.put(STATUS, id, msgspec.structs.replace(status, volatile={**status.volatile, **volatile}))
 
 
 def rename(tx: Tx, id: str, new: str, project: str = "", reconfigure: Reconfigure | None = None) -> None:
-    """Rename the records of a stopped container, and move them to `project` if one is given.
+    """Rename the records of a stopped instance, and move them to `project` if one is given.
 
     The next start applies the `rename` template trigger, unless another trigger is already pending.
     """
@@ -469,7 +469,7 @@ def rename(tx: Tx, id: str, new: str, project: str = "", reconfigure: Reconfigur
 
 
 def _change_project(tx: Tx, old: Expanded, moved: Instance, reconfigure: Reconfigure | None) -> None:
-    """Store a container in its new project, where it and its snapshots use the profiles with the same names.
+    """Store an instance in its new project, where it and its snapshots use the profiles with the same names.
 
     The root disk stays in its pool. The next start allocates what the new profiles need, such as MAC addresses.
     """
@@ -492,7 +492,7 @@ def _change_project(tx: Tx, old: Expanded, moved: Instance, reconfigure: Reconfi
 
 
 def add_to_trash(tx: Tx, id: str, requestor: str) -> None:
-    """Have the deletion that this transaction begins keep a container in the trash, unless it is ephemeral."""
+    """Have the deletion that this transaction begins keep an instance in the trash, unless it is ephemeral."""
     instance = expand(tx, id)
     if not instance.record.ephemeral:
         held = (tx.get(HELD_ALLOCATIONS, id) or HeldAllocation()).amounts
@@ -514,7 +514,7 @@ def _trash_contents(view: View, id: str) -> trash.Contents:
 
 
 def mark_deleting(tx: Tx, id: str) -> None:
-    """Mark a container as being deleted, so that its data is removed even if the daemon crashes.
+    """Mark an instance as being deleted, so that its data is removed even if the daemon crashes.
 
     Raises:
         NodeError: `security.protection.delete` is set.
@@ -528,7 +528,7 @@ def mark_deleting(tx: Tx, id: str) -> None:
 
 
 def delete_records(tx: Tx, id: str) -> None:
-    """Delete all records of a container, if there are any, after its data was removed or moved to the trash."""
+    """Delete all records of an instance, if there are any, after its data was removed or moved to the trash."""
     instance = tx.get(INSTANCES, id)
     if instance is None:
         return
@@ -554,7 +554,7 @@ def delete_records(tx: Tx, id: str) -> None:
 
 
 def set_host_names(tx: Tx, id: str, names: Mapping[str, str]) -> None:
-    """Record the host interfaces of a container's NICs, by device, unless the container has stopped."""
+    """Record the host interfaces of an instance's NICs, by device, unless the instance has stopped."""
     status = tx.get(STATUS, id)
     if status and status.state != STOPPED:
         volatile_keys = volatile.with_host_names(status.volatile, names)
@@ -573,11 +573,11 @@ def transition(
     host_names: Mapping[str, str] | None = None,
     **changed: str | None,
 ) -> None:
-    """Record a container's state and emit the lifecycle event, if one is given.
+    """Record an instance's state and emit the lifecycle event, if one is given.
 
     Args:
-        stateful: Whether the stopped container has a checkpoint. None leaves this unchanged.
-        host_names: The host interfaces of the running container's NICs, by device. None leaves them unchanged.
+        stateful: Whether the stopped instance has a checkpoint. None leaves this unchanged.
+        host_names: The host interfaces of the running instance's NICs, by device. None leaves them unchanged.
         **changed: Volatile keys to set, with `__` in place of dots, as in `last_state__power`. None removes a key.
     """
     instance, status = _get(tx, id), tx.get(STATUS, id) or Status()
@@ -603,7 +603,7 @@ def transition(
 
 
 def fill_volatile(tx: Tx, id: str, host: Host) -> None:
-    """Allocate the NIC names, MAC addresses and ID map that a container needs after its profiles have changed."""
+    """Allocate the NIC names, MAC addresses and ID map that an instance needs after its profiles have changed."""
     instance = expand(tx, id)
     volatile_keys = volatile.fill(tx, id, instance.status.volatile, instance.devices)
     if instance.type != CONTAINER:
@@ -615,7 +615,7 @@ def fill_volatile(tx: Tx, id: str, host: Host) -> None:
 
 
 def is_running(view: View, id: str) -> bool:
-    """Return whether a container is recorded as running or frozen."""
+    """Return whether an instance is recorded as running or frozen."""
     status = view.get(STATUS, id)
     return status is not None and status.state in (RUNNING, FROZEN)
 
@@ -628,7 +628,7 @@ def _get(view: View, id: str) -> Instance:
 
 
 def _references(view: View, instance: Instance) -> set[str]:
-    """Return references to a container's profiles, its root disk's pool and the networks of its local NICs."""
+    """Return references to an instance's profiles, its root disk's pool and the networks of its local NICs."""
     targets = {PROFILES.reference(id) for id in instance.profiles}
     if instance.pool:
         targets.add(POOLS.reference(view.get_by_name(POOLS, instance.pool)[0]))
@@ -648,6 +648,6 @@ def _update_references(tx: Tx, id: str, old: set[str], new: set[str]) -> None:
 
 
 def check_stopped(instance: Expanded) -> None:
-    """Raise Invalid if a container is not stopped."""
+    """Raise Invalid if an instance is not stopped."""
     if instance.status.state != STOPPED:
         raise Invalid("Instance is running")

@@ -1,4 +1,4 @@
-"""Decide which containers are protected, and refuse protection for those that could not start on another member."""
+"""Decide which instances are protected, and refuse protection for those that could not start on another member."""
 
 from collections.abc import Iterator, Mapping
 from ipaddress import ip_address
@@ -24,12 +24,12 @@ from lxdnode.node.store.tables import Tx, View
 
 
 def is_requested(view: View, instance: Instance) -> bool:
-    """Return whether a container's expanded configuration asks for failover. This is cheaper than expanding it."""
+    """Return whether an instance's expanded configuration asks for failover. This is cheaper than expanding it."""
     return is_true(expanded_value(view, instance, FAILOVER))
 
 
 def is_eligible(view: View, id: str) -> bool:
-    """Return whether a container exists, asks for failover and could start elsewhere. It is then replicated."""
+    """Return whether an instance exists, asks for failover and could start elsewhere. It is then replicated."""
     instance = view.get(INSTANCES, id)
     if instance is None or instance.phase in ("pending", "deleting") or not is_requested(view, instance):
         return False
@@ -42,7 +42,7 @@ def threshold(view: View) -> int:
 
 
 def is_protected(view: View, id: str) -> bool:
-    """Return whether a container may run only under its member's lease."""
+    """Return whether an instance may run only under its member's lease."""
     return bool(threshold(view)) and is_eligible(view, id)
 
 
@@ -53,7 +53,7 @@ def pool_driver(view: View, pool: str) -> str:
 
 
 def is_replicated(view: View, pool: str) -> bool:
-    """Return whether a protected container's volumes in a pool are replicated, as opposed to shared."""
+    """Return whether a protected instance's volumes in a pool are replicated, as opposed to shared."""
     return pool_driver(view, pool) in registry.REPLICATING
 
 
@@ -65,34 +65,34 @@ def volume_disks(instance: Expanded) -> Iterator[tuple[str, Mapping[str, str]]]:
 
 
 def pools_of(instance: Expanded) -> set[str]:
-    """Return the names of the pools that have a container's root disk and attached volumes."""
+    """Return the names of the pools that have an instance's root disk and attached volumes."""
     return {instance.record.pool, *(disk["pool"] for _name, disk in volume_disks(instance))}
 
 
 def failed_pool(instance: Expanded, members: Members, member: int) -> str:
-    """Return the name of a pool that a container needs and that has failed on a member, or ""."""
+    """Return the name of a pool that an instance needs and that has failed on a member, or ""."""
     return min(pools_of(instance).intersection(members.failed_pools(member)), default="")
 
 
 def should_run(instance: Expanded) -> bool:
-    """Return whether a container was last running, and has not been stopped by a client or by itself."""
+    """Return whether an instance was last running, and has not been stopped by a client or by itself."""
     return instance.status.volatile.get("volatile.last_state.power") == "RUNNING"
 
 
 def needs_replica(view: View, instance: Expanded) -> bool:
-    """Return whether any of a container's volumes is not on shared storage."""
+    """Return whether any of an instance's volumes is not on shared storage."""
     return any(is_replicated(view, pool) for pool in pools_of(instance))
 
 
 def workload(instance: Expanded) -> placement.Workload:
-    """Return what a container needs from the member that it fails over to. Its volumes come along."""
+    """Return what an instance needs from the member that it fails over to. Its volumes come along."""
     return placement.Workload(
         instance.project, instance.record.architecture, instance.config, id=instance.id, type=instance.type
     )
 
 
 def obstacle(view: View, instance: Expanded) -> str:
-    """Return what ties a container to its host, or "" if nothing does."""
+    """Return what ties an instance to its host, or "" if nothing does."""
     if instance.record.ephemeral:
         return "it is ephemeral"
     if reason := _pool_obstacle(view, instance.record.pool):
@@ -140,7 +140,7 @@ def has_fan_address(view: View, project: str, nic: Mapping[str, str]) -> bool:
 
 
 def cluster_obstacle(view: View, instance: Expanded) -> str:
-    """Return why the cluster, as it is configured, could not start a container elsewhere, or "" if it could."""
+    """Return why the cluster, as it is configured, could not start an instance elsewhere, or "" if it could."""
     if not member_db.is_clustered(view):
         return "this server is not clustered"
     members = member_db.members(view)
@@ -157,7 +157,7 @@ def cluster_obstacle(view: View, instance: Expanded) -> str:
 
 
 def volume_obstacle(view: View, instance: Expanded) -> str:
-    """Return which of a container's custom volumes cannot come along and why, or "" if all can."""
+    """Return which of an instance's custom volumes cannot come along and why, or "" if all can."""
     for name, disk in volume_disks(instance):
         if (id := attached_volume(view, instance, disk)) is None:
             return f'the volume of its device "{name}" does not exist on its member'
@@ -167,14 +167,14 @@ def volume_obstacle(view: View, instance: Expanded) -> str:
 
 
 def attached_volume(view: View, instance: Expanded, disk: Mapping[str, str]) -> str | None:
-    """Return the ID of the custom volume that a container's disk device refers to, or None."""
+    """Return the ID of the custom volume that an instance's disk device refers to, or None."""
     ids = volumes_db.ids_for_disk(view, instance.project, disk)
     is_shared = bool(ids) and registry.find(pool_driver(view, disk["pool"])).is_shared
     return next(iter(ids.values())) if is_shared else ids.get(instance.record.member)
 
 
 def volume_users(view: View, id: str) -> Iterator[Expanded]:
-    """Yield the containers to which a custom volume is attached, directly or through a profile."""
+    """Yield the instances to which a custom volume is attached, directly or through a profile."""
     pool, volume = volumes_db.locate(view, id)
     for user in (expand(view, user_id) for user_id, _record in volumes_db.potential_users(view, pool, volume)):
         if any(attached_volume(view, user, disk) == id for _name, disk in volume_disks(user) if disk["pool"] == pool):
@@ -182,7 +182,7 @@ def volume_users(view: View, id: str) -> Iterator[Expanded]:
 
 
 def check(tx: Tx, id: str) -> None:
-    """Raise Invalid if a container asks for failover, but could not start on another member."""
+    """Raise Invalid if an instance asks for failover, but could not start on another member."""
     view = tx.preview()
     instance = expand(view, id)
     if not is_requested(view, instance.record):
@@ -197,12 +197,12 @@ def check(tx: Tx, id: str) -> None:
 
 
 def check_transaction(tx: Tx) -> None:
-    """Check the containers whose settings a transaction changes, directly or through a profile.
+    """Check the instances whose settings a transaction changes, directly or through a profile.
 
-    `db.reserve` checks new containers, because only it knows whether the key came with an import.
+    `db.reserve` checks new instances, because only it knows whether the key came with an import.
 
     Raises:
-        Invalid: A container that asks for failover could no longer start on another member.
+        Invalid: An instance that asks for failover could no longer start on another member.
     """
     ids = {id for table, _group, id in tx.written_keys if table == INSTANCES.name}
     for table, _group, id in tx.written_keys:
@@ -236,7 +236,7 @@ def _relevant(instance: Expanded) -> object:
 
 
 def _check_volumes_unprotected(view: View, instance: Expanded) -> None:
-    """Raise Invalid if a container attaches a volume that would leave with another container's failover."""
+    """Raise Invalid if an instance attaches a volume that would leave with another instance's failover."""
     for _name, disk in volume_disks(instance):
         id = attached_volume(view, instance, disk)
         for user in volume_users(view, id) if id else ():

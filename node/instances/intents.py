@@ -1,8 +1,8 @@
-"""Intent records for operations on container data.
+"""Intent records for operations on instance data.
 
 An intent record is a local file written before the work begins. After a crash, the next daemon process completes or
 rolls back the work that it describes. This module defines the formats. Recovery belongs to the module that does the
-work. Container names in these records are qualified names.
+work. Instance names in these records are qualified names.
 """
 
 from collections.abc import Callable
@@ -21,7 +21,7 @@ from lxdnode.node.store.tables import View
 
 
 class VolumeIntent(msgspec.Struct):
-    """Crash recovery record for creating, resizing or renaming a container's root volume.
+    """Crash recovery record for creating, resizing or renaming an instance's root volume.
 
     Attributes:
         work: `create`, `resize` or `rename`.
@@ -40,8 +40,8 @@ class CheckpointIntent(msgspec.Struct):
     """Intent record for a CRIU checkpoint that is being written.
 
     Attributes:
-        ends: The checkpoint is completely on disk, and the container stops next.
-        folder: Temporary location of the checkpoint, if it is not in the container's volume.
+        ends: The checkpoint is completely on disk, and the instance stops next.
+        folder: Temporary location of the checkpoint, if it is not in the instance's volume.
     """
 
     ends: bool = False
@@ -54,8 +54,8 @@ class SnapshotIntent(msgspec.Struct):
     Attributes:
         work: `start` means that a restore has completed or been rolled back, and only the restart remains.
         names: Old and new name, for a rename.
-        runs: The container must be started again after the restore.
-        stateful: The container starts from the snapshot's checkpoint.
+        runs: The instance must be started again after the restore.
+        stateful: The instance starts from the snapshot's checkpoint.
     """
 
     work: Literal["rename", "restore", "start"]
@@ -66,16 +66,16 @@ class SnapshotIntent(msgspec.Struct):
 
 
 class RefreshIntent(msgspec.Struct):
-    """Intent record for refreshing a container from its source.
+    """Intent record for refreshing an instance from its source.
 
     Attributes:
-        stage: ID of the pending snapshot that receives the container's new files.
+        stage: ID of the pending snapshot that receives the instance's new files.
         gained: Final names of the pending snapshots that the refresh adds, by ID.
         lost: IDs of the snapshots that the refresh deletes.
         disk_idmap: ID map by which the new files are shifted.
         is_complete: All data is on disk, so the refresh must be finished instead of rolled back.
         image_keys: For a rebuild, the `image.*` keys and `volatile.base_image` of the new image, if there is one.
-        architecture: For a rebuild, the image's architecture, or "" to keep the container's.
+        architecture: For a rebuild, the image's architecture, or "" to keep the instance's.
     """
 
     stage: str
@@ -93,9 +93,9 @@ class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         phase: With `new`, the snapshots are complete and the files may differ from them. With `old`, the files are
             still or again those of the old version.
-        snapshot: Name of the snapshots of the container and of `volumes`.
+        snapshot: Name of the snapshots of the instance and of `volumes`.
         fingerprint: That of the new image. Likewise `digest`.
-        runs: The container was running.
+        runs: The instance was running.
         volumes: IDs of the custom volumes that a rollback restores.
         error: Why the update is being rolled back, or "".
     """
@@ -110,11 +110,11 @@ class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MoveIntent(msgspec.Struct):
-    """Intent record for a container move. The local data is deleted if the container ends up elsewhere.
+    """Intent record for an instance move. The local data is deleted if the instance ends up elsewhere.
 
     Attributes:
         side: Role of this member. With "take", the other member is offline and this one decides the outcome alone. With
-            "pool", the container stays on this member and moves from `pool` to `target`, and the unused copy is
+            "pool", the instance stays on this member and moves from `pool` to `target`, and the unused copy is
             deleted.
         operation: ID of the move operation that brought the data.
         volumes: The custom volumes that move along, and their snapshots.
@@ -170,12 +170,12 @@ def _owners(local_state: LocalState, kind: IntentKind[N]) -> dict[str, str]:
 
 
 def instances_with_intents(local_state: LocalState) -> set[str]:
-    """Return the IDs of the containers that have intent records left by a previous daemon process."""
+    """Return the IDs of the instances that have intent records left by a previous daemon process."""
     return {id for kind in _KINDS for id in _owners(local_state, kind).values()}
 
 
 async def drop_taken_over_intents(local_state: LocalState, view: View, member: int) -> None:
-    """Delete the obsolete intent records of containers that were taken over while this member was offline."""
+    """Delete the obsolete intent records of instances that were taken over while this member was offline."""
     for kind in (kind for kind in _KINDS if not kind.survives_takeover):
         for name, id in _owners(local_state, kind).items():
             if (instance := view.get(INSTANCES, id)) is not None and instance.member != member:
@@ -183,7 +183,7 @@ async def drop_taken_over_intents(local_state: LocalState, view: View, member: i
 
 
 async def drop_orphaned_intents(local_state: LocalState, view: View) -> None:
-    """Delete the intent records whose recovery would remove the volumes of containers that `view` lacks."""
+    """Delete the intent records whose recovery would remove the volumes of instances that `view` lacks."""
     for kind in (kind for kind in _KINDS if kind.deletes_volume):
         for name, id in _owners(local_state, kind).items():
             if view.get(INSTANCES, id) is None:
@@ -191,12 +191,12 @@ async def drop_orphaned_intents(local_state: LocalState, view: View) -> None:
 
 
 def check_name_unused(local_state: LocalState, id: str, pool: str, name: str) -> None:
-    """Check that no unfinished work on another container can still delete the volume with this name.
+    """Check that no unfinished work on another instance can still delete the volume with this name.
 
     The name may already be free in the database. The caller must write its own intent record before it next awaits.
 
     Raises:
-        NodeError: Another container's intent record uses the name.
+        NodeError: Another instance's intent record uses the name.
     """
     for other in {*local_state.names(VOLUMES), *local_state.names(MOVES)}:
         work, move = local_state.get(VOLUMES, other), local_state.get(MOVES, other)
@@ -209,7 +209,7 @@ def check_name_unused(local_state: LocalState, id: str, pool: str, name: str) ->
 def check_no_pending_shift(local_state: LocalState, id: str) -> None:
     """Raise NodeError if a UID/GID shift of a container's files was interrupted.
 
-    The caller must hold the container's lock. Only the local intent record shows that file ownership differs from the
+    The caller must hold the instance's lock. Only the local intent record shows that file ownership differs from the
     database, so a copy or another member would not know.
     """
     if id in local_state.names(SHIFTS):
@@ -220,13 +220,13 @@ def check_no_pending_shift(local_state: LocalState, id: str) -> None:
 
 
 def current(node: Node, id: str) -> Instance:
-    """Return a container's database record, checking that the container is still on this member.
+    """Return an instance's database record, checking that the instance is still on this member.
 
-    Call this after acquiring the container's lock, because the previous holder may have changed the record.
+    Call this after acquiring the instance's lock, because the previous holder may have changed the record.
 
     Raises:
-        NotFound: The container has been deleted.
-        NodeError: The container is on another member now.
+        NotFound: The instance has been deleted.
+        NodeError: The instance is on another member now.
     """
     instance = expand(node.store.view(), id).record
     if instance.member != node.member:
@@ -235,20 +235,20 @@ def current(node: Node, id: str) -> Instance:
 
 
 def readable(node: Node, id: str) -> Instance:
-    """Return a container's database record after checking that its files can be copied.
+    """Return an instance's database record after checking that its files can be copied.
 
-    The caller must hold the container's lock.
+    The caller must hold the instance's lock.
 
     Raises:
-        NotFound: The container has been deleted.
-        NodeError: The container is on another member now, or a UID/GID shift of its files was interrupted.
+        NotFound: The instance has been deleted.
+        NodeError: The instance is on another member now, or a UID/GID shift of its files was interrupted.
     """
     check_no_pending_shift(node.local_state, id)
     return current(node, id)
 
 
 def check_no_pending_intent(local_state: LocalState, id: str) -> None:
-    """Raise Unavailable if a container has an interrupted operation, whose recovery requires quorum."""
+    """Raise Unavailable if an instance has an interrupted operation, whose recovery requires quorum."""
     if id in instances_with_intents(local_state):
         raise Unavailable(
             "An operation on this container was interrupted when the daemon stopped. Recovering it requires "
@@ -257,13 +257,13 @@ def check_no_pending_intent(local_state: LocalState, id: str) -> None:
 
 
 def has_replicated_move(local_state: LocalState, id: str) -> bool:
-    """Return whether a move is using this member's replica or parent copies of a container."""
+    """Return whether a move is using this member's replica or parent copies of an instance."""
     intent = local_state.get(MOVES, id)
     return intent is not None and intent.is_replicated
 
 
 def departures(local_state: LocalState) -> set[str]:
-    """Return the IDs of the containers whose move away from this member has begun, and has not been cleaned up."""
+    """Return the IDs of the instances whose move away from this member has begun, and has not been cleaned up."""
     ids = set[str]()
     with log_recovery_errors():  # The records may be unreadable.
         ids.update(id for id, intent in local_state.all(MOVES) if intent.side == "send")

@@ -1,4 +1,4 @@
-"""Expire old container logs, and enforce a project's `limits.logs`.
+"""Expire old instance logs, and enforce a project's `limits.logs`.
 
 Only files in the per-container log directories are removed.
 """
@@ -35,7 +35,7 @@ _KEPT_FILE = "lxc.conf"
 def check_dedicated_directory(logs: Path) -> None:
     """Raise NodeError if the log directory is a symlink to a shared directory such as /var/log.
 
-    Unrelated subdirectories there would be expired as container logs, and anyone who can write there could replace an
+    Unrelated subdirectories there would be expired as instance logs, and anyone who can write there could replace an
     lxc.conf. Distinguishing the subdirectories instead was considered and rejected.
     """
     if not logs.is_symlink():
@@ -50,7 +50,7 @@ def check_dedicated_directory(logs: Path) -> None:
 
 
 def usage(directory: Path, view: View, project: str) -> int:
-    """Return the bytes that the logs of a project's containers count in a state directory. This call blocks."""
+    """Return the bytes that the logs of a project's instances count in a state directory. This call blocks."""
     total = 0
     for name in view.raw_records(NAMES.name, names_group(INSTANCES.kind, project)):
         for file in InstancePaths(directory, qualify(project, name)).logs.glob("*"):
@@ -92,9 +92,9 @@ async def remove_expired(node: Node) -> None:
 
 
 def expire(logs: Path, known: Collection[str], now: float, applications: Collection[str] = ()) -> None:
-    """Remove expired log files and the log directories of deleted containers.
+    """Remove expired log files and the log directories of deleted instances.
 
-    Files other than lxc.conf expire 48 hours after their last write. Directories of containers that are not in `known`
+    Files other than lxc.conf expire 48 hours after their last write. Directories of instances that are not in `known`
     expire after 24 hours. `now` is a Unix timestamp. The console logs of `applications` do not expire.
     """
     for directory in logs.iterdir() if logs.is_dir() else ():

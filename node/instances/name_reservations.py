@@ -1,7 +1,7 @@
-"""Reserve a container's new name across the cluster during a rename or move.
+"""Reserve an instance's new name across the cluster during a rename or move.
 
-The volume gets the new name before the container record does. Without a reservation, another operation could use that
-name, fail, and delete the volume in its rollback. API requests cannot look up a container by a reserved name.
+The volume gets the new name before the instance record does. Without a reservation, another operation could use that
+name, fail, and delete the volume in its rollback. API requests cannot look up an instance by a reserved name.
 All names in this module are qualified names.
 """
 
@@ -12,21 +12,21 @@ from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.store.tables import NAMES, Tx, View, names_group
 
 _ID_BY_RESERVED_NAME, _RESERVED_NAME_BY_ID = "promised-container", "waiting-container"
-"""Name indexes: from reserved name to container ID, and from container ID to reserved name."""
+"""Name indexes: from reserved name to instance ID, and from instance ID to reserved name."""
 
 
 def find_owner(view: View, name: str) -> str | None:
-    """Return the ID of the container that has or has reserved a name, or None."""
+    """Return the ID of the instance that has or has reserved a name, or None."""
     return find_qualified(view, name) or view.find(_ID_BY_RESERVED_NAME, name)
 
 
 def is_reserved(view: View, name: str) -> bool:
-    """Return whether a name is reserved for a container."""
+    """Return whether a name is reserved for an instance."""
     return view.find(_ID_BY_RESERVED_NAME, name) is not None
 
 
 def check_free(view: View, name: str, id: str = "") -> None:
-    """Raise AlreadyExists if a container has this name, or if it is reserved for a container other than `id`."""
+    """Raise AlreadyExists if an instance has this name, or if it is reserved for an instance other than `id`."""
     short_name = split_qualified(name)[1]
     if find_qualified(view, name) is not None or trash.is_stored_name(view, name):
         raise AlreadyExists(f'Name "{short_name}" already in use')
@@ -35,10 +35,10 @@ def check_free(view: View, name: str, id: str = "") -> None:
 
 
 def reserve(tx: Tx, id: str, name: str) -> None:
-    """Reserve a name for a container, replacing the container's previous reservation.
+    """Reserve a name for an instance, replacing the instance's previous reservation.
 
     Raises:
-        AlreadyExists: The name is in use or reserved for another container.
+        AlreadyExists: The name is in use or reserved for another instance.
     """
     check_free(tx, name, id)
     release(tx, id)
@@ -47,12 +47,12 @@ def reserve(tx: Tx, id: str, name: str) -> None:
 
 
 def release(tx: Tx, id: str) -> None:
-    """Release the name that is reserved for a container, if any."""
+    """Release the name that is reserved for an instance, if any."""
     if name := tx.find(_RESERVED_NAME_BY_ID, id):
         tx.release_name(_ID_BY_RESERVED_NAME, name)
         tx.release_name(_RESERVED_NAME_BY_ID, id)
 
 
 def instances_with_reservations(view: View) -> set[str]:
-    """Return the IDs of the containers that have a name reservation."""
+    """Return the IDs of the instances that have a name reservation."""
     return set(view.raw_records(NAMES.name, names_group(_RESERVED_NAME_BY_ID)))

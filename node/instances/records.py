@@ -1,6 +1,6 @@
-"""Database records of containers, snapshots and backups.
+"""Database records of instances, snapshots and backups.
 
-A container's configuration and its runtime status are separate records. `expand` combines them with its profiles.
+An instance's configuration and its runtime status are separate records. `expand` combines them with its profiles.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -21,9 +21,9 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table, View
 from lxdnode.raft.node import RaftNode
 
 Phase = Literal["pending", "created", "moving", "deleting"]
-"""Lifecycle phase of a container, snapshot or backup.
+"""Lifecycle phase of an instance, snapshot or backup.
 
-pending: being created. The name is taken, and the container is shown as stopped and busy.
+pending: being created. The name is taken, and the instance is shown as stopped and busy.
 
 moving: another member is fetching the data and will take over, unless the source rolls back first.
 
@@ -40,13 +40,13 @@ UNHEALTHY = "unhealthy"
 
 
 class Instance(Record, frozen=True):
-    """Database record of a container's configuration, keyed by container ID.
+    """Database record of an instance's configuration, keyed by instance ID.
 
     Attributes:
         name: Name within the project.
-        member: ID of the cluster member that holds the container.
-        operation: ID of the operation that is creating or moving the container.
-        incarnation: Incarnation of the daemon that is creating a pending container.
+        member: ID of the cluster member that holds the instance.
+        operation: ID of the operation that is creating or moving the instance.
+        incarnation: Incarnation of the daemon that is creating a pending instance.
         config: Local configuration without the `volatile.*` keys, which are in `Status`.
         devices: Local devices, with pool and network names as the client wrote them.
         profiles: Profile IDs, in the order in which they apply.
@@ -93,14 +93,14 @@ class Allocation(Record, frozen=True):
 
 
 class ScheduleCursor(Record, frozen=True):
-    """The active `snapshots.schedule` of a container, and the Unix time up to which its snapshots have been taken."""
+    """The active `snapshots.schedule` of an instance, and the Unix time up to which its snapshots have been taken."""
 
     schedule: str = ""
     done_until: float = 0.0
 
 
 class Status(Record, frozen=True):
-    """Database record of a container's runtime status, keyed by container ID.
+    """Database record of an instance's runtime status, keyed by instance ID.
 
     It is separate from `Instance` so that state changes never conflict with configuration edits.
 
@@ -110,8 +110,8 @@ class Status(Record, frozen=True):
         stateful: The container is stopped and its volume holds a CRIU checkpoint.
         allocations: Addresses allocated for IP filters, by device name.
         schedule: None while no snapshot schedule is active.
-        evacuated_from: ID of the member from which the container was evacuated, or 0.
-        stopped_for: ID of the member whose evacuation or restore is stopping the container and must start it again,
+        evacuated_from: ID of the member from which the instance was evacuated, or 0.
+        stopped_for: ID of the member whose evacuation or restore is stopping the instance and must start it again,
             or 0. Any start, and a stop by a client, resets it.
     """
 
@@ -126,9 +126,9 @@ class Status(Record, frozen=True):
 
 
 class Snapshot(Record, frozen=True):
-    """Database record of a container snapshot, keyed by container ID and snapshot ID.
+    """Database record of an instance snapshot, keyed by instance ID and snapshot ID.
 
-    The member and pool are those of the container. Times are Unix timestamps.
+    The member and pool are those of the instance. Times are Unix timestamps.
 
     Attributes:
         name: The part of the name after the slash.
@@ -156,9 +156,9 @@ class Snapshot(Record, frozen=True):
 
 
 class Backup(Record, frozen=True):
-    """Database record of a container backup, keyed by container ID and backup ID.
+    """Database record of an instance backup, keyed by instance ID and backup ID.
 
-    The tarball is stored on the container's member, in a file named after the backup ID. Times are Unix timestamps.
+    The tarball is stored on the instance's member, in a file named after the backup ID. Times are Unix timestamps.
     The backup is deleted at `expires_at`, unless that is 0 or negative.
     """
 
@@ -232,7 +232,7 @@ Devices = dict[str, dict[str, str]]
 
 @dataclass(frozen=True)
 class Expanded:
-    """A container's records combined with its profiles, read from one database snapshot.
+    """An instance's records combined with its profiles, read from one database snapshot.
 
     Attributes:
         local: Local configuration, including the `volatile.*` keys.
@@ -253,7 +253,7 @@ class Expanded:
 
     @property
     def name(self) -> str:
-        """The container's name within its project."""
+        """The instance's name within its project."""
         return self.record.name
 
     @property
@@ -263,7 +263,7 @@ class Expanded:
 
     @property
     def project(self) -> str:
-        """The container's project."""
+        """The instance's project."""
         return self.record.project
 
     @property
@@ -292,7 +292,7 @@ class Expanded:
 
 
 def check_created(instance: Instance) -> None:
-    """Raise NodeError while a container is being created, moved or deleted."""
+    """Raise NodeError while an instance is being created, moved or deleted."""
     if instance.phase == "moving":
         raise instance_busy("move")
     if instance.phase != "created":
@@ -306,16 +306,16 @@ def update_error(view: View, id: str, instance: Instance) -> str:
 
 
 def find_qualified(view: View, qualified_name: str) -> str | None:
-    """Return the ID of the container that has a qualified name, such as that of a volume or a process, or None."""
+    """Return the ID of the instance that has a qualified name, such as that of a volume or a process, or None."""
     project, name = split_qualified(qualified_name)
     return view.find(KIND, name, project)
 
 
 def expand(view: View, id: str) -> Expanded:
-    """Return a container with its profiles applied.
+    """Return an instance with its profiles applied.
 
     Raises:
-        NotFound: The container does not exist.
+        NotFound: The instance does not exist.
     """
     instance = view.get(INSTANCES, id)
     if instance is None:
@@ -373,26 +373,26 @@ def expanded_value(view: View, instance: Instance, key: str) -> str:
 
 
 def profile_users(view: View, profile_id: str) -> Iterator[str]:
-    """Yield the IDs of the containers that use a profile, without reading their records."""
+    """Yield the IDs of the instances that use a profile, without reading their records."""
     users = (user.partition(":") for user in view.users(PROFILES.reference(profile_id)))
     return (id for kind, _, id in users if kind == KIND)
 
 
 def pause_between_scans(count: int, minimum: float) -> float:
-    """Return the seconds that a background task pauses between two scans of `count` containers.
+    """Return the seconds that a background task pauses between two scans of `count` instances.
 
-    The pause grows by a millisecond per container, so that the task's share of the CPU stays the same.
+    The pause grows by a millisecond per instance, so that the task's share of the CPU stays the same.
     """
     return max(minimum, count / 1000)
 
 
 class ChangedInstances:
-    """Tracks which containers have changed, for one reader that keeps data derived from their records.
+    """Tracks which instances have changed, for one reader that keeps data derived from their records.
 
-    A container changes with its own records, snapshots, backups and profiles.
+    An instance changes with its own records, snapshots, backups and profiles.
 
     Args:
-        shared_tables: Names of further tables. A write to one of them changes all containers.
+        shared_tables: Names of further tables. A write to one of them changes all instances.
         profile_settings: Returns the part of a profile on which the reader depends. Changes to the rest are then
             ignored. The reader must use the database state at the time of `take`, or it could miss a reverted change.
     """
@@ -407,7 +407,7 @@ class ChangedInstances:
         self._pending: set[str] = set()
 
     def take(self, log: RaftNode, known: Iterable[str]) -> Iterator[str]:
-        """Return the IDs of the containers that were created, changed or deleted since the previous call.
+        """Return the IDs of the instances that were created, changed or deleted since the previous call.
 
         An ID counts as handled when the next one is requested, so an interrupted loop loses nothing.
 
@@ -461,13 +461,13 @@ _local_instances = _LocalInstances()
 
 
 def local_instances(log: RaftNode) -> dict[str, Instance]:
-    """Return the records of this member's containers in the latest database state, by ID in arbitrary order.
+    """Return the records of this member's instances in the latest database state, by ID in arbitrary order.
 
-    Only changed records are read. With a scan, work that all members do at once would grow with members x containers.
+    Only changed records are read. With a scan, work that all members do at once would grow with members x instances.
     """
     return _local_instances.current(log)
 
 
 def displayed_state(instance: Expanded, state: str) -> str:
-    """Return the status that clients see for a container in a power state."""
+    """Return the status that clients see for an instance in a power state."""
     return READY if state == RUNNING and instance.status.volatile.get(READY_KEY) == "true" else state

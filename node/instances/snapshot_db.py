@@ -1,6 +1,6 @@
-"""Queries and transaction functions for container snapshot records.
+"""Queries and transaction functions for instance snapshot records.
 
-Nothing here touches the host or writes the container's own record.
+Nothing here touches the host or writes the instance's own record.
 """
 
 import time
@@ -39,13 +39,13 @@ KIND = "snapshot"
 
 
 def list_snapshots(view: View, instance: str) -> list[tuple[str, Snapshot]]:
-    """Return (ID, record) for each completed snapshot of the container with the given ID, oldest first."""
+    """Return (ID, record) for each completed snapshot of the instance with the given ID, oldest first."""
     matches = [(id, snapshot) for id, snapshot in view.all(SNAPSHOTS, instance) if snapshot.phase == "created"]
     return sorted(matches, key=lambda pair: (pair[1].created_at, pair[1].name))
 
 
 def find(view: View, instance: str, name: str) -> tuple[str, Snapshot]:
-    """Return (ID, record) of a container's snapshot, given the container ID and the snapshot's short name.
+    """Return (ID, record) of an instance's snapshot, given the instance ID and the snapshot's short name.
 
     Raises:
         NotFound: There is no such snapshot.
@@ -59,7 +59,7 @@ def find(view: View, instance: str, name: str) -> tuple[str, Snapshot]:
 
 
 def unfinished(view: View, member: int) -> Iterator[tuple[str, Instance, str, Snapshot]]:
-    """Yield (container ID, container, snapshot ID, snapshot) for a member's snapshots being created or deleted."""
+    """Yield (instance ID, instance, snapshot ID, snapshot) for a member's snapshots being created or deleted."""
     for instance_id in sorted(view.state.groups(SNAPSHOTS.name)):
         instance = view.get(INSTANCES, instance_id)
         if instance is None or instance.member != member:
@@ -70,10 +70,10 @@ def unfinished(view: View, member: int) -> Iterator[tuple[str, Instance, str, Sn
 
 
 def as_instance(view: View, instance: str, snapshot: Snapshot) -> Expanded:
-    """Return a snapshot in the form of a container named `CONTAINER/SNAPSHOT`, with its profiles applied.
+    """Return a snapshot in the form of an instance named `CONTAINER/SNAPSHOT`, with its profiles applied.
 
     Raises:
-        NotFound: The container no longer exists.
+        NotFound: The instance no longer exists.
     """
     owner = view.get(INSTANCES, instance)
     if owner is None:
@@ -99,7 +99,7 @@ def as_instance(view: View, instance: str, snapshot: Snapshot) -> Expanded:
 
 
 def reserve(tx: Tx, instance: str, id: str, name: str, *, stateful: bool = False, expires_at: float = 0.0) -> None:
-    """Insert a pending snapshot record with the container's current configuration.
+    """Insert a pending snapshot record with the instance's current configuration.
 
     Raises:
         NodeError: The name is already in use.
@@ -158,7 +158,7 @@ def add(tx: Tx, instance: str, snapshot: Snapshot, id: str = "") -> None:
 
 
 def add_all(tx: Tx, instance: str, snapshots: Iterable[Snapshot]) -> None:
-    """Insert the records of the snapshots with which a container is created."""
+    """Insert the records of the snapshots with which an instance is created."""
     for snapshot in snapshots:
         add(tx, instance, snapshot)
 
@@ -178,14 +178,14 @@ def batches_to_add(snapshots: Iterable[Snapshot]) -> list[list[Snapshot]]:
 
 
 def change_pool(tx: Tx, instance: str, pool: str) -> None:
-    """Point the root disks of all snapshots of a container at the pool to which the container has moved."""
+    """Point the root disks of all snapshots of an instance at the pool to which the instance has moved."""
     for id, snapshot in list(tx.all(SNAPSHOTS, instance)):
         devices = with_root_pool(snapshot.devices, as_instance(tx, instance, snapshot).devices, pool)
         tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, devices=devices), instance)
 
 
 def with_root_pool(devices: Devices, expanded: Devices, pool: str) -> Devices:
-    """Return the local devices of a container or snapshot with the root disk on `pool`.
+    """Return the local devices of an instance or snapshot with the root disk on `pool`.
 
     If the pool changes, a root disk inherited from a profile becomes a local device and keeps its size.
     """
@@ -249,13 +249,13 @@ def delete_record(tx: Tx, instance: str, id: str) -> None:
 
 
 def delete_all_records(tx: Tx, instance: str) -> None:
-    """Delete all snapshot records of a container that is being deleted."""
+    """Delete all snapshot records of an instance that is being deleted."""
     ids = sorted(tx.raw_records(SNAPSHOTS.name, instance))
     _delete_with_instance(tx, instance, ids)
 
 
 def _delete_with_instance(tx: Tx, instance: str, ids: Iterable[str]) -> None:
-    """Delete snapshot records, or only release their names if the container goes to the trash."""
+    """Delete snapshot records, or only release their names if the instance goes to the trash."""
     owner = tx.get(INSTANCES, instance)
     if owner is None or tx.get(trash.TRASH, instance) is None:
         for id in ids:
@@ -267,7 +267,7 @@ def _delete_with_instance(tx: Tx, instance: str, ids: Iterable[str]) -> None:
 
 
 def batched_deletions(view: View, instance: str, last: Callable[[Tx], None]) -> Iterator[Callable[[Tx], None]]:
-    """Yield transaction functions that delete a container's snapshot records in batches, followed by `last`.
+    """Yield transaction functions that delete an instance's snapshot records in batches, followed by `last`.
 
     Each must run in its own transaction. One batch is left for `last` to delete with `delete_all_records`.
     """
@@ -277,7 +277,7 @@ def batched_deletions(view: View, instance: str, last: Callable[[Tx], None]) -> 
 
 
 def rename_parent(tx: Tx, instance: str, old: Instance, new: Instance) -> None:
-    """Update the full names of a container's snapshots after the container is renamed."""
+    """Update the full names of an instance's snapshots after the instance is renamed."""
     for id, snapshot in list(tx.all(SNAPSHOTS, instance)):
         tx.release_name(KIND, f"{old.name}/{snapshot.name}", old.project)
         tx.register_name(KIND, f"{new.name}/{snapshot.name}", id, project=new.project)

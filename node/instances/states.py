@@ -1,4 +1,4 @@
-"""Build the container state objects for `GET /1.0/instances/NAME/state` and for container listings.
+"""Build the instance state objects for `GET /1.0/instances/NAME/state` and for instance listings.
 
 For a listing (API extension `container_full`), all members are queried in parallel.
 """
@@ -44,13 +44,13 @@ T = TypeVar("T")
 
 PATH = "/internal/containers/states"
 _MAX_CONCURRENT_READS = 4
-"""Number of containers read concurrently. More threads would only compete with the event loop for the GIL."""
+"""Number of instances read concurrently. More threads would only compete with the event loop for the GIL."""
 _SLOT_TIMEOUT = 0.25
-"""Seconds after which a slow container no longer counts towards `_MAX_CONCURRENT_READS`."""
+"""Seconds after which a slow instance no longer counts towards `_MAX_CONCURRENT_READS`."""
 _READ_TIMEOUT = 3.0
-"""Seconds, on an idle host, after which a listing or scrape omits a container. Container root can block the read."""
+"""Seconds, on an idle host, after which a listing or scrape omits an instance. Container root can block the read."""
 States = dict[str, msgspec.Raw]
-"""API state objects as JSON, by container ID. As dictionaries, thousands of them cause long garbage collections."""
+"""API state objects as JSON, by instance ID. As dictionaries, thousands of them cause long garbage collections."""
 _NO_MEMORY = {"usage": 0, "usage_peak": 0, "total": 0, "swap_usage": 0, "swap_usage_peak": 0}
 
 
@@ -66,11 +66,11 @@ async def read(
     host_interfaces: dict[int, str] | None = None,
     usages: Mapping[InstanceHandle, usage.Usage] | None = None,
 ) -> dict[str, Any]:
-    """Return the API state object of a container on this member.
+    """Return the API state object of an instance on this member.
 
     Args:
         host_interfaces: The host's interface names by index, if already known.
-        usages: The resource usage of the containers for which it has already been read.
+        usages: The resource usage of the instances for which it has already been read.
     """
     live = runner.live(instance.id)
     status = displayed_state(instance, runner.state(instance.id))
@@ -110,7 +110,7 @@ async def read(
 
 
 async def _disk(runner: Runner, instance: Expanded) -> dict[str, Any]:
-    """Return the `disk` section of a container's state: root disk usage, if the storage driver can report it."""
+    """Return the `disk` section of an instance's state: root disk usage, if the storage driver can report it."""
     used = await runner.disk_usage(instance)
     if used is None:
         return {}
@@ -145,14 +145,14 @@ def _interface(interface: Interface, host_interfaces: dict[int, str]) -> dict[st
 
 
 async def local_states(node: Node, runner: Runner, project: str | None) -> States:
-    """Return the states of this member's containers in a project or, given None, in all projects."""
+    """Return the states of this member's instances in a project or, given None, in all projects."""
     view, local = node.store.view(), local_instances(node.log)
     ids = [id for id, instance in local.items() if project in (None, instance.project)]
     return await _read_states(runner, view, ids)
 
 
 async def _read_states(runner: Runner, view: View, ids: list[str]) -> States:
-    """Return the states of local containers, omitting any that exit or time out while being read."""
+    """Return the states of local instances, omitting any that exit or time out while being read."""
     await runner.wait_until_discovered()
     host_interfaces = await trio.to_thread.run_sync(interface_names)
     running = (live for live in map(runner.live, ids) if live and live.running.alive)
@@ -165,10 +165,10 @@ async def _read_states(runner: Runner, view: View, ids: list[str]) -> States:
 
 
 async def read_each(ids: Iterable[str], read_one: Callable[[str], Awaitable[T]]) -> dict[str, T]:
-    """Call `read_one` for a few containers at a time, and return the results by ID without failures and timeouts.
+    """Call `read_one` for a few instances at a time, and return the results by ID without failures and timeouts.
 
-    Each container has its own timeout. There is no overall timeout, because the duration grows with the number of
-    containers.
+    Each instance has its own timeout. There is no overall timeout, because the duration grows with the number of
+    instances.
     """
     results: dict[str, T] = {}
     pending = iter(ids)
@@ -201,11 +201,11 @@ async def read_each(ids: Iterable[str], read_one: Callable[[str], Awaitable[T]])
 async def states_by_member(
     node: Node, runner: Runner, view: View, instances: Mapping[str, Instance], project: str | None = None
 ) -> dict[int, States]:
-    """Query members in parallel for container states. Members that are or become unreachable are omitted.
+    """Query members in parallel for instance states. Members that are or become unreachable are omitted.
 
     Args:
-        instances: The records of the wanted containers, by ID. Other members also return the rest of `project`.
-        project: The project of all these containers, or None.
+        instances: The records of the wanted instances, by ID. Other members also return the rest of `project`.
+        project: The project of all these instances, or None.
     """
     by_member: dict[int, States] = {}
     members = {instance.member for instance in instances.values()}

@@ -156,7 +156,7 @@ def resolve_target(view: View, name: str) -> int:
 
 
 def name_of(view: View, number: int) -> str:
-    """Return a member's name as shown in the `location` of containers and volumes, or "none" if it is unknown."""
+    """Return a member's name as shown in the `location` of instances and volumes, or "none" if it is unknown."""
     member = find_member(view, number)
     return member.name if member else STANDALONE
 
@@ -374,7 +374,7 @@ def cancel_removal(tx: Tx, number: int, remover: int) -> None:
 
 
 def rename(tx: Tx, name: str, new: str) -> None:
-    """Rename a cluster member. The location of its containers changes immediately."""
+    """Rename a cluster member. The location of its instances changes immediately."""
     try:
         old = get_by_name(tx, name)
     except NotFound:

@@ -36,9 +36,9 @@ class Members:
         self._settings = settings
         self._is_stopping = False
         self.lacks_lease = False
-        """Whether this member has protected containers, and has failed to renew their lease for a few seconds."""
+        """Whether this member has protected instances, and has failed to renew their lease for a few seconds."""
         self.own_failed_pools: tuple[str, ...] = ()
-        """Names of the pools on which this member cannot run containers."""
+        """Names of the pools on which this member cannot run instances."""
 
     async def send_reports(self, raft: RaftNode) -> None:
         """Keep the report that is sent with this member's heartbeats current, until cancelled."""

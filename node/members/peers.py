@@ -139,7 +139,7 @@ class Peers:
     async def query(self, number: int, path: str) -> HttpResponse:
         """Send a GET request to a member, and wait for the response while the member sends heartbeats.
 
-        A fixed deadline cannot tell a dead member from one that has many containers or little CPU time.
+        A fixed deadline cannot tell a dead member from one that has many instances or little CPU time.
 
         Raises:
             Unavailable: The member is unreachable, or has not responded in two minutes.

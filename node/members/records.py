@@ -60,7 +60,7 @@ class MemberSettings(Record, frozen=True):
     Attributes:
         groups: Names of the member's cluster groups.
         roles: The assigned roles. The database roles follow from `Member.voter` instead.
-        evacuated: The member takes no containers, and starts none, until it is restored.
+        evacuated: The member takes no instances, and starts none, until it is restored.
     """
 
     description: str = ""
@@ -72,7 +72,7 @@ class MemberSettings(Record, frozen=True):
 
     @property
     def is_witness(self) -> bool:
-        """Whether the member only votes, and has no containers, volumes, images, pools or networks."""
+        """Whether the member only votes, and has no instances, volumes, images, pools or networks."""
         return WITNESS in self.roles
 
 

@@ -1,1 +1,1 @@
-"""Prometheus metrics of this member and its containers."""
+"""Prometheus metrics of this member and its instances."""

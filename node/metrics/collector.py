@@ -70,7 +70,7 @@ class Metrics:
         One collection runs at a time, and all callers that waited for it to finish share the next.
 
         Args:
-            projects: Return only the metrics of the containers in these projects.
+            projects: Return only the metrics of the instances in these projects.
         """
         requested_at = trio.current_time()
         async with self._lock:
@@ -185,7 +185,7 @@ class Metrics:
             if status.replica_age is not None:
                 samples.add("lxd_node_failover_replica_age_seconds", status.replica_age, *labels, status.standby)
                 samples.add("lxd_node_failover_replica_late", failover_status.is_late(instance, status), *labels)
-        # A dead member cannot report its own containers.
+        # A dead member cannot report its own instances.
         leased = {id for _member, lease in view.all(LEASES) for id in lease.containers if self._node.log.is_leader}
         for instance in (expand(view, id) for id in sorted(leased) if view.get(INSTANCES, id)):
             is_down = failover_status.is_down(view, instance, members)

@@ -67,7 +67,7 @@ INSTANCE_METRICS = (
     Metric("lxd_network_transmit_packets_total", "counter", _DEVICE, "Packets sent on an interface."),
     Metric("lxd_procs_total", "gauge", _INSTANCE, "Processes and threads."),
 )
-"""Metrics of each running container of the scraped member, with the names and labels of LXD 5.0."""
+"""Metrics of each running instance of the scraped member, with the names and labels of LXD 5.0."""
 
 MEMBER_METRICS = (
     Metric("lxd_node_info", "gauge", ("member", "version"), "Always 1. The labels describe the scraped member."),

@@ -55,12 +55,12 @@ class Samples:
         return selected
 
     def encode(self) -> bytes:
-        """Return the response body. As in LXD, it ends with `# EOF`. With many containers, call this in a thread."""
+        """Return the response body. As in LXD, it ends with `# EOF`. With many instances, call this in a thread."""
         return prometheus_client.generate_latest(self) + b"# EOF\n"
 
 
 def with_incus_names(body: bytes) -> bytes:
-    """Rename LXD's metrics in an encoded scrape to those of Incus. With many containers, call this in a thread."""
+    """Rename LXD's metrics in an encoded scrape to those of Incus. With many instances, call this in a thread."""
     name = re.compile(rb"(# HELP |# TYPE )?lxd_(?!node_)")
     lines = body.splitlines(keepends=True)
     return b"".join(line.replace(b"lxd_", b"incus_", 1) if name.match(line) else line for line in lines)

@@ -1,4 +1,4 @@
-"""Collect the metrics of this member's running containers."""
+"""Collect the metrics of this member's running instances."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -24,7 +24,7 @@ _NETWORK_METRICS = tuple(f"lxd_network_{field}_total" for field in container_sta
 
 @dataclass(frozen=True)
 class Reading:
-    """The statistics of a container, with its qualified name and the `source` of each disk device by mount point."""
+    """The statistics of an instance, with its qualified name and the `source` of each disk device by mount point."""
 
     name: str
     type: str
@@ -33,7 +33,7 @@ class Reading:
 
 
 async def read_all(runner: Runner) -> tuple[list[Reading], int]:
-    """Read this member's running containers. Return the readings, and how many containers could not be read."""
+    """Read this member's running instances. Return the readings, and how many instances could not be read."""
     handles = {id: handle for id, handle in runner.all().items() if handle.running.alive}
     readings = await read_each(handles, partial(_read, handles))
     unreadable = sum(id not in readings and handle.running.alive for id, handle in handles.items())
@@ -58,7 +58,7 @@ def add_health(samples: Samples, runner: Runner) -> None:
 
 
 def add_samples(samples: Samples, readings: list[Reading]) -> None:
-    """Add the samples of containers. This call blocks."""
+    """Add the samples of instances. This call blocks."""
     disk_names = container_stats.block_device_names()
     for reading in readings:
         stats, instance = reading.stats, (*split_qualified(reading.name), reading.type)

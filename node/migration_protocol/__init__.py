@@ -1,1 +1,1 @@
-"""LXD's migration protocol, which transfers containers and volumes between servers over websockets."""
+"""LXD's migration protocol, which transfers instances and volumes between servers over websockets."""

@@ -34,8 +34,8 @@ MAX_MESSAGE_SIZE, MAX_SNAPSHOTS = 512 << 10, 5000
 class Snapshot:
     """Snapshot metadata in a migration header.
 
-    `architecture` is LXD's architecture ID, and times are Unix timestamps. `volume` has the `user.*` keys of a
-    container snapshot's volume.
+    `architecture` is LXD's architecture ID, and times are Unix timestamps. `volume` has the `user.*` keys of an
+    instance snapshot's volume.
     """
 
     name: str
@@ -62,7 +62,7 @@ class Header:
         features: Optional rsync features, such as `xattrs`, `delete` and `compress`.
         btrfs_features: Optional btrfs features.
         refresh: The sink already has the volume, and wants only the listed `snapshots`.
-        volume: The `user.*` keys of a container's volume.
+        volume: The `user.*` keys of an instance's volume.
         disk_size: Bytes of a virtual machine's disk, or 0.
         sparse: A virtual machine's disks are sent without their holes. LXD knows only raw bytes.
     """

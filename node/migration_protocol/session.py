@@ -66,23 +66,23 @@ _OFFERED_FEATURES = frozenset({"xattrs", "delete", "links", "acls", "xxhash"}) |
 """Features that the source always offers. LXD knows only the first two."""
 _COMPRESS = frozenset({"compress"})
 _HEADER_TIMEOUT = 30.0
-"""Seconds within which a connected sink must send its header. The source container is locked during the wait."""
+"""Seconds within which a connected sink must send its header. The source instance is locked during the wait."""
 _MAX_FREEZE_SECONDS = 300.0
-"""Maximum seconds for which a container stays frozen while another server receives its files."""
+"""Maximum seconds for which an instance stays frozen while another server receives its files."""
 _MIN_BYTES_PER_SECOND = 125_000
 """Slowest assumed transfer rate in bytes per second (1 Mbit/s), used to extend the freeze limit of a live migration."""
 _IDLE_TIMEOUT = 120.0
-"""Idle timeout in seconds for the transfer while a live-migrating container is frozen."""
+"""Idle timeout in seconds for the transfer while a live-migrating instance is frozen."""
 _RESTORE_TIMEOUT = 300.0
-"""Seconds for which the source stays frozen after the transfer, waiting for the sink to restore the container."""
+"""Seconds for which the source stays frozen after the transfer, waiting for the sink to restore the instance."""
 _SOURCE_STOP_TIMEOUT = 30.0
-"""Seconds for which the sink waits for the source to stop its copy of a live-migrated container."""
+"""Seconds for which the sink waits for the source to stop its copy of a live-migrated instance."""
 _ABORTED = "The other server aborted the migration"
 _LIVE_NOT_REQUESTED = "The other server is attempting a live migration, which was not requested"
 LiveCutover = Callable[[], AbstractAsyncContextManager[Path]]
-"""Factory for a context manager that checkpoints and freezes a container, and yields the checkpoint directory.
+"""Factory for a context manager that checkpoints and freezes an instance, and yields the checkpoint directory.
 
-The container is stopped if the block succeeds, and resumes if it fails.
+The instance is stopped if the block succeeds, and resumes if it fails.
 """
 ProgressCallback = Callable[[str], None]
 """Callback that receives the text for an operation's `fs_progress` metadata."""
@@ -100,8 +100,8 @@ class VolumeToSend:
 
     Attributes:
         name: Name shown in progress reports.
-        freeze: Context manager factory that freezes the container running on the volume.
-        is_repeated: This is the second pass over a running container.
+        freeze: Context manager factory that freezes the instance running on the volume.
+        is_repeated: This is the second pass over a running instance.
         has_disk: The volume is a virtual machine's, so its other files precede its disk.
     """
 
@@ -114,12 +114,12 @@ class VolumeToSend:
 
 @dataclass(frozen=True)
 class StreamSource:
-    """How to send a container as send streams.
+    """How to send an instance as send streams.
 
     Attributes:
         format: Name of the stream format.
         open_streams: See `StreamFormat.sending`.
-        name: Name of the container.
+        name: Name of the instance.
         bwlimit: The pool's `rsync.bwlimit`, used if the sink accepts only rsync.
     """
 
@@ -153,7 +153,7 @@ async def send(
 ) -> None:
     """Run the source side of a migration, and return when the sink has received everything.
 
-    Volumes are sent in LXD's order. For a running container, the last volume is sent twice, and the container is frozen
+    Volumes are sent in LXD's order. For a running instance, the last volume is sent twice, and the instance is frozen
     for the second pass.
 
     Args:
@@ -200,7 +200,7 @@ async def send(
 def _stream_type(stream_format: str, offer: Header) -> int | None:
     """Return the `MigrationFSType` with which a stream format can serve a migration, or None if rsync is needed.
 
-    A live migration needs a final pass. Whether a running container has a second ZFS stream is not negotiated.
+    A live migration needs a final pass. Whether a running instance has a second ZFS stream is not negotiated.
     """
     stream_type = STREAM_TYPES.get(stream_format)
     return None if offer.criu == LIVE or (stream_type == ZFS and offer.criu is not None) else stream_type
@@ -230,7 +230,7 @@ async def _synced(volume: Path) -> AsyncIterator[None]:
 
 @contextmanager
 def freeze_timeout(size: int = 0) -> Iterator[None]:
-    """Limit how long a container stays frozen for another server, which may be slow or malicious.
+    """Limit how long an instance stays frozen for another server, which may be slow or malicious.
 
     Args:
         size: Bytes for which extra time is allowed. The bytes actually sent are not used, because the sink can request
@@ -428,7 +428,7 @@ class Sink:
         """Receive the next volume into `path` with rsync, or the checkpoint if `socket` is the CRIU websocket.
 
         Args:
-            is_repeated: This is the second pass over a running container.
+            is_repeated: This is the second pass over a running instance.
         """
         files = FilesystemChannel(await self._sockets.get(socket), name, self._report)
         features = _features_of_pass(self._features, is_repeated, self._has_files)
@@ -449,7 +449,7 @@ class Sink:
             )
 
     async def subvolumes(self) -> list[Subvolume]:
-        """Return the send streams that will follow: the snapshots, oldest first, and then the container.
+        """Return the send streams that will follow: the snapshots, oldest first, and then the instance.
 
         Each volume is followed by its nested subvolumes.
         """
@@ -494,7 +494,7 @@ class Sink:
     async def finish(self) -> None:
         """Report success to the source.
 
-        For a live migration, also wait until the source has stopped its copy, because a client that moves a container
+        For a live migration, also wait until the source has stopped its copy, because a client that moves an instance
         deletes the source immediately.
 
         Raises:

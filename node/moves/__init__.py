@@ -1,8 +1,8 @@
-"""Move containers to another cluster member or another storage pool.
+"""Move instances to another cluster member or another storage pool.
 
 The target fetches the data unless it is on a shared pool, restores the processes of a live move, and then commits the
-transaction that makes it the owner. In a live move, the container stays frozen until that outcome is known.
+transaction that makes it the owner. In a live move, the instance stays frozen until that outcome is known.
 
-A member deletes its copy of the data only when the container's record shows that the container is on another member or
+A member deletes its copy of the data only when the instance's record shows that the instance is on another member or
 pool. This makes an interrupted move safe.
 """

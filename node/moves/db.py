@@ -1,4 +1,4 @@
-"""Transaction functions for moving a container to another member or storage pool.
+"""Transaction functions for moving an instance to another member or storage pool.
 
 The `moving` phase acts as a fence. The target's commit and the source's rollback write the same record, so only one of
 them can succeed.
@@ -23,7 +23,7 @@ from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx
 
 RUNNING_ERROR = "Container is running. Stop it first"
-"""Error for an attempt to move a running container: LXD's message, followed by the remedy."""
+"""Error for an attempt to move a running instance: LXD's message, followed by the remedy."""
 _STATEFUL_RENAME_ERROR = 'Copying stateful instances requires that source "{}" and target "{}" name be identical'
 _IDMAP_MISMATCH = (
     "Cannot live-migrate container {}: its ID map on the source member ({}) differs from the one on the "
@@ -48,12 +48,12 @@ def begin(
     restarts: bool = False,
     is_abandoned: bool = False,
 ) -> None:
-    """Put a container into the `moving` phase for an operation, and reserve `name` if it is a new name.
+    """Put an instance into the `moving` phase for an operation, and reserve `name` if it is a new name.
 
     Args:
-        live: The container may be running, in which case the move cannot change its name.
-        restarts: The container may be running, and is stopped before the commit.
-        is_abandoned: The container's member is offline, so the container is not treated as running.
+        live: The instance may be running, in which case the move cannot change its name.
+        restarts: The instance may be running, and is stopped before the commit.
+        is_abandoned: The instance's member is offline, so the instance is not treated as running.
     """
     instance = _get(tx, id)
     # The member that was moving it may be offline too. Anything that member writes later is rejected.
@@ -76,7 +76,7 @@ def begin(
 
 
 def roll_back(tx: Tx, id: str, member: int) -> bool:
-    """Roll a move back to the source member. Return False if the target committed first or the container is gone."""
+    """Roll a move back to the source member. Return False if the target committed first or the instance is gone."""
     instance = tx.get(INSTANCES, id)
     if instance is None or instance.member != member:
         return False
@@ -89,7 +89,7 @@ def roll_back(tx: Tx, id: str, member: int) -> bool:
 
 
 def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host, *, live: bool = False) -> None:
-    """Commit a move by assigning the container to the member at `host`, which has received its data.
+    """Commit a move by assigning the instance to the member at `host`, which has received its data.
 
     Backups are not moved, as in LXD, where a move is a copy.
 
@@ -120,19 +120,19 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
 
 
 def check_target(tx: Tx, id: str, target: int) -> None:
-    """Raise NodeError if the target of a move has been evacuated, unless the container returns after a failed start."""
+    """Raise NodeError if the target of a move has been evacuated, unless the instance returns after a failed start."""
     if settings_of(tx, target).evacuated and expand(tx, id).status.stopped_for != target:
         raise NodeError(f"Target member {member_db.name_of(tx, target)} has been evacuated. Choose another target")
 
 
 def carry_volumes(tx: Tx, id: str, target: int, received: volumes.Carried) -> None:
-    """Assign a moving container's custom volumes to the member that has received them. `complete` must follow.
+    """Assign a moving instance's custom volumes to the member that has received them. `complete` must follow.
 
     Raises:
-        NodeError: The container needs other volumes by now, or they can no longer move.
+        NodeError: The instance needs other volumes by now, or they can no longer move.
     """
     instance = expand(tx, id)
-    # Not read through the transaction, which would conflict with every change of any container.
+    # Not read through the transaction, which would conflict with every change of any instance.
     if volumes.carried(tx.peek, instance, target) != received:
         raise NodeError(f'The volumes of container "{instance.name}" have changed during its move. Retry the move')
     for *_snapshots, volume in received:
@@ -140,7 +140,7 @@ def carry_volumes(tx: Tx, id: str, target: int, received: volumes.Carried) -> No
 
 
 def change_pool(tx: Tx, id: str, pool: str, operation: str, container_only: bool) -> None:
-    """Commit a move between pools by assigning a container and its snapshots to the new pool.
+    """Commit a move between pools by assigning an instance and its snapshots to the new pool.
 
     With `container_only`, the snapshot records are deleted instead.
 

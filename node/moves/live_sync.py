@@ -1,6 +1,6 @@
-"""Transfer a container's files with rsync during a move between members.
+"""Transfer an instance's files with rsync during a move between members.
 
-In a live move, the first passes run while the container is running, and the final one while it is frozen.
+In a live move, the first passes run while the instance is running, and the final one while it is frozen.
 Incremental tar was rejected: it relies on timestamps and directory inode numbers, so it missed files renamed during the
 read and data written through mmap.
 """
@@ -53,7 +53,7 @@ async def receive(
     no_disk: bool = False,
     basis: Path | None = None,
 ) -> None:
-    """Receive one rsync pass of a container's volume, or of its named snapshot, from another member.
+    """Receive one rsync pass of an instance's volume, or of its named snapshot, from another member.
 
     With `custom`, the ID of a custom volume that moves along, the pass is of that volume, and `snapshot` is an ID too.
     After a pass that is not the last, the volume is prepared for the next one. See `rsync.Destination` for `basis`.
@@ -70,7 +70,7 @@ async def receive(
         agreed = features(compares, in_place, no_disk)
         await rsync.receive(target, FilesystemChannel(socket), features=agreed, list_first=True)
     if not is_last:
-        await fsutil.prepare_for_rsync(volume)  # Do it now, while the container is still running.
+        await fsutil.prepare_for_rsync(volume)  # Do it now, while the instance is still running.
 
 
 def features(is_last: bool, in_place: bool = False, no_disk: bool = False) -> frozenset[str]:

@@ -1,4 +1,4 @@
-"""Finish or roll back a container's move on either side, by its outcome in the database, also after a crash."""
+"""Finish or roll back an instance's move on either side, by its outcome in the database, also after a crash."""
 
 from collections.abc import Callable
 from typing import TypeVar
@@ -30,7 +30,7 @@ _RETRY_INTERVAL = 2.0
 
 
 def get_instance(node: Node, id: str) -> Instance:
-    """Return a container's record, whichever member has it, or raise NotFound."""
+    """Return an instance's record, whichever member has it, or raise NotFound."""
     if (instance := node.store.view().get(INSTANCES, id)) is None:
         raise NotFound
     return instance
@@ -44,7 +44,7 @@ async def transact(node: Node, requestor: str, func: Callable[[Tx], T]) -> T:
 class MoveRecovery:
     """Cleans up after the moves in which this member took part.
 
-    Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
+    Methods take instance IDs, and raise NodeError, or DriverError if a host operation fails.
     """
 
     def __init__(self, node: Node, storage: Storage, instances: Lifecycle, replicator: Replicator) -> None:
@@ -55,7 +55,7 @@ class MoveRecovery:
         self._root_volumes = instances.root_volumes
         self._nursery: trio.Nursery
         self.first_pass_received: dict[str, str] = {}
-        """Maps container ID to the move operation whose first pass this daemon process received."""
+        """Maps instance ID to the move operation whose first pass this daemon process received."""
 
     async def recover(self, nursery: trio.Nursery) -> None:
         """Finalize moves that a daemon crash interrupted. Undecided moves are retried in `nursery`."""
@@ -87,7 +87,7 @@ class MoveRecovery:
         return True
 
     async def finish_departure(self, id: str) -> None:
-        """Wait until this member has made its replica of a container that has just moved away, if there is one."""
+        """Wait until this member has made its replica of an instance that has just moved away, if there is one."""
         intent = self._node.local_state.get(MOVES, id)
         if intent and intent.side == "send" and not await self.try_finalize(id):
             raise Unavailable("the outcome of the container's move is not known yet")
@@ -98,7 +98,7 @@ class MoveRecovery:
         The target keeps the data it received until the move has ended, because its final transaction may still commit.
 
         Returns:
-            True if the container stays on this member, and in its original pool.
+            True if the instance stays on this member, and in its original pool.
         """
         intent = self._node.local_state.get(MOVES, id)
         if intent is None:
@@ -129,9 +129,9 @@ class MoveRecovery:
         return has_stayed
 
     async def _finalize_pool_move(self, id: str, intent: MoveIntent) -> bool:
-        """Delete the unused copy after a move between pools, and return whether the container is in its original pool.
+        """Delete the unused copy after a move between pools, and return whether the instance is in its original pool.
 
-        If the container has no record any more, both copies are kept, because either could be the valid one.
+        If the instance has no record any more, both copies are kept, because either could be the valid one.
         """
         instance = self._node.store.view().get(INSTANCES, id)
         if instance is None:
@@ -143,7 +143,7 @@ class MoveRecovery:
         return is_kept
 
     async def remove_local_data(self, id: str, intent: MoveIntent) -> None:
-        """Stop a moved container and delete its local data, unless another local container has taken its name."""
+        """Stop a moved instance and delete its local data, unless another local instance has taken its name."""
         has_failed_over = has_diverged(self._node.store.view(), self._node.member, id)  # Its data is then kept.
         if not has_failed_over and intent.side == "send" and intent.is_replicated:
             await self.replicator.left(id)
@@ -156,7 +156,7 @@ class MoveRecovery:
         remove_backups(self._node.directory, intent.backups)
 
     def _is_only_copy(self, id: str, intent: MoveIntent) -> bool:
-        """Return whether a container that has left was dropped together with its new member."""
+        """Return whether an instance that has left was dropped together with its new member."""
         view = self._node.store.view()
         is_removed = intent.side == "send" and all(member.number != intent.receiver for member in members(view))
         return is_removed and view.get(INSTANCES, id) is None
@@ -172,14 +172,14 @@ class MoveRecovery:
                     await self._storage.driver(part.pool).delete_volume(volume)
 
     def _is_name_reused(self, id: str, name: str) -> bool:
-        """Return whether a name belongs to a different container on this member."""
+        """Return whether a name belongs to a different instance on this member."""
         view = self._node.store.view()
         other = name_reservations.find_owner(view, name)
         owner = view.get(INSTANCES, other) if other else None
         return other != id and owner is not None and owner.member == self._node.member
 
     async def roll_back_until_committed(self, id: str) -> bool:
-        """Roll back a failed move, waiting indefinitely for quorum, and return whether the container stayed here.
+        """Roll back a failed move, waiting indefinitely for quorum, and return whether the instance stayed here.
 
         The local data is kept in either case.
         """
@@ -194,19 +194,19 @@ class MoveRecovery:
             return has_stayed
 
     async def _roll_back(self, id: str, owner: int | None = None) -> bool:
-        """Roll a move back to `owner`, by default this member, and return whether that member has the container."""
+        """Roll a move back to `owner`, by default this member, and return whether that member has the instance."""
         local_member = self._node.member
         return await transact(
             self._node, f"member:{local_member}", lambda tx: move_db.roll_back(tx, id, owner or local_member)
         )
 
     async def finalize_or_defer(self, id: str) -> bool:
-        """Clean up after a container move, or defer the cleanup if the move's outcome is not known yet.
+        """Clean up after an instance move, or defer the cleanup if the move's outcome is not known yet.
 
-        A deferred cleanup is retried in the background, and the container stays busy meanwhile.
+        A deferred cleanup is retried in the background, and the instance stays busy meanwhile.
 
         Returns:
-            False if the container is known to have left this member or its original pool.
+            False if the instance is known to have left this member or its original pool.
         """
         try:
             return await self._finalize(id)

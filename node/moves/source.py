@@ -1,4 +1,4 @@
-"""The source side of a container's move to another member, and moves between the pools of one member."""
+"""The source side of an instance's move to another member, and moves between the pools of one member."""
 
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
@@ -45,9 +45,9 @@ _MIN_GAIN = 0.7
 
 
 class MoveSource:
-    """Moves this member's containers away.
+    """Moves this member's instances away.
 
-    Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
+    Methods take instance IDs, and raise NodeError, or DriverError if a host operation fails.
     """
 
     def __init__(self, node: Node, storage: Storage, instances: Lifecycle, recovery: MoveRecovery) -> None:
@@ -68,12 +68,12 @@ class MoveSource:
         live_migration: bool = False,
         stop: StopCallback | None = None,
     ) -> None:
-        """Move a container and its local custom volumes to another member, optionally renaming it.
+        """Move an instance and its local custom volumes to another member, optionally renaming it.
 
         Args:
-            live_migration: Move the processes of a running container with it.
-            stop: Stops a running container after most of its data has been copied. With `live_migration`, it is called
-                only if the container cannot be checkpointed. The caller starts the container again, also after a
+            live_migration: Move the processes of a running instance with it.
+            stop: Stops a running instance after most of its data has been copied. With `live_migration`, it is called
+                only if the instance cannot be checkpointed. The caller starts the instance again, also after a
                 failure.
         """
         await self._node.wait_until_ready()
@@ -114,7 +114,7 @@ class MoveSource:
                 await self._recovery.finalize_or_defer(id)
 
     async def _lock_volumes(self, id: str, target: int, locks: AsyncExitStack, *, is_live: bool) -> volumes.Carried:
-        """Lock the custom volumes that move with a container, so that their snapshots do not change, and list them."""
+        """Lock the custom volumes that move with an instance, so that their snapshots do not change, and list them."""
 
         def carried() -> volumes.Carried:
             return volumes.carried(self._node.store.view(), expand(self._node.store.view(), id), target)
@@ -174,10 +174,10 @@ class MoveSource:
         await self._request_receive(id, target, handover)
 
     async def _request_receive(self, id: str, target: int, handover: HandoverRequest) -> None:
-        """Ask the target member to receive a container, and wait for its response.
+        """Ask the target member to receive an instance, and wait for its response.
 
         Raises:
-            NodeError: The target failed or went offline. The wait ends then because the container may be frozen.
+            NodeError: The target failed or went offline. The wait ends then because the instance may be frozen.
         """
         peers = self._node.peers
         path = f"/internal/containers/{id}/receive"
@@ -211,9 +211,9 @@ class MoveSource:
         requestor: str,
         stop: StopCallback | None,
     ) -> None:
-        """Move a running container to another member.
+        """Move a running instance to another member.
 
-        Most data is sent while the container runs. For the final pass it is stopped with `stop` or, in a live move,
+        Most data is sent while the instance runs. For the final pass it is stopped with `stop` or, in a live move,
         frozen until the outcome of the move is known.
         """
         if handover.live:
@@ -230,7 +230,7 @@ class MoveSource:
                 point_of_no_return()
                 await stop(live)
                 await self._final_pass(id, target, msgspec.structs.replace(handover, live=False))
-                self._recovery.finalize_in_background(id)  # The container stays down until this call returns.
+                self._recovery.finalize_in_background(id)  # The instance stays down until this call returns.
                 return
         except (DriverError, NodeError, OSError):
             await self._recovery.roll_back_until_committed(id)
@@ -240,7 +240,7 @@ class MoveSource:
     async def _send_processes(
         self, id: str, live: InstanceHandle, target: int, handover: HandoverRequest, *, may_fail: bool
     ) -> bool:
-        """Checkpoint a container and complete its live move. With `may_fail`, return False if CRIU cannot dump it."""
+        """Checkpoint an instance and complete its live move. With `may_fail`, return False if CRIU cannot dump it."""
         checkpoints = self._instances.runner.checkpoints(live.type)
         instance = expand(self._node.store.view(), id)
         predumps = list[int]()
@@ -348,7 +348,7 @@ class MoveSource:
         except NodeError:
             if await self._recovery.roll_back_until_committed(id):
                 raise
-        # Whoever gets the container's lock next must see that it has left.
+        # Whoever gets the instance's lock next must see that it has left.
         await self._node.log.wait_until(partial(self._has_ended, id, handover))
 
     def _has_ended(self, id: str, handover: HandoverRequest) -> bool:
@@ -356,7 +356,7 @@ class MoveSource:
         return instance is None or instance.operation != handover.operation
 
     async def _precopy(self, id: str, target: int, handover: HandoverRequest) -> float:
-        """Copy a running container's data to the target before the final pass, and return the seconds taken."""
+        """Copy a running instance's data to the target before the final pass, and return the seconds taken."""
         started = trio.current_time()
         send = partial(self._send_pass, id, target, msgspec.structs.replace(handover, ahead=True))
         await self._until_aborted(id, handover, send)
@@ -383,7 +383,7 @@ class MoveSource:
     async def send_files(
         self, id: str, socket: Socket, snapshot: str, custom: str, *, is_last: bool, in_place: bool, no_disk: bool
     ) -> None:
-        """Send one rsync pass of a moving container's volume or snapshot. See `live_sync` for the arguments."""
+        """Send one rsync pass of a moving instance's volume or snapshot. See `live_sync` for the arguments."""
         files = self._outgoing_files(id, snapshot, custom)
         with self._instances.transfers.sending(id):
             async with files as volume:
@@ -418,7 +418,7 @@ class MoveSource:
     async def change_pool(
         self, id: str, pool: str, operation: str, requestor: str, *, container_only: bool = False
     ) -> None:
-        """Move a stopped container to another pool on this member. With `container_only`, its snapshots are deleted."""
+        """Move a stopped instance to another pool on this member. With `container_only`, its snapshots are deleted."""
         await self._node.wait_until_ready()
         async with self._instances.exclusive(id, Action.MOVE):
             check_no_pending_shift(self._node.local_state, id)
@@ -447,7 +447,7 @@ class MoveSource:
                 await self._recovery.finalize_or_defer(id)
 
     def is_shared(self, id: str) -> bool:
-        """Return whether a container is on a shared storage pool, in which case a move copies no data."""
+        """Return whether an instance is on a shared storage pool, in which case a move copies no data."""
         return self._storage.shared.is_shared(get_instance(self._node, id).pool)
 
 

@@ -1,4 +1,4 @@
-"""The target side of a container's move: fetch its data from the source member, and take it over."""
+"""The target side of an instance's move: fetch its data from the source member, and take it over."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -47,14 +47,14 @@ _CLEANUP_TIMEOUT = 30.0
 
 
 class HandoverRequest(msgspec.Struct):
-    """Request from the source member of a move, asking the target to fetch a container and take it over.
+    """Request from the source member of a move, asking the target to fetch an instance and take it over.
 
     Attributes:
-        name: The container's new name within its project.
+        name: The instance's new name within its project.
         live: This is a live move, and the data includes a CRIU checkpoint unless there is a `machine`.
-        ahead: This is a pre-copy pass. The container keeps running and more data follows.
+        ahead: This is a pre-copy pass. The instance keeps running and more data follows.
         requestor: The client that asked for the move, for the lifecycle events.
-        restarts: The container is running, and may be stopped before the final pass.
+        restarts: The instance is running, and may be stopped before the final pass.
         incremental: Fetch snapshots with rsync. Otherwise each is sent in full with tar.
         volumes: The custom volumes that move along.
         is_replicated: Those volumes, including the root volume, whose pools can replicate are in the target's replica.
@@ -84,9 +84,9 @@ class HandoverRequest(msgspec.Struct):
 
 
 class MoveTarget:
-    """Receives the containers that move to this member.
+    """Receives the instances that move to this member.
 
-    Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
+    Methods take instance IDs, and raise NodeError, or DriverError if a host operation fails.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class MoveTarget:
         self._recovery = recovery
 
     async def take_from_offline_member(self, id: str, name: str, operation: str, requestor: str) -> None:
-        """Take over a container on a shared pool from a member that is offline.
+        """Take over an instance on a shared pool from a member that is offline.
 
         Raises:
             DriverError: The other host still has the volumes in use.
@@ -115,7 +115,7 @@ class MoveTarget:
         await self._rename(id, name, requestor)
 
     async def receive(self, id: str, request: HandoverRequest) -> None:
-        """Fetch a container's data from the source member of a move, and take ownership of the container."""
+        """Fetch an instance's data from the source member of a move, and take ownership of the instance."""
         await self._node.wait_until_ready()
         await self._node.store.catch_up()
         if self._storage.shared.is_shared(get_instance(self._node, id).pool):
@@ -129,7 +129,7 @@ class MoveTarget:
     async def _shared_move_intent(
         self, id: str, side: Literal["receive", "take"], request: HandoverRequest
     ) -> AsyncIterator[None]:
-        """Lock a container and keep a crash recovery record while the block takes it over on a shared pool."""
+        """Lock an instance and keep a crash recovery record while the block takes it over on a shared pool."""
         async with self._node.locks.hold(id, Action.MOVE), Rollback() as undo:
             earlier = self._node.local_state.get(MOVES, id)
             if earlier and earlier.volumes:
@@ -206,7 +206,7 @@ class MoveTarget:
     async def _start_machine(self, id: str, machine: MachineDescription) -> None:
         """Start a virtual machine that waits for the disks and memory of a live move."""
         runner = self._instances.runner
-        self._live_migration(id)  # Raises for a container.
+        self._live_migration(id)  # Raises for an instance.
         await runner.start(id, event="", stateful=True, held=True, incoming=machine)
         if live := runner.live(id):
             live.busy = True  # If it exits, the instance has not stopped.
@@ -228,7 +228,7 @@ class MoveTarget:
         return migration
 
     async def _fetch_pass(self, instance: Expanded, request: HandoverRequest) -> None:
-        """Fetch a container's data from the source: everything on the first pass, and the differences afterwards."""
+        """Fetch an instance's data from the source: everything on the first pass, and the differences afterwards."""
         id = instance.id
         intent = self._node.local_state.get(MOVES, id)
         is_first = intent is None or intent.operation != request.operation
@@ -236,7 +236,7 @@ class MoveTarget:
             await self._prepare(instance, request, intent)
         else:
             self._check_not_restarted(id, request)
-            if request.ahead:  # A move that can no longer commit must not stop the container.
+            if request.ahead:  # A move that can no longer commit must not stop the instance.
                 self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
         await self._promote(id, request, is_first=is_first)
         await self._fetch_root_volume(instance, request, is_first=is_first)
@@ -285,7 +285,7 @@ class MoveTarget:
         else:
             async with self._storage.mounted(pool, name) as volume:
                 await live_sync.receive(self._node.peers, request.member, id, volume, is_last=not request.ahead)
-        # Also after a pre-copy pass, so that little is left to flush while the container is down.
+        # Also after a pre-copy pass, so that little is left to flush while the instance is down.
         await self._root_volumes.sync_to_disk(pool, name, snapshots)
 
     async def _fetch_custom_volumes(self, id: str, request: HandoverRequest, *, is_first: bool) -> None:
@@ -320,7 +320,7 @@ class MoveTarget:
             await receive(is_last=not request.ahead, in_place=updates_in_place(driver))
 
     async def _commit_and_resume(self, instance: Expanded, request: HandoverRequest) -> None:
-        """Commit the move of a container whose data is on disk, and resume its processes if the move is live."""
+        """Commit the move of an instance whose data is on disk, and resume its processes if the move is live."""
         id = instance.id
         runner = self._instances.runner
         if request.machine:
@@ -333,7 +333,7 @@ class MoveTarget:
                 await runner.resume_after_move(id)
 
     async def _check_can_receive(self, id: str, request: HandoverRequest, pool: str, snapshots: list[str]) -> None:
-        with trio.move_on_after(_CLEANUP_TIMEOUT):  # A move of a container with this name may just have been aborted.
+        with trio.move_on_after(_CLEANUP_TIMEOUT):  # A move of an instance with this name may just have been aborted.
             for other, left in list(self._node.local_state.all(MOVES)):
                 if (left.pool, left.name) == (pool, self._new_volume_name(id, request)) and other != id:
                     await self._recovery.try_finalize(other)
@@ -354,7 +354,7 @@ class MoveTarget:
             )
 
     def _new_volume_name(self, id: str, request: HandoverRequest) -> str:
-        """Return the qualified name that a container has on this member after a move."""
+        """Return the qualified name that an instance has on this member after a move."""
         return qualify(get_instance(self._node, id).project, request.name)
 
     def _complete(self, tx: Tx, id: str, request: HandoverRequest) -> None:
@@ -390,7 +390,7 @@ class MoveTarget:
 
 @dataclass(frozen=True)
 class _MemberSource:
-    """The files of the container `id`, or of its volume `custom`, on the source of its move, for the pool `driver`."""
+    """The files of the instance `id`, or of its volume `custom`, on the source of its move, for the pool `driver`."""
 
     peers: Peers
     id: str

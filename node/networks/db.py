@@ -174,7 +174,7 @@ def replace(
 
 
 def _is_used(tx: Tx, network: Network) -> bool:
-    """Return whether any container or profile uses a network."""
+    """Return whether any instance or profile uses a network."""
     view = used_by.guarded_view(tx)
     if network.type == OVERLAY:
         return any(nic.get("network") == network.name for _url, nic in used_by.configured_nics(view, network.project))
@@ -201,7 +201,7 @@ def remove(tx: Tx, name: str, project: str = DEFAULT_PROJECT) -> str:
     """Mark an unused network for deletion on all members, and return its ID.
 
     Raises:
-        Invalid: A container or profile uses the network.
+        Invalid: An instance or profile uses the network.
     """
     with error_context("Failed loading network"):
         id, network = tx.get_by_name(NETWORKS, name, project)

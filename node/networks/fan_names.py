@@ -1,6 +1,6 @@
-"""Make the names of the containers on a fan network resolve on every member.
+"""Make the names of the instances on a fan network resolve on every member.
 
-Each member publishes the DHCP leases of its containers in the database, and gives its dnsmasq those of the others as a
+Each member publishes the DHCP leases of its instances in the database, and gives its dnsmasq those of the others as a
 hosts file. A lookup therefore never leaves the host, and needs neither a daemon nor the other member. Rejected: LXD's
 forwarder, which asks each member in turn and waits for those that are dead.
 """
@@ -28,7 +28,7 @@ from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 _DEBOUNCE = 0.25
-"""Seconds for which changes are coalesced. This also limits the transactions that a container can cause with DHCP."""
+"""Seconds for which changes are coalesced. This also limits the transactions that an instance can cause with DHCP."""
 _RETRY_INTERVAL = 2.0
 
 
@@ -55,7 +55,7 @@ class FanNames:
         self._wakeup.set()
 
     async def run(self, raft: RaftNode) -> None:
-        """Update the names whenever a lease or a container changes, until cancelled."""
+        """Update the names whenever a lease or an instance changes, until cancelled."""
         async with trio.open_nursery() as nursery, raft.watch(FAN_LEASES.name, INSTANCES.name, MEMBERS.name) as events:
             nursery.start_soon(self._update_when_needed)
             async for _ in events:
@@ -102,7 +102,7 @@ class FanNames:
             )
 
     def _classify_leases(self, view: View, fan: Bridge) -> tuple[FanLeases, set[str]]:
-        """Return the leases of this member's containers, and the MAC addresses of those that are elsewhere by now."""
+        """Return the leases of this member's instances, and the MAC addresses of those that are elsewhere by now."""
         names = {host.hwaddr: host.name for host in self._hosts.get(fan.name, ())}
         own, departed = {}, set()
         for lease in fan.dhcp_server().leases:
@@ -124,9 +124,9 @@ def _publish(tx: Tx, member: int, leases: FanLeases) -> None:
 
 
 def _remote_names(view: View, fan: Bridge, member: int) -> Iterator[tuple[str, str]]:
-    """Yield (address, host name) for the containers on other members.
+    """Yield (address, host name) for the instances on other members.
 
-    A lease counts only while its container is on the member that published it, which may be dead.
+    A lease counts only while its instance is on the member that published it, which may be dead.
     """
     is_managed = NETWORK.value(fan.config, "dns.mode") == "managed"
     for publisher, leases in view.all(FAN_LEASES):

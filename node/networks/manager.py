@@ -1,4 +1,4 @@
-"""Keep this member's bridges in line with the network records, and its static DHCP leases with the containers.
+"""Keep this member's bridges in line with the network records, and its static DHCP leases with the instances.
 
 Also chooses free subnets for new networks, and renames networks.
 """
@@ -47,7 +47,7 @@ from lxdnode.raft.node import RaftNode
 logger = structlog.get_logger(__name__)
 
 _MIN_LEASE_WRITE_INTERVAL = 0.25
-"""Minimum seconds between rewrites of the static leases, so that creating many containers causes only a few."""
+"""Minimum seconds between rewrites of the static leases, so that creating many instances causes only a few."""
 _TRIGGERS = frozenset({INSTANCES.name, STATUS.name, PROFILES.name})
 
 
@@ -66,7 +66,7 @@ class Networks(ResourceReconciler[Network]):
         self._nic_acls = nic_acls.NicAcls()
         self._static_leases = used_by.StaticLeases()
         self.held_addresses: Callable[[], used_by.HeldAddresses] = dict
-        """Returns the addresses in use by running containers. Set by the container runner, which is created later."""
+        """Returns the addresses in use by running instances. Set by the instance runner, which is created later."""
         self._dnsmasq_lock = trio.Lock()
         self.repairs = NetworkRepairer(node, self._running, self._dnsmasq_lock, self._repair)
         self.overlays = Overlays(node)
@@ -159,7 +159,7 @@ class Networks(ResourceReconciler[Network]):
         await self._running[name].open_firewalls()
 
     async def sync_static_leases(self, raft: RaftNode) -> None:
-        """Update the static DHCP leases and NIC ACLs whenever containers or profiles change, until cancelled."""
+        """Update the static DHCP leases and NIC ACLs whenever instances or profiles change, until cancelled."""
         async with raft.watch(*_TRIGGERS) as changes:
             async for _ in changes:
                 # A pass costs 0.5 s of CPU with 10,000 leases. Without jitter, all members would be busy at once.
@@ -176,7 +176,7 @@ class Networks(ResourceReconciler[Network]):
         await self.overlays.prepare(instance.id)
 
     async def write_static_leases(self, instance: Expanded) -> None:
-        """Ensure that a local container's static DHCP leases are written, before it requests an address."""
+        """Ensure that a local instance's static DHCP leases are written, before it requests an address."""
         for nic in used_by.nics_of(instance):
             host, known = used_by.host_of(nic), self._hosts.get(nic.parent)
             if host is not None and known is not None and host not in known:
@@ -184,7 +184,7 @@ class Networks(ResourceReconciler[Network]):
                 return
 
     async def enforce_nic_acls(self, instance: Expanded) -> None:
-        """Put the ACLs of a local container's bridged NICs into effect, or raise NodeError or DriverError."""
+        """Put the ACLs of a local instance's bridged NICs into effect, or raise NodeError or DriverError."""
         nic_acls.check(self._node.store.view(), instance.project, instance.devices)
         bridges = nic_acls.filtered_bridges(instance)
         for name in bridges - self._running.keys():  # It is in the middle of an update, or has failed.
@@ -245,7 +245,7 @@ class Networks(ResourceReconciler[Network]):
         return [allowed(host) if projects[host.hwaddr] in restricted else host async for host in Sliced(hosts)]
 
     async def check_not_leased(self, instance: Expanded) -> None:
-        """Raise DriverError if a restricted project's container has a static address that another project leases."""
+        """Raise DriverError if a restricted project's instance has a static address that another project leases."""
         for nic in used_by.nics_of(instance):
             host = used_by.host_of(nic)
             if host and (host.ipv4 or host.ipv6) and (bridge := self._running.get(nic.parent)):
@@ -258,7 +258,7 @@ class Networks(ResourceReconciler[Network]):
                     )
 
     def _displaced(self, bridge: Bridge, hosts: list[StaticLease]) -> set[str]:
-        """Return the MAC addresses of stopped containers whose lease is for another container's static address.
+        """Return the MAC addresses of stopped instances whose lease is for another instance's static address.
 
         dnsmasq would give the new owner a dynamic address until that lease expires."""
         owners = {address: host.hwaddr for host in hosts for address in (host.ipv4, host.ipv6) if address}
@@ -349,7 +349,7 @@ class Networks(ResourceReconciler[Network]):
         await self.await_changed(id)
 
     async def leases(self, name: str, project: str) -> list[dict[str, str]]:
-        """Return a project's DHCP leases: the static ones of its containers, then each reachable member's dynamic ones.
+        """Return a project's DHCP leases: the static ones of its instances, then each reachable member's dynamic ones.
 
         The gateway addresses come first. They belong to the default project.
 

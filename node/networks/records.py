@@ -150,14 +150,14 @@ class OverlayEndpoint(Record, frozen=True):
 
 
 class FanLease(Record, frozen=True):
-    """A DHCP lease on a fan network: the ID of its container, and the host name in the lease file."""
+    """A DHCP lease on a fan network: the ID of its instance, and the host name in the lease file."""
 
     container: str
     hostname: str
 
 
 class FanLeases(Record, frozen=True):
-    """Database record of the leases that a member's containers have on the fan network, keyed by member ID."""
+    """Database record of the leases that a member's instances have on the fan network, keyed by member ID."""
 
     by_address: dict[str, FanLease] = {}
 

@@ -24,9 +24,9 @@ from lxdnode.node.state import Node
 logger = structlog.get_logger(__name__)
 
 _DEBOUNCE = 0.5
-"""Seconds for which notifications are coalesced. One container start produces a dozen."""
+"""Seconds for which notifications are coalesced. One instance start produces a dozen."""
 _PAUSE_PER_PORT = 0.005
-"""Seconds to pause after a check for each running container's NIC. Every start and stop causes a check of them all."""
+"""Seconds to pause after a check for each running instance's NIC. Every start and stop causes a check of them all."""
 _MIN_BACKOFF, _MAX_BACKOFF = 1.0, 300.0
 """Initial and maximum seconds between repairs of one network. The delay doubles while the damage keeps recurring."""
 _BACKOFF_RESET = 60.0
@@ -34,13 +34,13 @@ _BACKOFF_RESET = 60.0
 
 
 class RunningInstances(Protocol):
-    """The view of this member's running containers that network repair needs."""
+    """The view of this member's running instances that network repair needs."""
 
     discovered: trio.Event
-    """Set once the running containers are known."""
+    """Set once the running instances are known."""
 
     def bridged(self) -> Iterable[tuple[str, Nic]]:
-        """Yield (container name, NIC) for each bridged NIC of each running container."""
+        """Yield (instance name, NIC) for each bridged NIC of each running instance."""
 
 
 class NetworkRepairer:
@@ -81,7 +81,7 @@ class NetworkRepairer:
         self._wakeup.set()
 
     def request_port_check(self) -> None:
-        """Request a check of the bridges' ports. A check during a container's start does not know its ports yet."""
+        """Request a check of the bridges' ports. A check during an instance's start does not know its ports yet."""
         self._wakeup.set()
 
     async def run(self, instances: RunningInstances) -> None:
@@ -106,7 +106,7 @@ class NetworkRepairer:
             self._wakeup.set()
 
     async def _wake_when_discovered(self, wakeup: trio.Event) -> None:
-        """Trigger a check once running containers are known.
+        """Trigger a check once running instances are known.
 
         A bridge recreated at daemon startup has lost its ports.
         """
@@ -204,7 +204,7 @@ class NetworkRepairer:
     async def _reconnect_instances(
         self, instances: RunningInstances, interfaces: Mapping[str, netlink.Interface]
     ) -> None:
-        """Reconnect container NICs whose bridge, managed or not, was deleted and recreated."""
+        """Reconnect instance NICs whose bridge, managed or not, was deleted and recreated."""
         names = {nic.host_name: name for name, nic in instances.bridged()}
         nics = [nic for _name, nic in instances.bridged()]
         for nic in await trio.to_thread.run_sync(hotplug.find_unbridged, nics, interfaces):

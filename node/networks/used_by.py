@@ -1,4 +1,4 @@
-"""Find the containers and NICs attached to each network, and derive their static DHCP leases.
+"""Find the instances and NICs attached to each network, and derive their static DHCP leases.
 
 This scans the expanded devices instead of keeping references. A NIC can come from a profile, name a network that does
 not exist yet, and keep the old name when a network is renamed.
@@ -26,16 +26,16 @@ from lxdnode.raft.node import RaftNode
 
 _TYPES = ("bridged", "macvlan", "physical", "sriov", "ipvlan", "routed")
 HeldAddresses = Mapping[tuple[str, str], str]
-"""Maps (network, IP or MAC address) to the ID of the local running or starting container that holds the address."""
+"""Maps (network, IP or MAC address) to the ID of the local running or starting instance that holds the address."""
 _NONE_HELD: HeldAddresses = MappingProxyType({})
 
 
 @dataclass(frozen=True)
 class Nic:
-    """A container NIC, with its parent interface on the host and the addresses for its DHCP leases.
+    """An instance NIC, with its parent interface on the host and the addresses for its DHCP leases.
 
     `container` is the qualified name, which is also the DNS name. `NAME.PROJECT` was rejected: dnsmasq ignores the part
-    after the dot, so containers of the same name would take each other's record.
+    after the dot, so instances of the same name would take each other's record.
 
     Attributes:
         parent: The host interface. For a NIC in a VLAN it is `PARENT.VLAN`, even if there is no such interface.
@@ -53,13 +53,13 @@ class Nic:
 
 
 def nics(view: View) -> Iterator[Nic]:
-    """Yield every NIC of every container on all members, ordered by container ID."""
+    """Yield every NIC of every instance on all members, ordered by instance ID."""
     for id, _instance in view.all(INSTANCES):
         yield from nics_of(expand(view, id))
 
 
 def nics_of(instance: Expanded) -> Iterator[Nic]:
-    """Yield the NICs of one container."""
+    """Yield the NICs of one instance."""
     for name, device in instance.effective_devices.items():
         resolved = expand_network(device, instance.networks.get(name))
         if nic := describe(instance.qualified_name, name, resolved, instance.local.get(f"volatile.{name}.hwaddr", "")):
@@ -98,7 +98,7 @@ def _canonical(address: str) -> str:
 
 
 def instances(view: View, network: str) -> list[str]:
-    """Return the sorted names of the containers attached to a network."""
+    """Return the sorted names of the instances attached to a network."""
     return sorted({nic.instance for nic in nics(view) if network in (nic.parent, nic.network)})
 
 
@@ -162,7 +162,7 @@ def guarded_view(tx: Tx) -> View:
 
 
 async def by_network(view: View) -> dict[str, list[str]]:
-    """Return the sorted names of the containers attached to each network or host interface, in one scan."""
+    """Return the sorted names of the instances attached to each network or host interface, in one scan."""
     result: dict[str, set[str]] = {}
     async for nic in Sliced(nics(view)):
         for name in (nic.parent, nic.network):
@@ -180,9 +180,9 @@ class _Candidate(msgspec.Struct, frozen=True, gc=False):
 
 
 def _candidates(instance: Expanded, member: int) -> tuple[_Candidate, ...]:
-    """Return the static lease requests of a container's NICs.
+    """Return the static lease requests of an instance's NICs.
 
-    Running containers rank first, then this member's, then the most recently used, which may still hold the lease.
+    Running instances rank first, then this member's, then the most recently used, which may still hold the lease.
     """
     record, status = instance.record, instance.status
     rank = (status.state != STOPPED, record.member == member, status.last_used_at, -record.created_at)
@@ -228,19 +228,19 @@ async def _resolve(candidates: list[_Candidate], held: HeldAddresses) -> _Resolv
 class StaticLeases:
     """Computes the static DHCP leases of each network incrementally.
 
-    This runs on every member after every container change, so it rereads only the containers that have changed.
+    This runs on every member after every instance change, so it rereads only the instances that have changed.
     """
 
     def __init__(self) -> None:
         self._changed = ChangedInstances(profile_settings=lambda profile: profile.devices)
         self._lock = trio.Lock()
         self._by_instance: dict[str, tuple[_Candidate, ...]] = {}
-        """Lease requests by container ID, as of the last Raft index read."""
+        """Lease requests by instance ID, as of the last Raft index read."""
         self._resolved: _Resolved | None = None
         """The last result, unless it may have changed since."""
 
     async def by_network(self, log: RaftNode, held: HeldAddresses = _NONE_HELD) -> dict[str, list[StaticLease]]:
-        """Return each network's static leases in the latest database state, sorted by container name.
+        """Return each network's static leases in the latest database state, sorted by instance name.
 
         No two leases share an address.
         """
@@ -260,7 +260,7 @@ class StaticLeases:
         return self._resolved.leases
 
     def _is_unaffected(self, old: tuple[_Candidate, ...], new: tuple[_Candidate, ...]) -> bool:
-        """Return whether the last result holds after a container's requests have changed.
+        """Return whether the last result holds after an instance's requests have changed.
 
         Every start, stop and move changes a rank, which matters only while an address is contested.
         """

@@ -305,7 +305,7 @@ class Operations:
             sockets: Websockets of the operation. The caller must put their secrets into `metadata`.
             cancel: Let a client interrupt `run` at any point. `run` must then roll back.
             deferred_cancel: Let a client cancel, taking effect only at the cancellation points in `run`.
-            delays_shutdown: Have `wait_for_running` wait for it. False for work that stopping the containers ends.
+            delays_shutdown: Have `wait_for_running` wait for it. False for work that stopping the instances ends.
             requestor: The requestor.
             caller: The operation's secrets are valid only while this caller is trusted.
             project: The project in which the operation is listed and its events are published.
@@ -374,7 +374,7 @@ class Operations:
     async def _run_and_expire(self, operation: Operation, run: Run | None, charge: budgets.Charge) -> None:
         try:
             await operation.perform(run)
-            del run  # It may refer to a container, whose descriptors stay open while it does.
+            del run  # It may refer to an instance, whose descriptors stay open while it does.
             self._delaying_shutdown.discard(operation)
             self.finished[operation.status] += 1
             size = budgets.size_of(operation.render())

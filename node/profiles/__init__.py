@@ -1,1 +1,1 @@
-"""Profiles: named sets of configuration and devices that containers inherit."""
+"""Profiles: named sets of configuration and devices that instances inherit."""

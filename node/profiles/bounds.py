@@ -1,6 +1,6 @@
-"""Bounds on the configuration of a profile, and on that of a container or snapshot together with its profiles.
+"""Bounds on the configuration of a profile, and on that of an instance or snapshot together with its profiles.
 
-They are checked before any other validation, and limit the cost of everything that expands or encodes a container.
+They are checked before any other validation, and limit the cost of everything that expands or encodes an instance.
 """
 
 from collections import Counter

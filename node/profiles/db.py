@@ -97,7 +97,7 @@ def replace(tx: Tx, project: str, name: str, description: str, config: Mapping[s
 
 
 def _check_bounds(tx: Tx, id: str, old: Profile, new: Profile) -> None:
-    """Raise Invalid if a profile change makes the profile, or a container that uses it, too large."""
+    """Raise Invalid if a profile change makes the profile, or an instance that uses it, too large."""
     before = bounds.measure(old.config, old.devices)
     after = bounds.measure(new.config, new.devices)
     bounds.check(f'Profile "{new.name}"', after, before)
@@ -118,7 +118,7 @@ def _check_bounds(tx: Tx, id: str, old: Profile, new: Profile) -> None:
 def _check_root_disks(tx: Tx, id: str) -> None:
     """Raise Invalid if a profile change would remove an inherited root disk or move it to another pool.
 
-    Containers with a local root disk are skipped. Their errors are reported after the change is saved.
+    Instances with a local root disk are skipped. Their errors are reported after the change is saved.
     """
     users = instances_using(tx, id)
     distinct = {(repr(one.devices), one.pool, *one.profiles): (user, one) for user, one in users}
@@ -134,7 +134,7 @@ def _check_root_disks(tx: Tx, id: str) -> None:
 
 
 def instances_using(view: View, id: str) -> list[tuple[str, Instance]]:
-    """Return (ID, record) for each container that uses a profile, sorted by project and name."""
+    """Return (ID, record) for each instance that uses a profile, sorted by project and name."""
     instances = [(user, view.get(INSTANCES, user)) for user in profile_users(view, id)]
     existing = [(id, instance) for id, instance in instances if instance is not None]
     return sorted(existing, key=lambda pair: (pair[1].project, pair[1].name))

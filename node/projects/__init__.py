@@ -1,1 +1,1 @@
-"""Projects: separate namespaces for containers, profiles, images and volumes, with limits and restrictions."""
+"""Projects: separate namespaces for instances, profiles, images and volumes, with limits and restrictions."""

@@ -1,7 +1,7 @@
 """Keep a restricted project away from the addresses of other projects, and those away from its own.
 
-An address belongs to the project that has configured it, whether or not its container runs. Conflicts between other
-containers are found when they start (`instances/running/address_conflicts.py`).
+An address belongs to the project that has configured it, whether or not its instance runs. Conflicts between other
+instances are found when they start (`instances/running/address_conflicts.py`).
 """
 
 from collections import defaultdict
@@ -57,7 +57,7 @@ def are_separated(view: View, first: str, second: str) -> bool:
 
 
 def check_transaction(tx: Tx) -> None:
-    """Raise Forbidden if a transaction gives a container an address of a project from which it is separated."""
+    """Raise Forbidden if a transaction gives an instance an address of a project from which it is separated."""
     changed = _changed_instances(tx)
     if not changed or not any(is_restricted(project) for _id, project in tx.peek.all(PROJECTS)):
         return
@@ -83,7 +83,7 @@ def check_transaction(tx: Tx) -> None:
 
 
 def _changed_instances(tx: Tx) -> set[str]:
-    """Return the IDs of the containers whose record, or whose profile's devices, a transaction writes."""
+    """Return the IDs of the instances whose record, or whose profile's devices, a transaction writes."""
     changed = set()
     for table, _group, id in tx.written_keys:
         if table == INSTANCES.name:
@@ -96,7 +96,7 @@ def _changed_instances(tx: Tx) -> set[str]:
 
 
 def _gains(tx: Tx, id: str) -> Iterator[tuple[Instance, str, _Address]]:
-    """Yield (container, NIC name, address) for each address that a client's change adds to a container's project."""
+    """Yield (instance, NIC name, address) for each address that a client's change adds to an instance's project."""
     after = tx.preview()
     if (new := after.get(INSTANCES, id)) is None:
         return
@@ -108,13 +108,13 @@ def _gains(tx: Tx, id: str) -> Iterator[tuple[Instance, str, _Address]]:
 
 
 def _devices(view: View, instance: Instance) -> Devices:
-    """Return a container's expanded devices, except for NICs on overlays, whose ports have unique addresses."""
+    """Return an instance's expanded devices, except for NICs on overlays, whose ports have unique addresses."""
     devices = devices_of(view, instance).items()
     return {name: device for name, device in devices if not is_on_overlay(view, device, instance.project)}
 
 
 def _of_instance(view: View, id: str, instance: Instance) -> dict[_Address, str]:
-    """Return the configured, generated and allocated addresses of a container, each with the name of its NIC."""
+    """Return the configured, generated and allocated addresses of an instance, each with the name of its NIC."""
     status = view.get(STATUS, id) or Status()
     found: dict[_Address, str] = {}
     for name, allocation in status.allocations.items():
@@ -148,7 +148,7 @@ def _subnet(text: str) -> Subnet | None:
 
 
 class _SubnetCache:
-    """The last result of `_instance_subnets`, so that a burst of requests scans the containers only once."""
+    """The last result of `_instance_subnets`, so that a burst of requests scans the instances only once."""
 
     def __init__(self) -> None:
         self._tables: list[object] = []
@@ -167,13 +167,13 @@ _subnet_cache = _SubnetCache()
 
 
 def destination_filter(view: View) -> DestinationFilter:
-    """Return the filter that keeps the connections made for restricted clients away from members and containers."""
+    """Return the filter that keeps the connections made for restricted clients away from members and instances."""
     hosts = (member.address.rpartition(":")[0].strip("[]") for member in members(view))
     return DestinationFilter(frozenset(filter(None, hosts)), _subnet_cache.get(view))
 
 
 def _instance_subnets(view: View) -> Iterable[Subnet | None]:
-    """Yield the subnets of managed networks, and the other addresses that are known to lead to a container."""
+    """Yield the subnets of managed networks, and the other addresses that are known to lead to an instance."""
     for id, network in view.all(NETWORKS):
         if network.type != OVERLAY:  # Hosts have no route to its subnets, which a restricted client may choose.
             yield from (_subnet(item) for key in _IP_KEYS for item in split_list(network.config.get(key, "")))

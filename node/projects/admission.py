@@ -129,7 +129,7 @@ class _Admission:
     # Written objects
 
     def _check_profile(self, id: str) -> list[str]:
-        """Check a profile against its own project, and return the IDs of the containers that its change affects."""
+        """Check a profile against its own project, and return the IDs of the instances that its change affects."""
         old, new = self._before.get(PROFILES, id), self._tx.get(PROFILES, id)
         if new is None or (old and (old.config, old.devices) == (new.config, new.devices)):
             return []
@@ -272,7 +272,7 @@ class _Admission:
     def _allocate_instance(
         self, project: Project, id: str, old: list[limits.Allocation], new: list[limits.Allocation]
     ) -> None:
-        """Allocate for a container, and hold what it gives up until `held_allocations.py` releases that."""
+        """Allocate for an instance, and hold what it gives up until `held_allocations.py` releases that."""
         if old == new:
             return
         held = (self._tx.get(HELD_ALLOCATIONS, id) or HeldAllocation()).amounts

@@ -36,7 +36,7 @@ from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Tx, View, names_group
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,62}")
-"""A project's name becomes part of the DNS name, the volume name and the AppArmor profile of each container."""
+"""A project's name becomes part of the DNS name, the volume name and the AppArmor profile of each instance."""
 _FORBIDDEN_CHARACTERS = {"/": "slashes", " ": "spaces", "_": "underscores", "'": "quotes", '"': "quotes"}
 
 

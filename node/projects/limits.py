@@ -29,7 +29,7 @@ _ENFORCE = "limits.memory.enforce"
 
 @dataclass(frozen=True)
 class Allocation:
-    """What one container, volume or network takes from a limit.
+    """What one instance, volume or network takes from a limit.
 
     Attributes:
         owner: Description of the object, such as `container "web"`.
@@ -93,7 +93,7 @@ def format_amount(limit: str, amount: int) -> str:
 
 
 def of_instance(instance: Expanded) -> list[Allocation]:
-    """Return what a container allocates from each limit."""
+    """Return what an instance allocates from each limit."""
     is_vm = instance.type == VIRTUAL_MACHINE
     owner = f'{"virtual machine" if is_vm else "container"} "{instance.name}"'
     root = next(filter(is_root, instance.devices.values()), {})
@@ -111,7 +111,7 @@ def of_instance(instance: Expanded) -> list[Allocation]:
 
 
 def with_held(allocations: list[Allocation], held: Mapping[str, int]) -> list[Allocation]:
-    """Raise a container's allocations to the amounts of its `HeldAllocation`."""
+    """Raise an instance's allocations to the amounts of its `HeldAllocation`."""
     return [
         replace(one, value=str(amount))
         if one.amount and (amount := held.get(general_limit(one.limit), 0)) > one.amount
@@ -125,7 +125,7 @@ def _of_disk(owner: str, pool: str, key: str, size: str) -> list[Allocation]:
 
 
 def _of_key(owner: str, limit: str, config: Config) -> Allocation:
-    """Return what a container allocates by the key that has the limit's name. A soft memory limit bounds nothing."""
+    """Return what an instance allocates by the key that has the limit's name. A soft memory limit bounds nothing."""
     if limit == "limits.memory" and config.get(_ENFORCE) == "soft":
         return Allocation(owner, limit, f'"{_ENFORCE}"', "soft", remedy='set it to "hard"')
     return Allocation(owner, limit, f'"{limit}"', config.get(limit, ""))

@@ -95,7 +95,7 @@ def check_transaction(tx: Tx) -> list[str]:
 
 
 def _growth(tx: Tx) -> Counter[str]:
-    """Return the bytes that a transaction adds, by project. A container's status counts only with its record."""
+    """Return the bytes that a transaction adds, by project. An instance's status counts only with its record."""
     before = tx.peek
     after = tx.preview()
     growth = Counter[str]()

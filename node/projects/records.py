@@ -24,7 +24,7 @@ class Project(Record, frozen=True):
 
 
 class HeldAllocation(Record, frozen=True):
-    """What a container may still use because lower limits are saved but not known to be in effect, by container ID.
+    """What an instance may still use because lower limits are saved but not known to be in effect, by instance ID.
 
     Attributes:
         amounts: The previous amount by project key, such as bytes for `limits.memory`.
@@ -119,15 +119,15 @@ def project_setting(view: View, name: str, key: str) -> str:
 
 
 def qualify(project: str, name: str) -> str:
-    """Return the cluster-wide unique name of a project's container: `PROJECT_NAME`, or NAME in the default project.
+    """Return the cluster-wide unique name of a project's instance: `PROJECT_NAME`, or NAME in the default project.
 
-    This is the container's name on the host, as in LXD. Neither part can contain an underscore.
+    This is the instance's name on the host, as in LXD. Neither part can contain an underscore.
     """
     return name if project == DEFAULT_PROJECT else f"{project}_{name}"
 
 
 def split_qualified(qualified: str) -> tuple[str, str]:
-    """Return the (project, name) of a qualified container name, which may be followed by `/SNAPSHOT`."""
+    """Return the (project, name) of a qualified instance name, which may be followed by `/SNAPSHOT`."""
     project, separator, name = qualified.partition("_")
     if not separator or "/" in project or project in ("", DEFAULT_PROJECT):
         return DEFAULT_PROJECT, qualified
@@ -148,7 +148,7 @@ def project_of_url(url: str) -> str:
 
 
 def instance_url(project: str, name: str) -> str:
-    """Return the URL of a container or `CONTAINER/SNAPSHOT` for a `used_by` list."""
+    """Return the URL of an instance or `CONTAINER/SNAPSHOT` for a `used_by` list."""
     instance, _, snapshot = name.partition("/")
     path = f"/1.0/instances/{instance}"
     return with_project(path + (f"/snapshots/{quote(snapshot, safe='')}" if snapshot else ""), project)

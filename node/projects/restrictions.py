@@ -1,6 +1,6 @@
 """Decide what a restricted project may use: configuration keys, devices, networks and actions.
 
-Every container key, device type and device key is declared here, and whatever is not declared is forbidden. Errors
+Every instance key, device type and device key is declared here, and whatever is not declared is forbidden. Errors
 start with LXD's messages.
 """
 
@@ -45,11 +45,11 @@ BACKUPS, SNAPSHOTS, TARGET = "restricted.backups", "restricted.snapshots", "rest
 _MIN_PROBE_INTERVAL = 5
 _MIN_REPLICATION_INTERVAL = 60
 _MAX_AUTOSTART_DELAY = 30
-"""Seconds for which a container may delay the autostart of other projects' containers. A slow start can do the same."""
+"""Seconds for which an instance may delay the autostart of other projects' instances. A slow start can do the same."""
 MAX_ACLS = 8
 """ACLs per network or NIC."""
 _MAX_NICS = 16
-"""NICs per container. A bridge has 1023 ports for all projects."""
+"""NICs per instance. A bridge has 1023 ports for all projects."""
 
 Device = Mapping[str, str]
 
@@ -122,7 +122,7 @@ def _always(project: Project, value: str) -> bool:
 
 @dataclass(frozen=True)
 class _KeyRule:
-    """When a restricted project may use a container key.
+    """When a restricted project may use an instance key.
 
     Attributes:
         restriction: The project key that must be `allow`, or "" if the key is always allowed.
@@ -271,7 +271,7 @@ KEY_RULES = {
     "security.nesting": _KeyRule("restricted.containers.nesting", _if_true, "Container nesting is forbidden"),
     "security.privileged": _KeyRule(_PRIVILEGE, _if_true, "Privileged containers are forbidden"),
 }
-"""The rule for each container key, under the name that declares the key. Other keys count as low-level."""
+"""The rule for each instance key, under the name that declares the key. Other keys count as low-level."""
 _DECLARED_KEYS = Table("", map(Key, KEY_RULES))
 
 
@@ -354,7 +354,7 @@ def check_pool(project: Project, subject: str, pool: str) -> None:
 def allowed_disk_path(project: Project, source: str) -> Path | None:
     """Return the directory of `restricted.devices.disk.paths` that contains a disk's source, or None.
 
-    Of nested directories the outermost is returned, because a container could replace an inner one with a symlink.
+    Of nested directories the outermost is returned, because an instance could replace an inner one with a symlink.
     """
     path = Path(source)
     if not is_restricted(project) or ".." in path.parts:

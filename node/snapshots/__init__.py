@@ -1,1 +1,1 @@
-"""Stateless and stateful container snapshots."""
+"""Stateless and stateful instance snapshots."""

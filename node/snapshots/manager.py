@@ -1,4 +1,4 @@
-"""Create, rename, delete and restore snapshots of this member's containers, with crash recovery."""
+"""Create, rename, delete and restore snapshots of this member's instances, with crash recovery."""
 
 import uuid
 from collections.abc import AsyncIterator, Callable
@@ -39,9 +39,9 @@ _NO_STATE = "Stateful snapshot restore requested by snapshot is stateless"
 
 
 class Snapshots:
-    """Manager for the container snapshots on this member.
+    """Manager for the instance snapshots on this member.
 
-    Methods take a container ID and a snapshot's short name. They raise NodeError with LXD's messages, or DriverError if
+    Methods take an instance ID and a snapshot's short name. They raise NodeError with LXD's messages, or DriverError if
     a host operation fails.
     """
 
@@ -58,7 +58,7 @@ class Snapshots:
     async def create(
         self, instance: str, name: str, stateful: bool, requestor: str, expires_at: float | None = None
     ) -> str:
-        """Create a snapshot of a running or stopped container and return its name.
+        """Create a snapshot of a running or stopped instance and return its name.
 
         Args:
             name: "" to follow `snapshots.pattern`.
@@ -80,7 +80,7 @@ class Snapshots:
         expires_at: float | None = None,
         on_confirm: Callable[[Tx], None] = lambda tx: None,
     ) -> str:
-        """Create a snapshot of a container whose lock the caller already holds, and return its name.
+        """Create a snapshot of an instance whose lock the caller already holds, and return its name.
 
         Args:
             name: "" to follow `snapshots.pattern`.
@@ -138,7 +138,7 @@ class Snapshots:
 
     @asynccontextmanager
     async def _with_checkpoint(self, instance: str, stateful: bool) -> AsyncIterator[None]:
-        """For a stateful snapshot, keep the container frozen with a checkpoint in its volume during the block."""
+        """For a stateful snapshot, keep the instance frozen with a checkpoint in its volume during the block."""
         if not stateful:
             yield
             return
@@ -172,7 +172,7 @@ class Snapshots:
         """Delete a snapshot. If `expired_by` is given, delete it only if it has expired by that Unix time."""
 
         def mark_deleting(tx: Tx, id: str) -> None:
-            # Checked in the transaction: another member may have postponed the expiry, or taken the container.
+            # Checked in the transaction: another member may have postponed the expiry, or taken the instance.
             if expired_by is not None:
                 is_own = expand(tx, instance).record.member == self._node.member
                 if not is_own or not 0 < snapshot_db.get(tx, instance, id).expires_at <= expired_by:
@@ -192,13 +192,13 @@ class Snapshots:
             await self._delete_record(instance, id)
 
     async def restore(self, instance: str, name: str, stateful: bool, requestor: str) -> None:
-        """Restore a container's files and configuration from a snapshot.
+        """Restore an instance's files and configuration from a snapshot.
 
-        A running container is killed and started again. If restoring the files fails, it stays stopped and partly
+        A running instance is killed and started again. If restoring the files fails, it stays stopped and partly
         restored.
 
         Args:
-            stateful: Start the container from the snapshot's checkpoint.
+            stateful: Start the instance from the snapshot's checkpoint.
         """
         await self._node.wait_until_ready()
         async with self._instances.exclusive(instance, Action.RESTORE):
@@ -231,14 +231,14 @@ class Snapshots:
                     await self._node.local_state.put(SNAPSHOTS, id, msgspec.structs.replace(intent, work="restore"))
                     await self._restore_volume_and_records(instance, id, requestor, stateful)
                     await self._node.local_state.put(SNAPSHOTS, id, intent)
-            except Exception:  # After any failure, the container may be used again.
+            except Exception:  # After any failure, the instance may be used again.
                 await self._clear_intent(id)  # Not on cancellation: the next daemon process completes the restore.
                 raise
             await self._clear_intent(id)
         await self._instances.held_allocations.release(instance)
 
     async def restore_stopped(self, instance: str, name: str, requestor: str) -> None:
-        """Restore a stopped container. The caller holds its lock, and must repeat this after a crash."""
+        """Restore a stopped instance. The caller holds its lock, and must repeat this after a crash."""
         await self._restore_volume_and_records(instance, self._find(instance, name), requestor, False)
 
     def _snapshots_destroyed_by_restore(self, instance: str, owner: Instance, id: str) -> dict[str, str]:
@@ -293,7 +293,7 @@ class Snapshots:
     async def recover(self) -> None:
         """Complete interrupted snapshot renames and restores, and delete partly created or deleted snapshots.
 
-        A restore that fails here is not retried: the container may be used afterwards, and a retry would overwrite
+        A restore that fails here is not retried: the instance may be used afterwards, and a retry would overwrite
         those changes.
         """
         for id, intent in list(self._node.local_state.all(SNAPSHOTS)):

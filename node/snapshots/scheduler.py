@@ -1,6 +1,6 @@
-"""Take the scheduled snapshots of this member's containers, and delete expired snapshots and backups.
+"""Take the scheduled snapshots of this member's instances, and delete expired snapshots and backups.
 
-Each container has a `ScheduleCursor` in the database. The transaction that confirms a scheduled snapshot also advances
+Each instance has a `ScheduleCursor` in the database. The transaction that confirms a scheduled snapshot also advances
 the cursor, so a due time yields exactly one snapshot whichever daemon or member handles it.
 """
 
@@ -53,7 +53,7 @@ class Scheduler:
         self._backups = backups
         self._changed = ChangedInstances(PROJECTS.name)
         self._timed: set[str] = set()
-        """IDs of the local containers with a schedule or an expiry date. Others are read only when they change."""
+        """IDs of the local instances with a schedule or an expiry date. Others are read only when they change."""
         tables = (INSTANCES, STATUS, PROFILES, PROJECTS, SNAPSHOTS, BACKUPS)
         self.jobs = JobScheduler(node, "instance-schedules", (table.name for table in tables), self._list_jobs)
 
@@ -86,7 +86,7 @@ class Scheduler:
         return restrictions.allows(self._node.store.view(), instance.project, restrictions.SNAPSHOTS)
 
     def _local_instance(self, id: str) -> Expanded | None:
-        """Return a container, or None if it has been deleted or is leaving this member."""
+        """Return an instance, or None if it has been deleted or is leaving this member."""
         view = self._node.store.view()
         instance = view.get(INSTANCES, id)
         is_own = instance and instance.member == self._node.member and instance.phase == "created"
@@ -130,13 +130,13 @@ class Scheduler:
                 await self._backups.delete(id, backup_id, self._requestor)
 
     async def _until_idle(self, id: str) -> None:
-        """Wait for a container's current operation to finish, without occupying a concurrency slot."""
+        """Wait for an instance's current operation to finish, without occupying a concurrency slot."""
         if self._node.locks.holder(id):
             async with self._node.locks.hold(id, Action.SCHEDULED):
                 pass
 
     async def before_start(self, instance: Expanded) -> None:
-        """Take the `@startup` snapshot of a container, if it has that schedule. The caller holds its lock."""
+        """Take the `@startup` snapshot of an instance, if it has that schedule. The caller holds its lock."""
         if not snapshot_keys.has_startup(instance.config.get("snapshots.schedule", "")) or not self._is_allowed(
             instance
         ):
@@ -144,7 +144,7 @@ class Scheduler:
         try:
             await self._node.wait_until_ready()
             await self._snapshots.create_locked(instance.id, "", False, self._requestor)
-        except Unavailable as error:  # Containers must be able to start without a quorum.
+        except Unavailable as error:  # Instances must be able to start without a quorum.
             logger.error("startup snapshot was not taken", instance=instance.qualified_name, error=str(error))
         except (NodeError, DriverError) as error:
             raise NodeError(f"Cannot take the @startup snapshot that snapshots.schedule requires: {error}") from None
@@ -155,8 +155,8 @@ class Scheduler:
 
 
 def _active_schedule(instance: Expanded) -> str:
-    """Return the snapshot schedule that applies to a container in its present state, or "" if none does."""
-    # A container that restarts, or that stopped with its host, counts as running.
+    """Return the snapshot schedule that applies to an instance in its present state, or "" if none does."""
+    # An instance that restarts, or that stopped with its host, counts as running.
     will_start = instance.config.get("volatile.last_state.power") == "RUNNING"
     is_running = instance.status.state != STOPPED or (
         will_start and not is_false(instance.config.get("boot.autostart"))
@@ -172,9 +172,9 @@ def _active_schedule(instance: Expanded) -> str:
 
 
 def _next_due(instance: Expanded) -> float:
-    """Return the Unix time at which a container's next scheduled snapshot is due.
+    """Return the Unix time at which an instance's next scheduled snapshot is due.
 
-    A due time that passed while the container was running still counts after it stops.
+    A due time that passed while the instance was running still counts after it stops.
     """
     cursor = instance.status.schedule
     if cursor is None or cursor.schedule != instance.config.get("snapshots.schedule"):

@@ -1,4 +1,4 @@
-"""Queries and transaction functions for the backup records of containers and custom volumes."""
+"""Queries and transaction functions for the backup records of instances and custom volumes."""
 
 import re
 from collections.abc import Callable

@@ -47,7 +47,7 @@ class DiskLimit:
             )
 
     async def check_fits(self, volume: Volume, size: int, name: str) -> None:
-        """Raise Forbidden if a volume or snapshot takes more than `size`, which container or volume `name` has."""
+        """Raise Forbidden if a volume or snapshot takes more than `size`, which instance or volume `name` has."""
         if self.key and size and await self._driver.exceeds(volume, size):
             raise self._too_large(size, name)
 

@@ -1,4 +1,4 @@
-"""Manage the volumes and symlinks of container snapshots on this member."""
+"""Manage the volumes and symlinks of instance snapshots on this member."""
 
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -14,9 +14,9 @@ SNAPSHOTS = "snapshots"
 
 
 class SnapshotVolumes:
-    """Container snapshot volumes, identified by pool name, container name and the snapshot's short name.
+    """Instance snapshot volumes, identified by pool name, instance name and the snapshot's short name.
 
-    A `size` argument is the container's future quota, which some drivers need at creation. Methods raise DriverError.
+    A `size` argument is the instance's future quota, which some drivers need at creation. Methods raise DriverError.
     """
 
     def __init__(self, node: Node, pools: Pools) -> None:
@@ -25,7 +25,7 @@ class SnapshotVolumes:
 
     @asynccontextmanager
     async def mounted(self, pool: str, instance: str, names: Iterable[str]) -> AsyncIterator[dict[str, Path]]:
-        """Mount snapshots of a container for the duration of the block, and yield their paths by name."""
+        """Mount snapshots of an instance for the duration of the block, and yield their paths by name."""
         driver = self._pools.driver(pool)
         async with AsyncExitStack() as stack:
             yield {name: await stack.enter_async_context(driver.mounted(_volume(instance, name))) for name in names}
@@ -49,7 +49,7 @@ class SnapshotVolumes:
             raise DriverError(f"An orphaned volume already exists for {volume}: move {driver.location(volume)} away")
 
     async def create(self, pool: str, instance: str, name: str, freeze: Freezer | None = None) -> None:
-        """Create a snapshot of a container's root volume. `freeze` freezes a running container for the copy."""
+        """Create a snapshot of an instance's root volume. `freeze` freezes a running instance for the copy."""
         driver, source = self._pools.driver(pool), Volume(Kind.CONTAINER, instance)
         await driver.copy_volume(source, _volume(instance, name), freezer=freeze)
         self.link(pool, instance)
@@ -57,7 +57,7 @@ class SnapshotVolumes:
     async def copy_to_instance(
         self, pool: str, name: str, source_pool: str, source: str, snapshot: str, size: str = ""
     ) -> None:
-        """Create a container's root volume as a copy of another container's snapshot."""
+        """Create an instance's root volume as a copy of another instance's snapshot."""
         driver, origin = self._pools.driver(pool), self._pools.driver(source_pool)
         volume = Volume(Kind.CONTAINER, name, {"size": size})
         async with Rollback() as undo:
@@ -66,7 +66,7 @@ class SnapshotVolumes:
             self._pools.link(name, driver.path(volume))
 
     async def check_restore(self, pool: str, volume: Volume, name: str, deleted: Iterable[str], size: int = 0) -> None:
-        """Raise RestoreRefused if a container's `volume` must not be restored from the snapshot `name`.
+        """Raise RestoreRefused if an instance's `volume` must not be restored from the snapshot `name`.
 
         Args:
             deleted: Names of the snapshots that are deleted afterwards.
@@ -76,7 +76,7 @@ class SnapshotVolumes:
         await self._pools.driver(pool).check_restore(_volume(volume.name, name), volume, size, lost)
 
     async def restore(self, pool: str, instance: str, name: str, config: Mapping[str, str]) -> None:
-        """Restore a container's root volume from a snapshot, keeping the volume's configuration.
+        """Restore an instance's root volume from a snapshot, keeping the volume's configuration.
 
         This is safe to repeat after a crash.
         """
@@ -84,12 +84,12 @@ class SnapshotVolumes:
         await self._pools.driver(pool).restore_volume(_volume(instance, name), volume)
 
     async def delete(self, pool: str, instance: str, name: str) -> None:
-        """Delete a container snapshot's volume, if it exists."""
+        """Delete an instance snapshot's volume, if it exists."""
         await self._pools.driver(pool).delete_volume(_volume(instance, name))
         self.link(pool, instance)
 
     async def rename(self, pool: str, old: tuple[str, str], new: tuple[str, str]) -> None:
-        """Rename a snapshot volume, unless it is already renamed. `old` and `new` are (container, snapshot) names."""
+        """Rename a snapshot volume, unless it is already renamed. `old` and `new` are (instance, snapshot) names."""
         driver = self._pools.driver(pool)
         if await driver.has_volume(_volume(*old)):
             await driver.rename_volume(_volume(*old), "/".join(new))
@@ -103,7 +103,7 @@ class SnapshotVolumes:
         self.link(pool, right[0])
 
     def link(self, pool: str, instance: str) -> None:
-        """Create the symlink `snapshots/CONTAINER` if a container has snapshots, and remove it otherwise.
+        """Create the symlink `snapshots/CONTAINER` if an instance has snapshots, and remove it otherwise.
 
         The symlink is in the state directory.
         """
@@ -118,7 +118,7 @@ class SnapshotVolumes:
 
 
 def instance_volumes(instance: str, snapshots: Iterable[str], size: str = "") -> list[Volume]:
-    """Return the volumes of the named snapshots, followed by their container's root volume."""
+    """Return the volumes of the named snapshots, followed by their instance's root volume."""
     return [*(_volume(instance, name, size) for name in snapshots), Volume(Kind.CONTAINER, instance, {"size": size})]
 
 

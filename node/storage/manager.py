@@ -1,4 +1,4 @@
-"""The storage service of a member: its pools, the root volumes of its containers, and orphaned volumes."""
+"""The storage service of a member: its pools, the root volumes of its instances, and orphaned volumes."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
@@ -202,12 +202,12 @@ class Storage(Pools):
         local_pools = (pool for _id, pool in view.all(POOLS) if pool.member_state(self._node.member).state == "created")
         return [f"storage pool {pool.name}, not mounted" for pool in local_pools if not self.driver_of(pool).is_mounted]
 
-    # Container root volumes, by qualified name. `size` is the future quota, which some drivers need at creation.
+    # Instance root volumes, by qualified name. `size` is the future quota, which some drivers need at creation.
 
     async def create_instance(
         self, pool: str, name: str, *, image: str | None = None, size: str = "", config: Mapping[str, str] | None = None
     ) -> Path:
-        """Create a container's root volume and return its path.
+        """Create an instance's root volume and return its path.
 
         Args:
             image: Full fingerprint of the image to create the volume from, or None for an empty volume.
@@ -229,7 +229,7 @@ class Storage(Pools):
         return path
 
     def uses_image_volume(self, pool: str, project: str, fingerprint: str) -> bool:
-        """Return whether a project's containers are cloned from an image's volume, instead of unpacking the image.
+        """Return whether a project's instances are cloned from an image's volume, instead of unpacking the image.
 
         That volume has no size and counts towards no limit. A project with a disk limit can therefore use it only for
         an image that was added to a project without one. Any client can cause an image to be cached.
@@ -260,10 +260,10 @@ class Storage(Pools):
         size: str,
         freeze: Freezer | None = None,
     ) -> None:
-        """Create the volumes of a container and its snapshots by copying those of another local container.
+        """Create the volumes of an instance and its snapshots by copying those of another local instance.
 
         Args:
-            freeze: Freezes the source container if it is running.
+            freeze: Freezes the source instance if it is running.
         """
         sources, targets = instance_volumes(source.qualified_name, snapshots), instance_volumes(name, snapshots, size)
         project, own_name = split_qualified(name)
@@ -282,7 +282,7 @@ class Storage(Pools):
         source: transfer.Source,
         validate: transfer.Validate,
     ) -> None:
-        """Create the volumes of a container and its snapshots, oldest first, from the files of a source."""
+        """Create the volumes of an instance and its snapshots, oldest first, from the files of a source."""
         if len(set(snapshots)) < len(snapshots):
             raise NodeError("The source server sent two snapshots with the same name")
         parts = dict(zip([*snapshots, ""], instance_volumes(name, snapshots, size), strict=True))
@@ -301,19 +301,19 @@ class Storage(Pools):
         inner: Sequence[Subvolume],
         size: str = "",
     ) -> None:
-        """Create the volumes of a container and its snapshots from the send streams in an optimized backup."""
+        """Create the volumes of an instance and its snapshots from the send streams in an optimized backup."""
         await self.streams.unpack(pool, name, tarball, backend, snapshots, inner, size)
         self.link_all(pool, name)
 
     async def receive_from_server(
         self, pool: str, name: str, sink: Sink, checkpoint_validators: Mapping[str, CheckpointValidator], size: str = ""
     ) -> None:
-        """Create the volumes of a container and its snapshots from the send streams of another server."""
+        """Create the volumes of an instance and its snapshots from the send streams of another server."""
         await self.streams.receive_from_server(pool, name, sink, checkpoint_validators, size)
         self.link_all(pool, name)
 
     def link_all(self, pool: str, name: str) -> None:
-        """Create the symlinks in the state directory for a container and its snapshots."""
+        """Create the symlinks in the state directory for an instance and its snapshots."""
         self.link(name, self.instance_path(pool, name))
         self.snapshots.link(pool, name)
 
@@ -326,13 +326,13 @@ class Storage(Pools):
         await self.volumes.recover()
 
     async def delete_instance(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
-        """Delete the volumes of a container and the named snapshots, ignoring any that do not exist."""
+        """Delete the volumes of an instance and the named snapshots, ignoring any that do not exist."""
         await self.driver(pool).delete_volumes(instance_volumes(name, snapshots))
         self.snapshots.link(pool, name)
         self.unlink(name)
 
     async def rename_instance(self, pool: str, name: str, new: str) -> None:
-        """Rename a container's root volume and update its symlink. Safe to repeat if the volume is already renamed."""
+        """Rename an instance's root volume and update its symlink. Safe to repeat if the volume is already renamed."""
         driver = self.driver(pool)
         if await driver.has_volume(Volume(Kind.CONTAINER, name)):
             await driver.rename_volume(Volume(Kind.CONTAINER, name), new)
@@ -340,7 +340,7 @@ class Storage(Pools):
         self.link(new, driver.path(Volume(Kind.CONTAINER, new)))
 
     async def recover_rename(self, pool: str, stale_name: str, right: str, snapshots: Iterable[str]) -> None:
-        """Complete or revert an interrupted rename, so that a container's volumes have the name `right`."""
+        """Complete or revert an interrupted rename, so that an instance's volumes have the name `right`."""
         await recover_volume_rename(
             self.driver(pool), Volume(Kind.CONTAINER, right), Volume(Kind.CONTAINER, stale_name)
         )
@@ -350,15 +350,15 @@ class Storage(Pools):
             await self.snapshots.recover_rename(pool, (stale_name, snapshot), (right, snapshot))
 
     async def usage(self, instance: Instance) -> int | None:
-        """Return the disk usage of a container's root volume in bytes, or None if the driver cannot report it."""
+        """Return the disk usage of an instance's root volume in bytes, or None if the driver cannot report it."""
         return await self.driver(instance.pool).usage(Volume(Kind.CONTAINER, instance.qualified_name, instance.volume))
 
     def instance_path(self, pool: str, name: str) -> Path:
-        """Return the path of a container's root volume."""
+        """Return the path of an instance's root volume."""
         return self.driver(pool).path(Volume(Kind.CONTAINER, name))
 
     def mounted(self, pool: str, name: str) -> AbstractAsyncContextManager[Path]:
-        """Mount the volume of a container or a `CONTAINER/SNAPSHOT` for the duration of a block, yielding its path."""
+        """Mount the volume of an instance or a `CONTAINER/SNAPSHOT` for the duration of a block, yielding its path."""
         return self.driver(pool).mounted(Volume(Kind.SNAPSHOT if "/" in name else Kind.CONTAINER, name))
 
     def root(self, pool: str, name: str) -> Path:
@@ -370,7 +370,7 @@ class Storage(Pools):
         return rootfs_of(self.instance_path(pool, name))
 
     async def make_ready(self, pool: str, name: str) -> None:
-        """Activate a container's root volume before a start, if it is not already active."""
+        """Activate an instance's root volume before a start, if it is not already active."""
         await self.driver(pool).activate(Volume(Kind.CONTAINER, name))
 
 

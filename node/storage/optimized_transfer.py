@@ -1,6 +1,6 @@
-"""Optimized transfer of containers as storage driver send streams, for migrations and backups.
+"""Optimized transfer of instances as storage driver send streams, for migrations and backups.
 
-Data that a container shares with its snapshots is sent only once. The formats belong to the drivers.
+Data that an instance shares with its snapshots is sent only once. The formats belong to the drivers.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -30,7 +30,7 @@ _MAX_STREAMS, _MAX_NAME_BYTES = 2000, 255
 
 
 class OptimizedTransfer:
-    """Sends and receives container volumes as send streams. Methods raise DriverError."""
+    """Sends and receives instance volumes as send streams. Methods raise DriverError."""
 
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
@@ -55,7 +55,7 @@ class OptimizedTransfer:
     def migration_source(
         self, pool: str, name: str, snapshots: Sequence[str], freeze: Freezer | None
     ) -> StreamSource | None:
-        """Return how to send a container to another server as streams, or None if its pool cannot."""
+        """Return how to send an instance to another server as streams, or None if its pool cannot."""
         driver = self._pools.driver(pool)
         if not (driver.stream_format and self.format_of(pool).can_migrate(snapshots)):
             return None
@@ -66,7 +66,7 @@ class OptimizedTransfer:
     async def saving(
         self, pool: str, name: str, snapshots: Sequence[str], freeze: Freezer | None, description: bytes
     ) -> AsyncIterator[Callable[[Path], Awaitable[list[Subvolume]]]]:
-        """Take read-only copies of a container's volumes for an optimized backup.
+        """Take read-only copies of an instance's volumes for an optimized backup.
 
         Yields a function that writes the send streams into a directory, in the backup's layout, and returns their list.
         """
@@ -92,7 +92,7 @@ class OptimizedTransfer:
         inner: Sequence[Subvolume],
         size: str,
     ) -> None:
-        """Create the volumes of a container and its snapshots from a decompressed optimized backup.
+        """Create the volumes of an instance and its snapshots from a decompressed optimized backup.
 
         After a failure, the caller must delete any volumes that were created.
 
@@ -119,7 +119,7 @@ class OptimizedTransfer:
     async def receive_from_server(
         self, pool: str, name: str, sink: Sink, checkpoint_validators: Mapping[str, CheckpointValidator], size: str
     ) -> None:
-        """Create the volumes of a container and its snapshots from the send streams of another server.
+        """Create the volumes of an instance and its snapshots from the send streams of another server.
 
         After a failure, the caller must delete any volumes that were created.
 
@@ -148,7 +148,7 @@ class OptimizedTransfer:
                 await validate_volume(files, checkpoint_validators.get(snapshot))
 
     def _serialize_copies(self, pool: str, snapshots: Sequence[Snapshot]) -> AbstractAsyncContextManager[None]:
-        """Return a lock that serializes incoming optimized migrations of the same container.
+        """Return a lock that serializes incoming optimized migrations of the same instance.
 
         LXD sends a snapshot with the same UUID each time, so the kernel could pick the parent from the other copy.
         Unrelated copies do not wait, because a remote server can take arbitrarily long.

@@ -1,4 +1,4 @@
-"""Find the pools that have failed on this member, and tell the other members, so that containers can fail over."""
+"""Find the pools that have failed on this member, and tell the other members, so that instances can fail over."""
 
 import errno
 

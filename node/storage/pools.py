@@ -1,6 +1,6 @@
 """Create, mount and delete storage pools on this member, and look up their drivers.
 
-Also maintains the symlinks from the state directory to container volumes, and has the rename and resize helpers
+Also maintains the symlinks from the state directory to instance volumes, and has the rename and resize helpers
 that all kinds of volumes share.
 """
 
@@ -40,7 +40,7 @@ class Pools(ResourceReconciler[Pool]):
     def __init__(self, node: Node) -> None:
         super().__init__(node, NOUN)
         self._drivers: dict[str, Driver] = {}
-        """Cached drivers by pool name. One container creation needs the driver several times, and its paths are slow to
+        """Cached drivers by pool name. One instance creation needs the driver several times, and its paths are slow to
         build.
         """
         self._users: dict[trio.CancelScope, tuple[str, trio.Event]] = {}
@@ -179,7 +179,7 @@ class Pools(ResourceReconciler[Pool]):
         return [(pool.driver, find(pool.driver).version) for _id, pool in pools]
 
     def link(self, name: str, path: Path) -> None:
-        """Point the symlink `containers/NAME` in the state directory at a container's volume, as in LXD's layout."""
+        """Point the symlink `containers/NAME` in the state directory at an instance's volume, as in LXD's layout."""
         link = self._node.directory.joinpath(INSTANCES, name)
         with suppress(FileExistsError, FileNotFoundError):
             link.symlink_to(path)
@@ -191,7 +191,7 @@ class Pools(ResourceReconciler[Pool]):
         link.symlink_to(path)
 
     def unlink(self, name: str) -> None:
-        """Remove a container's symlink `containers/NAME` from the state directory, if it exists."""
+        """Remove an instance's symlink `containers/NAME` from the state directory, if it exists."""
         (self._node.directory / INSTANCES / name).unlink(missing_ok=True)
 
 

@@ -142,7 +142,7 @@ def remove(tx: Tx, name: str) -> str:
     """Mark an unused pool for deletion on all members, delete its image volume records, and return its ID.
 
     Raises:
-        Invalid: Volumes, containers or profiles still use the pool.
+        Invalid: Volumes, instances or profiles still use the pool.
     """
     id, _pool = tx.get_by_name(POOLS, name)
     volumes = list(tx.all(VOLUMES, id))

@@ -1,6 +1,6 @@
 """Database records of storage pools, volumes and volume snapshots.
 
-A container's root volume has no record of its own. The container record names its pool and member.
+An instance's root volume has no record of its own. The instance record names its pool and member.
 """
 
 from collections.abc import Iterator, Mapping
@@ -32,7 +32,7 @@ class Pool(ClusterResource, frozen=True):
 class Volume(Record, frozen=True):
     """Database record of a custom volume or an image volume, keyed by pool ID and volume ID.
 
-    Records for container root volumes are not stored, but derived from the container records.
+    Records for instance root volumes are not stored, but derived from the instance records.
 
     Attributes:
         name: Volume name. For an image volume, the image fingerprint.

@@ -1,6 +1,6 @@
 """The descriptions from which custom volumes are recovered, and the conversion of LXD's `dir` and btrfs pools.
 
-A container's volume holds its own `backup.yaml`. A custom volume cannot, because its users see all its files, so each
+An instance's volume holds its own `backup.yaml`. A custom volume cannot, because its users see all its files, so each
 custom volume and snapshot is described in `custom-metadata/`, or on ZFS, LVM and Ceph by the driver.
 All functions block.
 """

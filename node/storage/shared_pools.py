@@ -227,7 +227,7 @@ class SharedPools:
             return []
 
     def active_instances(self) -> list[tuple[str, str]]:
-        """Return (pool, name) for each container whose volume in a shared pool is active on this host.
+        """Return (pool, name) for each instance whose volume in a shared pool is active on this host.
 
         The owner recorded in the database is ignored.
         """
@@ -238,21 +238,21 @@ class SharedPools:
         ]
 
     def snapshots(self, pool: str, name: str) -> list[str]:
-        """Return the names of a container's shared snapshot volumes that have a mount point on this host."""
+        """Return the names of an instance's shared snapshot volumes that have a mount point on this host."""
         directory = self._pools.driver(pool).path(HostVolume(Kind.SNAPSHOT, name))
         return [path.name for path in directory.iterdir()] if directory.is_dir() else []
 
     async def is_taken_over(self, pool: str, name: str) -> bool:
-        """Return whether another host has taken over a container's shared volume."""
+        """Return whether another host has taken over an instance's shared volume."""
         return await self._pools.driver(pool).is_taken_over(HostVolume(Kind.CONTAINER, name))
 
     async def acquire(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
-        """Activate the volumes of a container and its snapshots on this host. No other member may have them active."""
+        """Activate the volumes of an instance and its snapshots on this host. No other member may have them active."""
         for volume in _volumes(name, snapshots):
             await self._pools.driver(pool).activate(volume)
 
     async def release(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
-        """Deactivate the volumes of a container and its snapshots on this host."""
+        """Deactivate the volumes of an instance and its snapshots on this host."""
         for volume in _volumes(name, snapshots):
             await self._pools.driver(pool).release(volume)
 

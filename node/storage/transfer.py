@@ -148,7 +148,7 @@ class LocalSource:
 
     Attributes:
         parts: The snapshots by name, and the volume under "".
-        freezer: Freezes the container that runs on the volume, for a second pass over its files.
+        freezer: Freezes the instance that runs on the volume, for a second pass over its files.
         in_place: See `updates_in_place`.
     """
 
@@ -177,7 +177,7 @@ class LocalSource:
     async def _copy_running(
         self, stage: Stage, path: Path, copy: Callable[..., Awaitable[None]], freezer: Freezer
     ) -> None:
-        # The second pass finishes the copy or reports the error. The container can hang the first with a FIFO.
+        # The second pass finishes the copy or reports the error. The instance can hang the first with a FIFO.
         with suppress(DriverError):
             await run_until(partial(stage.update, copy), freezer.wait_stopped)
         await stage.update(partial(while_frozen, freezer, copy))
@@ -195,7 +195,7 @@ class TarballSource:
 
 
 async def while_frozen(freezer: Freezer, transfer: Transfer, destination: Destination) -> None:
-    """Run a transfer while its source container is frozen."""
+    """Run a transfer while its source instance is frozen."""
     async with freezer():
         await transfer(destination)
 
@@ -212,7 +212,7 @@ async def copy(
     """Copy snapshots, oldest first, and then their volume from the pool `origin` to the pool `driver`.
 
     Args:
-        freezer: Freezes the container that runs on the volume.
+        freezer: Freezes the instance that runs on the volume.
         base: A volume in `driver` with an earlier version of the files.
 
     Raises:
@@ -239,7 +239,7 @@ async def copy(
 def has_fixed_sizes(driver: Driver) -> bool:
     """Return whether a pool's volumes are devices. A pass over earlier files can overflow one, even in place.
 
-    Only a local pass can then be repeated, so a container from another host passes through a temporary volume.
+    Only a local pass can then be repeated, so an instance from another host passes through a temporary volume.
     """
     return driver.name not in QUOTA_DRIVERS
 
@@ -265,7 +265,7 @@ async def scratch_volume(driver: Driver, like: Volume) -> AsyncIterator[Volume]:
     try:
         await driver.create_volume(scratch)
         async with driver.mounted(scratch) as path:
-            await trio.Path(path).chmod(0o711)  # The mode is passed on, and a container's tarball does not set it.
+            await trio.Path(path).chmod(0o711)  # The mode is passed on, and an instance's tarball does not set it.
         yield scratch
     finally:
         with trio.CancelScope(shield=True):
@@ -274,7 +274,7 @@ async def scratch_volume(driver: Driver, like: Volume) -> AsyncIterator[Volume]:
 
 @asynccontextmanager
 async def temporary_clone(driver: Driver, volume: Volume, freezer: Freezer | None) -> AsyncIterator[Path]:
-    """Yield the path of a copy of a volume in its pool, for which `freezer` stops the container's writes."""
+    """Yield the path of a copy of a volume in its pool, for which `freezer` stops the instance's writes."""
     clone = Volume(Kind.IMAGE, f"{_OWN_SCRATCH}{uuid.uuid4().hex}")
     try:
         await driver.copy_volume(volume, clone, freezer=freezer)

@@ -39,7 +39,7 @@ from lxdnode.node.storage.records import (
 from lxdnode.node.store.tables import Tx, View
 
 CheckIdle = Callable[[str], None]
-"""Callable that raises NodeError if a running or starting container uses the volume with the given ID."""
+"""Callable that raises NodeError if a running or starting instance uses the volume with the given ID."""
 
 
 class ShiftIntent(msgspec.Struct):
@@ -185,7 +185,7 @@ class VolumeSnapshots:
             await self.delete_incomplete(id)
 
     async def restore(self, id: str, name: str, check_idle: CheckIdle, requestor: str) -> None:
-        """Restore a custom volume from a snapshot. No running container may be using the volume."""
+        """Restore a custom volume from a snapshot. No running instance may be using the volume."""
         async with self.locked(id, Action.RESTORE, consistent=False):
             snapshot, _record = snapshots_db.find(self._node.store.view(), id, name)
             await self.restore_locked(id, RestoreIntent(snapshot), check_idle, requestor)
@@ -193,7 +193,7 @@ class VolumeSnapshots:
     async def restore_locked(self, id: str, restore: RestoreIntent, check_idle: CheckIdle, requestor: str) -> None:
         """Restore a custom volume from a snapshot. The caller must hold the volume's lock.
 
-        Containers cannot start with the volume until the restore completes.
+        Instances cannot start with the volume until the restore completes.
         """
         (driver, volume), files = self._find(id), to_driver_snapshot(restore.snapshot)
         if not await driver.has_volume(files):

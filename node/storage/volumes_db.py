@@ -94,7 +94,7 @@ def ids_by_member(view: View, pool_id: str, project: str, name: str, kind: Volum
 
 
 def ids_for_disk(view: View, project: str, disk: Mapping[str, str]) -> dict[int, str]:
-    """Return the IDs, by member ID, of the custom volumes that a disk device of a project's container refers to."""
+    """Return the IDs, by member ID, of the custom volumes that a disk device of a project's instance refers to."""
     pool_id, name = view.find(KIND, disk["pool"]) or "", volume_name(disk)
     return ids_by_member(view, pool_id, effective_project(view, project, VOLUMES_FEATURE), name)
 
@@ -129,7 +129,7 @@ def locate_on_member(view: View, id: str, member: int) -> tuple[str, Volume]:
 
 
 def root_volumes(view: View, pool: str) -> Iterator[Volume]:
-    """Yield volume records for the containers and `CONTAINER/SNAPSHOT` snapshots in a pool, on all members."""
+    """Yield volume records for the instances and `CONTAINER/SNAPSHOT` snapshots in a pool, on all members."""
     for id, instance in view.all(INSTANCES):
         if instance.pool == pool:
             volume = Volume(name=instance.name, member=instance.member, kind="container", project=instance.project)
@@ -149,7 +149,7 @@ def root_volumes(view: View, pool: str) -> Iterator[Volume]:
 
 
 def member_volumes(view: View, pool: str, member: int) -> Iterator[HostVolume]:
-    """Yield all driver volumes that a member has in a pool, including those of containers and snapshots."""
+    """Yield all driver volumes that a member has in a pool, including those of instances and snapshots."""
     yield from (to_driver_volume(volume) for volume in root_volumes(view, pool) if volume.member == member)
     for id, volume in all_volumes(view, view.find(KIND, pool) or ""):
         if volume.member == member:
@@ -221,10 +221,10 @@ def replace(tx: Tx, pool: tuple[str, Pool], id: str, description: str, config: M
 
 
 def replace_root(tx: Tx, pool: Pool, project: str, name: str, description: str, config: Mapping[str, str]) -> None:
-    """Replace the description and configuration of a container's root volume.
+    """Replace the description and configuration of an instance's root volume.
 
     Raises:
-        NotFound: The pool has no such container.
+        NotFound: The pool has no such instance.
     """
     if "/" in name:
         raise Invalid("The configuration of a snapshot's volume cannot be changed")
@@ -271,7 +271,7 @@ def check_not_reserved(volume: Volume) -> None:
 
 
 def check_mountable(volume: Volume) -> None:
-    """Raise Invalid for a block volume or one that the daemon uses, which cannot be attached to a container."""
+    """Raise Invalid for a block volume or one that the daemon uses, which cannot be attached to an instance."""
     check_not_reserved(volume)
     if volume.is_block:
         raise Invalid(f'Custom block volumes cannot be used on containers: "{volume.name}" has no file system')
@@ -365,7 +365,7 @@ def check_renamable(view: View, pool: str, volume: Volume) -> None:
     """Check that a custom volume can be renamed or moved.
 
     Raises:
-        NodeError: A running container uses the volume.
+        NodeError: A running instance uses the volume.
         Invalid: A profile refers to the volume, and other members have a volume of the same name.
     """
     check_not_reserved(volume)
@@ -380,7 +380,7 @@ def check_renamable(view: View, pool: str, volume: Volume) -> None:
 
 
 def _running_instances(view: View, pool: str, volume: Volume) -> list[str]:
-    """Return the sorted names of the running containers that use a volume."""
+    """Return the sorted names of the running instances that use a volume."""
     candidates = (expand(view, id) for id, _instance in potential_users(view, pool, volume))
     running = (instance for instance in candidates if instance.status.state != STOPPED)
     return sorted(
@@ -394,7 +394,7 @@ def mark_deleting(tx: Tx, pool: tuple[str, Pool], id: str) -> None:
     """Mark a volume as being deleted, before its data is removed.
 
     Raises:
-        Invalid: Containers or profiles still use the volume.
+        Invalid: Instances or profiles still use the volume.
     """
     pool_id, record = pool
     volume = get(tx, pool_id, id)
@@ -439,8 +439,8 @@ def get(view: View, pool_id: str, id: str) -> Volume:
 def used_by(view: View, pool: str, volume: Volume) -> list[str]:
     """Return a volume's `used_by` URLs.
 
-    For a custom volume, these are the containers and then the profiles that use it, each sorted. For other volumes, it
-    is the owning image, container or snapshot. Unlike LXD, this compares the pool, so a volume of the same name in
+    For a custom volume, these are the instances and then the profiles that use it, each sorted. For other volumes, it
+    is the owning image, instance or snapshot. Unlike LXD, this compares the pool, so a volume of the same name in
     another pool does not count.
     """
     if volume.kind == "image":
@@ -477,7 +477,7 @@ def _sees(view: View, project: str, volume: Volume) -> bool:
 
 
 def _using_instances(view: View, pool: str, volume: Volume) -> list[tuple[str, Instance]]:
-    """Return the containers with a local disk device that refers to a volume."""
+    """Return the instances with a local disk device that refers to a volume."""
     candidates = potential_users(view, pool, volume)
     return [
         (id, instance)
@@ -487,7 +487,7 @@ def _using_instances(view: View, pool: str, volume: Volume) -> list[tuple[str, I
 
 
 def potential_users(view: View, pool: str, volume: Volume) -> list[tuple[str, Instance]]:
-    """Return the containers that could use a volume: those that see it, on its member unless the pool is shared."""
+    """Return the instances that could use a volume: those that see it, on its member unless the pool is shared."""
     pool_record = view.get(POOLS, view.find(KIND, pool) or "")
     is_shared = pool_record is not None and registry.find(pool_record.driver).is_shared
     return [

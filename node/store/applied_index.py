@@ -45,7 +45,7 @@ class WatermarkWriter:
 
     After a restart, this index (the watermark) keeps the daemon from acting on an older database. Each update takes one
     sync. Nothing is written if the watermark is current or ahead, on a sole voter, or while the Raft disk is full.
-    Write failures are only logged, because it must remain possible to stop containers.
+    Write failures are only logged, because it must remain possible to stop instances.
     """
 
     def __init__(self, directory: Path, store: Store) -> None:

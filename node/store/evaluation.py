@@ -1,6 +1,6 @@
 """Evaluate functions of a database snapshot in the event loop while they are fast, and otherwise in a worker thread.
 
-The cost of a function is unknown in advance: a small change of a profile may concern thousands of containers. Rejected:
+The cost of a function is unknown in advance: a small change of a profile may concern thousands of instances. Rejected:
 always using a thread, which costs more than a typical transaction and keeps concurrent ones from sharing a log entry.
 """
 

@@ -81,7 +81,7 @@ def continue_request() -> None:
 def requestor_of(author: str) -> dict[str, str]:
     """Return the `requestor` for the events of a transaction by `author`, or {} if the daemon acts by itself.
 
-    A task that outlives a request, such as the supervisor of a container, inherits its attribution. It does not match,
+    A task that outlives a request, such as the supervisor of an instance, inherits its attribution. It does not match,
     because that task commits as the member.
     """
     if (attribution := _attribution.get(None)) is None:

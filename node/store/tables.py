@@ -142,7 +142,7 @@ _NOUNS = {"container": "Instance", "network_acl": "Network ACL", "pool": "Storag
 _BATCH_SIZE = 200
 MAX_RECORD_EXPECTS = 1000
 """A transaction that has read more records of one group requires the whole group to be unchanged instead. Listing
-them would exceed the size limit, for example for a profile with thousands of containers."""
+them would exceed the size limit, for example for a profile with thousands of instances."""
 _INVALID_NAME = re.compile(r"^$|[\x00-\x1f\x7f]|(^|/)\.{0,2}/|(^|/)\.{1,2}$|[^/]{201}")
 """Matches names that cannot be used in a URL path or as a file name. One trailing slash is allowed, because image
 aliases use it.

@@ -28,10 +28,10 @@ def nics_needing_addresses(instance: Expanded) -> Iterator[tuple[used_by.Nic, li
 
 
 def allocate(tx: Tx, id: str, servers: Mapping[str, DhcpServer], *, in_use: bool) -> None:
-    """Allocate IP addresses to a container's IP-filtered NICs, replacing any that became unusable.
+    """Allocate IP addresses to an instance's IP-filtered NICs, replacing any that became unusable.
 
     Args:
-        servers: The DHCP servers of the container's managed networks on this member, by name.
+        servers: The DHCP servers of the instance's managed networks on this member, by name.
         in_use: The guest is running with its addresses, so it keeps them while they are in the DHCP range.
 
     Raises:
@@ -63,7 +63,7 @@ def allocate(tx: Tx, id: str, servers: Mapping[str, DhcpServer], *, in_use: bool
 
 
 def release(tx: Tx, id: str, status: Status) -> None:
-    """Release the addresses that were allocated to a container."""
+    """Release the addresses that were allocated to an instance."""
     for name in _claim_names(status.allocations):
         claim = tx.get(CLAIMS, name, _CLAIMS)
         if claim is not None and claim.owner == INSTANCES.reference(id):
@@ -83,7 +83,7 @@ def _used_addresses(view: View, own: used_by.Nic, chosen: Mapping[str, Allocatio
     """Return the IP addresses that other NICs use on the same network as the NIC `own`.
 
     Args:
-        chosen: Allocations just made for the same container, which are not stored yet.
+        chosen: Allocations just made for the same instance, which are not stored yet.
     """
     taken: set[str] = set()
     for id, _instance in view.all(INSTANCES):

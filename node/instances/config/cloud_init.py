@@ -1,6 +1,6 @@
-"""The instance ID that tells cloud-init whether a container has booted with its current configuration before.
+"""The instance ID that tells cloud-init whether an instance has booted with its current configuration before.
 
-cloud-init runs its first-boot steps again whenever the ID changes. As in LXD 5.0.2, a container gets a new ID when it
+cloud-init runs its first-boot steps again whenever the ID changes. As in LXD 5.0.2, an instance gets a new ID when it
 is created, copied or renamed, and when its cloud-init keys or the names of its network interfaces change."""
 
 import uuid
@@ -16,7 +16,7 @@ from lxdnode.node.store.tables import Tx, View
 
 INSTANCE_ID = "volatile.cloud-init.instance-id"
 BATCH = 100
-"""Maximum number of containers that get a new instance ID per transaction, since transaction size is limited."""
+"""Maximum number of instances that get a new instance ID per transaction, since transaction size is limited."""
 _KEYS = tuple(
     f"{prefix}.{name}" for prefix in ("cloud-init", "user") for name in ("network-config", "user-data", "vendor-data")
 )
@@ -30,9 +30,9 @@ def new_id() -> dict[str, str]:
 
 
 def instance_id(instance: Expanded) -> str:
-    """Return a container's cloud-init instance ID.
+    """Return an instance's cloud-init instance ID.
 
-    Containers created before the key existed use their name, so that cloud-init does not run again.
+    Instances created before the key existed use their name, so that cloud-init does not run again.
     """
     return instance.config.get(INSTANCE_ID) or instance.name
 
@@ -54,7 +54,7 @@ def seed(instance: Expanded) -> dict[str, str]:
 
 
 def differs(instance: Expanded, config: Mapping[str, str], devices: Devices) -> bool:
-    """Return whether `config` and `devices` would change a container's cloud-init keys or NIC names.
+    """Return whether `config` and `devices` would change an instance's cloud-init keys or NIC names.
 
     Both arguments must be expanded, that is, include the values from profiles.
     """
@@ -74,7 +74,7 @@ def _interface_names(instance: Expanded, devices: Devices) -> set[str]:
 
 
 def affected_by_profile(view: View, profile_id: str, previous: Profile) -> list[str]:
-    """Return the IDs of the containers that need a new instance ID after a profile was changed.
+    """Return the IDs of the instances that need a new instance ID after a profile was changed.
 
     Args:
         view: The database with the changed profile.
@@ -96,7 +96,7 @@ def affected_by_profile(view: View, profile_id: str, previous: Profile) -> list[
         volatile = (view.get(STATUS, id) or Status()).volatile
         names = (item for item in volatile.items() if item[0].endswith(".name"))
         key = (_relevant_settings(instance), tuple(instance.profiles), *names)
-        if key not in known:  # Expanding thousands of containers that are alike would stall the event loop.
+        if key not in known:  # Expanding thousands of instances that are alike would stall the event loop.
             known[key] = is_affected(id, instance)
         if known[key]:
             affected.append(id)
@@ -104,14 +104,14 @@ def affected_by_profile(view: View, profile_id: str, previous: Profile) -> list[
 
 
 def _relevant_settings(record: Instance | Profile) -> tuple[object, ...]:
-    """Return the settings of a container or profile on which `differs` depends."""
+    """Return the settings of an instance or profile on which `differs` depends."""
     devices = ((name, device.get("type"), device.get("name")) for name, device in record.devices.items())
     keys = (item for item in record.config.items() if item[0].startswith(ssh_keys.PREFIX))
     return (*map(record.config.get, _KEYS), *keys, *devices)
 
 
 def renew(tx: Tx, ids: Iterable[str]) -> None:
-    """Give containers a new instance ID. Containers that no longer exist are skipped."""
+    """Give instances a new instance ID. Instances that no longer exist are skipped."""
     for id in ids:
         if (status := tx.get(STATUS, id)) is not None:
             tx.put(STATUS, id, msgspec.structs.replace(status, volatile=status.volatile | new_id()))

@@ -1,4 +1,4 @@
-"""Define and validate the configuration keys of containers and profiles."""
+"""Define and validate the configuration keys of instances and profiles."""
 
 import os
 import re
@@ -431,7 +431,7 @@ INSTANCE_KEYS = Table(
         *only_for("pinning each CPU of a virtual machine", "limits.cpu.pin_strategy"),
     ],
 )
-"""All configuration keys of a container. A profile accepts the same keys, except `volatile.*` and `image.*`."""
+"""All configuration keys of an instance. A profile accepts the same keys, except `volatile.*` and `image.*`."""
 
 
 def validate_config(config: Mapping[str, str], profile: bool = False) -> None:

@@ -1,4 +1,4 @@
-"""Find unsupported configuration keys of a container, and decide whether it may start with them.
+"""Find unsupported configuration keys of an instance, and decide whether it may start with them.
 
 API requests cannot set such keys. They arrive with imports and migrations, or were stored by an earlier release.
 """
@@ -19,7 +19,7 @@ from lxdnode.node.instances.records import Devices, Expanded
 logger = structlog.get_logger(__name__)
 
 _RESTRICTIONS = ("limits.", "security.", "raw.mount.options")
-"""Prefixes of keys that restrict a container. Matching by prefix makes keys of future LXD versions fail closed."""
+"""Prefixes of keys that restrict an instance. Matching by prefix makes keys of future LXD versions fail closed."""
 _PERMISSIONS = (
     *("security.syscalls.intercept.", "security.delegate_bpf", "security.bpffs.", "security.devlxd."),
     *("security.guestapi.", "security.promiscuous", "security.trusted"),
@@ -29,7 +29,7 @@ _PERMISSIONS = (
 
 @dataclass(frozen=True, order=True)
 class Setting:
-    """A configuration key and value of a container, or of one of its devices if `device` is not empty."""
+    """A configuration key and value of an instance, or of one of its devices if `device` is not empty."""
 
     device: str
     key: str
@@ -40,7 +40,7 @@ class Setting:
 
     @property
     def is_restriction(self) -> bool:
-        """Whether the container could do more than was intended if this setting is ignored."""
+        """Whether the instance could do more than was intended if this setting is ignored."""
         if is_false(self.value) and self.key.startswith("security."):
             return False
         return self.key.startswith(_RESTRICTIONS) and not self.key.startswith(_PERMISSIONS)
@@ -68,7 +68,7 @@ def _rejected(table: Table, config: Mapping[str, str]) -> Iterator[str]:
 
 
 def check_start(instance: Expanded) -> None:
-    """Log a warning for each unsupported setting of a container that is about to start.
+    """Log a warning for each unsupported setting of an instance that is about to start.
 
     Raises:
         NodeError: An unsupported setting is a restriction, which would not be enforced.
@@ -81,7 +81,7 @@ def check_start(instance: Expanded) -> None:
 
 
 def check_restrictions(instance: Expanded) -> None:
-    """Raise NodeError if a container has an unsupported limit or security key that would be ignored."""
+    """Raise NodeError if an instance has an unsupported limit or security key that would be ignored."""
     if restrictions := [str(setting) for setting in find(instance.config, instance.devices) if setting.is_restriction]:
         raise NodeError(
             f'Cannot start container "{instance.name}": lxd-node cannot enforce {", ".join(restrictions)}. '

@@ -1,6 +1,6 @@
-"""Validate container names, configuration and devices, both alone and expanded with profiles.
+"""Validate instance names, configuration and devices, both alone and expanded with profiles.
 
-Unsupported keys that a container brought from a newer server are preserved.
+Unsupported keys that an instance brought from a newer server are preserved.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -36,7 +36,7 @@ from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import View
 
 LocalConfig = tuple[Config, Devices]
-"""The local configuration and devices of a container."""
+"""The local configuration and devices of an instance."""
 EMPTY_LOCAL_CONFIG: LocalConfig = ({}, {})
 _NO_POOL = 'Invalid devices: Device validation failed for "{}": Root disk entry must have a "pool" property set'
 
@@ -51,10 +51,10 @@ def validate_and_expand(
     pools: Path | None,
     is_new: bool = False,
 ) -> tuple[Config, Devices]:
-    """Validate a container's local and expanded configuration, and return the expanded config and devices.
+    """Validate an instance's local and expanded configuration, and return the expanded config and devices.
 
     Also checks that the pools named by disk devices exist. Unsupported keys are rejected unless they are in `previous`,
-    the configuration that the container had before or was imported with. Whether it may start with them is checked
+    the configuration that the instance had before or was imported with. Whether it may start with them is checked
     separately. `is_new` selects the wording for a creation.
 
     Raises:
@@ -146,7 +146,7 @@ def check_volatile(given: Config, old: Config) -> None:
 
 
 def check_name(name: str) -> None:
-    """Raise Invalid unless a container name is a valid host name."""
+    """Raise Invalid unless an instance name is a valid host name."""
     reject_snapshot_name(name)
     try:
         hostname(name)
@@ -155,13 +155,13 @@ def check_name(name: str) -> None:
 
 
 def reject_snapshot_name(name: str) -> None:
-    """Raise Invalid if a container name contains a slash, which is reserved for snapshots."""
+    """Raise Invalid if an instance name contains a slash, which is reserved for snapshots."""
     if "/" in name:
         raise Invalid('The character "/" is reserved for snapshots')
 
 
 def find_profiles_for_create(view: View, project: str, names: list[str]) -> list[tuple[str, Profile]]:
-    """Return (ID, record) for each profile requested for a new container, in order.
+    """Return (ID, record) for each profile requested for a new instance, in order.
 
     Raises:
         Invalid: A profile is listed twice or does not exist.
@@ -178,7 +178,7 @@ def find_profiles_for_create(view: View, project: str, names: list[str]) -> list
 
 
 def find_profiles_for_update(view: View, project: str, profiles: list[str]) -> list[Any]:
-    """Return (ID, record) for each profile requested in a container update, in order.
+    """Return (ID, record) for each profile requested in an instance update, in order.
 
     Raises:
         Invalid: A profile is listed twice.
@@ -191,13 +191,13 @@ def find_profiles_for_update(view: View, project: str, profiles: list[str]) -> l
 
 
 def profile_ids(view: View, project: str, names: Iterable[str]) -> list[str]:
-    """Return the IDs of the named profiles for a container in `project`, skipping those that do not exist."""
+    """Return the IDs of the named profiles for an instance in `project`, skipping those that do not exist."""
     owner = effective_project(view, project, PROFILES_FEATURE)
     return [id for name in names if (id := view.find(PROFILES.kind, name, owner)) is not None]
 
 
 def default_profile(view: View, project: str) -> Profile:
-    """Return the default profile of the containers in a project."""
+    """Return the default profile of the instances in a project."""
     return view.get_by_name(PROFILES, "default", effective_project(view, project, PROFILES_FEATURE))[1]
 
 
@@ -223,7 +223,7 @@ def check_addresses(view: View, instance: Instance, devices: Devices, old: Devic
     Raises:
         NotFound: A network does not exist.
         Invalid: An IP filter has no address, or an address is outside its subnet or is
-            used by another NIC of the container.
+            used by another NIC of the instance.
     """
     for name, device in devices.items():
         if (
@@ -272,7 +272,7 @@ def check_start(view: View, instance: Expanded) -> None:
 
 
 def unserved_addresses(view: View, instance: Expanded) -> list[str]:
-    """Describe each static IP address of a container that neither DHCP nor an IP filter would use."""
+    """Describe each static IP address of an instance that neither DHCP nor an IP filter would use."""
     reasons = (
         (name, _unserved(view, instance.record.member, nic, key))
         for name, nic, key in _static_addresses(view, instance.project, instance.devices)
@@ -323,7 +323,7 @@ def root_disk_pool(devices: Devices) -> str:
 def check_inherited_root_disk(
     old: Mapping[str, Mapping[str, str]], new: Mapping[str, Mapping[str, str]], profiles: list[Any]
 ) -> None:
-    """Check that a container whose local root disk is removed inherits exactly one from its profiles."""
+    """Check that an instance whose local root disk is removed inherits exactly one from its profiles."""
     if not any(map(is_root, old.values())) or any(map(is_root, new.values())):
         return
     inherited = sum(map(is_root, apply_profiles(profiles, {}, new)[1].values()))

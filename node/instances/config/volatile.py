@@ -32,7 +32,7 @@ _NO_FREE_IDS = "Not enough uid/gid available for the container."
 
 
 def split(config: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
-    """Split a container configuration into its regular keys and its `volatile.*` keys."""
+    """Split an instance configuration into its regular keys and its `volatile.*` keys."""
     own = {key: value for key, value in config.items() if not key.startswith(PREFIX)}
     return own, {key: value for key, value in config.items() if key.startswith(PREFIX)}
 
@@ -54,9 +54,9 @@ def without_disk_idmap(config: Mapping[str, str]) -> dict[str, str]:
 
 
 def without_foreign_macs(view: View, project: str, volatile: Mapping[str, str]) -> dict[str, str]:
-    """Drop the MAC addresses that a container may not share with another project, so that it gets new ones.
+    """Drop the MAC addresses that an instance may not share with another project, so that it gets new ones.
 
-    A backup could otherwise not be imported, nor a container copied, while its original exists.
+    A backup could otherwise not be imported, nor an instance copied, while its original exists.
     """
     foreign = dict(_foreign_macs(view, project, volatile))
     return {key: value for key, value in volatile.items() if key not in foreign}
@@ -65,7 +65,7 @@ def without_foreign_macs(view: View, project: str, volatile: Mapping[str, str]) 
 def with_own_macs(
     view: View, project: str, old: Mapping[str, str], given: Mapping[str, str], *, is_restored: bool
 ) -> dict[str, str]:
-    """Keep a container's MAC addresses if an update brings those of its original in a separated project.
+    """Keep an instance's MAC addresses if an update brings those of its original in a separated project.
 
     A copied snapshot has them, and so does the update that ends `lxc copy --refresh`, which is recognized by the
     original's UUID. Any other attempt to set such an address is left to be refused.
@@ -79,7 +79,7 @@ def with_own_macs(
 
 
 def _foreign_macs(view: View, project: str, volatile: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield (key, container ID) for each MAC address that a container of a separated project has claimed."""
+    """Yield (key, instance ID) for each MAC address that an instance of a separated project has claimed."""
     for key, address in volatile.items():
         if key.endswith(".hwaddr") and (claim := view.get(CLAIMS, address, MACS)):
             id = claim.owner.partition(":")[2]
@@ -164,7 +164,7 @@ def has_missing_keys(volatile: Mapping[str, str], devices: Mapping[str, Mapping[
 
 
 def release(tx: Tx, id: str, volatile: Mapping[str, str], member: int) -> None:
-    """Release a container's claims on MAC addresses and UID/GID ranges."""
+    """Release an instance's claims on MAC addresses and UID/GID ranges."""
     _claim(tx, id, _addresses(volatile), set())
     _release_slots(tx, id, member)
 
@@ -178,7 +178,7 @@ def restore_claims(
     old: Mapping[str, str],
     new: Mapping[str, str],
 ) -> None:
-    """Restore a container's MAC address and UID/GID claims when an update is rolled back.
+    """Restore an instance's MAC address and UID/GID claims when an update is rolled back.
 
     Args:
         config: Expanded configuration before the update.
@@ -253,7 +253,7 @@ def _addresses(volatile: Mapping[str, str]) -> set[str]:
 
 
 def _claim(tx: Tx, id: str, old: set[str], new: set[str]) -> None:
-    """Claim a container's new MAC addresses and release the old ones.
+    """Claim an instance's new MAC addresses and release the old ones.
 
     An address that is already claimed is allowed but stays with its owner. As in LXD, a client may keep the address in
     a copy.

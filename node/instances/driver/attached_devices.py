@@ -1,4 +1,4 @@
-"""Track the devices attached to a running container, and persist them across daemon restarts."""
+"""Track the devices attached to a running instance, and persist them across daemon restarts."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,7 +11,7 @@ from lxdnode.drivers.devices.registry import DEVICE_TYPES
 
 
 class AttachedDevice(msgspec.Struct, frozen=True):
-    """A device attached to a running container: its configuration and its parts, such as mounts and NICs.
+    """A device attached to a running instance: its configuration and its parts, such as mounts and NICs.
 
     An empty `entry` means that the device is being attached and only some of its parts may exist.
     """
@@ -32,9 +32,9 @@ class AttachedDevice(msgspec.Struct, frozen=True):
 
 
 def save_attached_devices(file: Path, attached: Mapping[str, AttachedDevice]) -> None:
-    """Save a container's attached devices for the next daemon process.
+    """Save an instance's attached devices for the next daemon process.
 
-    The file is not synced, because a power loss also stops the container.
+    The file is not synced, because a power loss also stops the instance.
     """
     temporary = file.with_name(file.name + ".new")
     temporary.write_bytes(msgspec.json.encode(attached, enc_hook=str))
@@ -42,7 +42,7 @@ def save_attached_devices(file: Path, attached: Mapping[str, AttachedDevice]) ->
 
 
 def load_attached_devices(file: Path) -> dict[str, AttachedDevice]:
-    """Load a container's saved attached devices. A missing file, or one emptied by a power loss, yields no devices."""
+    """Load an instance's saved attached devices. A missing file, or one emptied by a power loss, yields no devices."""
     try:
         data = file.read_bytes() or b"{}"
     except FileNotFoundError:

@@ -48,7 +48,7 @@ class CheckpointStore:
         if intent.folder:
             await fsutil.remove(Path(intent.folder))
         instance = self._node.store.view().get(INSTANCES, id)
-        # Finalizing the move deletes the data of a container that has left.
+        # Finalizing the move deletes the data of an instance that has left.
         if instance is None or instance.member != self._node.member:
             return
         if runs or not intent.ends:

@@ -1,6 +1,6 @@
-"""Runtime state of the containers running on this member.
+"""Runtime state of the instances running on this member.
 
-This covers each container's host paths, its applied configuration and devices, and its devlxd event listeners.
+This covers each instance's host paths, its applied configuration and devices, and its devlxd event listeners.
 """
 
 import os
@@ -30,14 +30,14 @@ from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 DEVLXD_EVENT_TYPES = ("config", "device")
-"""Event types that a container can subscribe to through devlxd."""
+"""Event types that an instance can subscribe to through devlxd."""
 _MAX_QUEUED_EVENTS = 64
-"""Maximum number of queued events before a listener is closed, so that a container cannot exhaust the daemon's memory.
+"""Maximum number of queued events before a listener is closed, so that an instance cannot exhaust the daemon's memory.
 """
 
 
 class InstancePaths:
-    """Paths of one container's logs and runtime files under the member's state directory."""
+    """Paths of one instance's logs and runtime files under the member's state directory."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self.logs = directory / "logs" / name
@@ -66,9 +66,9 @@ class InstancePaths:
         self.devices.chmod(0o700)
 
     def block_autostart(self) -> None:
-        """Flag the container as not to be autostarted, in a way that works on a full disk.
+        """Flag the instance as not to be autostarted, in a way that works on a full disk.
 
-        The flag is the sticky bit of the container's device directory. A link or rename could need a new disk block.
+        The flag is the sticky bit of the instance's device directory. A link or rename could need a new disk block.
 
         Raises:
             OSError: The flag could not be set.
@@ -77,22 +77,22 @@ class InstancePaths:
         sync_directory(self.devices)
 
     def unblock_autostart(self) -> None:
-        """Clear the flag that blocks autostart, once the container's state is in the database. May raise OSError."""
+        """Clear the flag that blocks autostart, once the instance's state is in the database. May raise OSError."""
         if self.is_autostart_blocked:
             self.devices.chmod(0o700)
 
     @property
     def is_autostart_blocked(self) -> bool:
-        """Whether autostart has been blocked since the container's last start and last committed status report."""
+        """Whether autostart has been blocked since the instance's last start and last committed status report."""
         return self.devices.exists() and bool(self.devices.stat().st_mode & stat.S_ISVTX)
 
     def remove_runtime_state(self) -> None:
-        """Remove the runtime state files of a stopped container, including partly written ones."""
+        """Remove the runtime state files of a stopped instance, including partly written ones."""
         for state_file in (self.attached_devices, self.applied, self.starting, *self.devices.glob("*.new")):
             state_file.unlink(missing_ok=True)
 
     def remove(self) -> None:
-        """Remove the container's device directory and logs, which no client could delete afterwards.
+        """Remove the instance's device directory and logs, which no client could delete afterwards.
 
         As in LXD, the small logs of the default project stay for the administrator until they expire or the name is
         reused. The name of any other project may be given to another client.
@@ -105,11 +105,11 @@ class InstancePaths:
         shutil.rmtree(self.devices, ignore_errors=True)
 
     def remove_logs(self) -> None:
-        """Remove the logs under this container name, so that a new container does not show its predecessor's output."""
+        """Remove the logs under this instance name, so that a new instance does not show its predecessor's output."""
         shutil.rmtree(self.logs, ignore_errors=True)
 
     def rename(self, new: "InstancePaths") -> None:
-        """Move the container's logs to a new name, and remove the old device directory."""
+        """Move the instance's logs to a new name, and remove the old device directory."""
         if self.logs.exists():
             new.remove_logs()
             self.logs.rename(new.logs)
@@ -117,7 +117,7 @@ class InstancePaths:
 
 
 class DevlxdEvents:
-    """Publishes devlxd events to the listeners inside one container."""
+    """Publishes devlxd events to the listeners inside one instance."""
 
     def __init__(self) -> None:
         self._listeners: dict[trio.MemorySendChannel[dict[str, Any]], frozenset[str]] = {}
@@ -137,7 +137,7 @@ class DevlxdEvents:
         self._publish("device", {"action": action, "name": name, "config": dict(entry)})
 
     def publish_config_events(self, old: Mapping[str, str], new: Mapping[str, str]) -> None:
-        """Publish an event for each changed `user.*` key. Other keys are not exposed to the container."""
+        """Publish an event for each changed `user.*` key. Other keys are not exposed to the instance."""
         for key in sorted(old.keys() | new.keys()):
             if key.startswith("user.") and old.get(key, "") != new.get(key, ""):
                 self._publish("config", {"key": key, "old_value": old.get(key, ""), "value": new.get(key, "")})
@@ -179,7 +179,7 @@ class ConsoleClients:
 
 
 class AppliedConfig(msgspec.Struct, frozen=True):
-    """The expanded configuration and devices that are currently applied to a running container."""
+    """The expanded configuration and devices that are currently applied to a running instance."""
 
     config: Mapping[str, str]
     devices: Devices
@@ -211,16 +211,16 @@ class InstanceHandle(ABC):
     The guest can stall the methods that block, so call them through `run_blocking`.
 
     Attributes:
-        ended: Set once the container has exited and been cleaned up.
-        target: Whether the container stopped or is rebooting.
-        busy: An operation is responsible for handling the container's exit.
+        ended: Set once the instance has exited and been cleaned up.
+        target: Whether the instance stopped or is rebooting.
+        busy: An operation is responsible for handling the instance's exit.
         is_stop_requested: The instance was asked to shut down, so `boot.autorestart` ignores its exit.
         applied: The expanded configuration that is currently applied.
         desired_devices: The configured expanded devices.
         attached_devices: The devices that are actually attached.
         lock: Held while the applied configuration or the devices change.
-        pausing: The container is briefly frozen while its files are copied.
-        held: Set for a live-migrated container that stays frozen until the migration commits. Calling it records the
+        pausing: The instance is briefly frozen while its files are copied.
+        held: Set for a live-migrated instance that stays frozen until the migration commits. Calling it records the
             start.
         health: None without a health check.
         report_state: Records the instance's state after its runtime has frozen it. The runner sets this.
@@ -249,28 +249,28 @@ class InstanceHandle(ABC):
         self.target: Literal["stop", "reboot"] = "stop"
 
     async def abort(self) -> None:
-        """Kill the container and wait for its cleanup, without recording the stop. May raise DriverError."""
+        """Kill the instance and wait for its cleanup, without recording the stop. May raise DriverError."""
         self.busy = True
         await self.running.kill()
         await self.ended.wait()
 
     @property
     def is_frozen(self) -> bool:
-        """Whether a user has frozen the container.
+        """Whether a user has frozen the instance.
 
-        A container that is only briefly frozen for a copy counts as running, and requests wait until it resumes.
+        An instance that is only briefly frozen for a copy counts as running, and requests wait until it resumes.
         """
         return self.running.frozen and not self.pausing
 
     @property
     def bridged(self) -> list[Nic]:
-        """The container's veth NICs that are connected to a host bridge, excluding those still being attached."""
+        """The instance's veth NICs that are connected to a host bridge, excluding those still being attached."""
         parts = [part for device in self.attached_devices.values() if device.entry for part in device.parts]
         return [part for part in parts if isinstance(part, Nic) and part.type == "veth" and part.link]
 
     @property
     def host_names(self) -> dict[str, str]:
-        """The generated names of the host ends of the container's veth NICs, by device name."""
+        """The generated names of the host ends of the instance's veth NICs, by device name."""
         return {
             name: part.host_name
             for name, device in self.attached_devices.items()
@@ -282,19 +282,19 @@ class InstanceHandle(ABC):
     def save_attached_devices(self) -> None:
         """Save the attached devices for the next daemon process.
 
-        Does nothing after the container has exited, because the file may belong to its next run.
+        Does nothing after the instance has exited, because the file may belong to its next run.
         """
         if not self.ended.is_set():
             save_attached_devices(self.paths.attached_devices, self.attached_devices)
 
     def save_applied(self) -> None:
-        """Save a running container's applied configuration for the next daemon process.
+        """Save a running instance's applied configuration for the next daemon process.
 
         The database may change before that process starts. The file is readable only by root, because keys may hold
         secrets.
         """
         if self.ended.is_set():
-            return  # The file may belong to the container's next run.
+            return  # The file may belong to the instance's next run.
         file = self.paths.applied
         temporary = file.with_name(file.name + ".new")
         with open(temporary, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as opened:
@@ -361,7 +361,7 @@ class InstanceHandle(ABC):
         """Set the size of the console."""
 
     async def announce_disk_size(self, instance: Expanded) -> None:  # noqa: B027
-        """Tell the guest that its root disk has grown to the configured size. A container sees that by itself."""
+        """Tell the guest that its root disk has grown to the configured size. An instance sees that by itself."""
 
     async def probe_addresses(self) -> ProbeAddresses:
         """Return where health checks connect, in order. The guest must not be able to direct them elsewhere."""

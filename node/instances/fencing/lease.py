@@ -1,4 +1,4 @@
-"""Hold this member's lease while it has protected containers or external addresses, and keep the fence informed."""
+"""Hold this member's lease while it has protected instances or external addresses, and keep the fence informed."""
 
 import math
 import uuid
@@ -32,23 +32,23 @@ SILENT_AFTER = 3.0
 """Seconds without a heartbeat or a renewal after which the leader revokes a lease. The member can undo that."""
 _RENEW_INTERVAL, _RETRY_INTERVAL, _BARRIER_TIMEOUT = 1.0, 0.2, 2.0
 _KILL_GRACE = 2.0
-"""Seconds that the fence gets to kill the containers."""
+"""Seconds that the fence gets to kill the instances."""
 _START_TIMEOUT, _EXTEND_TIMEOUT = 3.0, 2.0
 
 
 class NoLease(Unavailable):
-    """A protected container cannot start, because its member has no lease, or is handing it over."""
+    """A protected instance cannot start, because its member has no lease, or is handing it over."""
 
 
 class LeaseHolder:
     """Acquires, renews and releases this member's lease. A member that has nothing to protect has none.
 
     Args:
-        cgroup_of: Returns the name of a container's cgroup, whether or not it is running.
+        cgroup_of: Returns the name of an instance's cgroup, whether or not it is running.
 
     Attributes:
         fence: This member's fence.
-        on_fenced: Called while the lease is held, with the ID of each container that was killed or refused a
+        on_fenced: Called while the lease is held, with the ID of each instance that was killed or refused a
             start for lack of it.
         on_held: Called when the lease has become valid.
         error: Why the lease was not renewed or the watchdog is not used, or "".
@@ -75,7 +75,7 @@ class LeaseHolder:
         self._wake, self._stepped = trio.Event(), trio.Event()
 
     def update(self, eligible: frozenset[str]) -> None:
-        """Set the IDs of this member's containers that ask for failover, and notice changed settings."""
+        """Set the IDs of this member's instances that ask for failover, and notice changed settings."""
         self._eligible = eligible
         self._wake.set()
 
@@ -96,17 +96,17 @@ class LeaseHolder:
 
     @asynccontextmanager
     async def permit(self, instance: Expanded, *, is_arriving: bool = False) -> AsyncIterator[Path | None]:
-        """Register a container with the fence for a start in the block, if it is protected.
+        """Register an instance with the fence for a start in the block, if it is protected.
 
         Args:
-            is_arriving: The container belongs to another member until its live move is committed.
+            is_arriving: The instance belongs to another member until its live move is committed.
 
         Yields:
             A file that the start must find once it has created the first process, or None without protection.
 
         Raises:
-            NoLease: This member has no lease. If the container is meant to run, it starts once there is one.
-            NodeError: The container has failed over.
+            NoLease: This member has no lease. If the instance is meant to run, it starts once there is one.
+            NodeError: The instance has failed over.
         """
         id = instance.id
         if not (
@@ -138,17 +138,17 @@ class LeaseHolder:
             self._wake.set()
 
     def update_cgroup(self, instance: Expanded) -> None:
-        """Correct the registration of an adopted container, whose cgroup is known only once it is reattached."""
+        """Correct the registration of an adopted instance, whose cgroup is known only once it is reattached."""
         if instance.id in self.fence.registered() - self.fence.fenced():
             self.fence.arm(instance.id, self._cgroup_of(instance))
 
     def is_handing_over(self, id: str) -> bool:
-        """Return whether a handover of a container from this member is pending."""
+        """Return whether a handover of an instance from this member is pending."""
         handover = pending_handover(self._node.store.view(), id)
         return handover is not None and handover.source == self._node.member
 
     async def kill(self, instance: Expanded, live: InstanceHandle | None) -> None:
-        """Fence one container, and any start of it that is in progress. Raises DriverError or OSError."""
+        """Fence one instance, and any start of it that is in progress. Raises DriverError or OSError."""
         grace = _KILL_GRACE + await self._start_fence()
         self.fence.kill(instance.id, self._cgroup_of(instance))
         # Processes that wait for a failed disk cannot exit. As after a lease, they get the fence's time.
@@ -159,11 +159,11 @@ class LeaseHolder:
                 await live.ended.wait()
 
     def start_later(self, id: str) -> None:
-        """Have `on_fenced` called for a container once the lease is held."""
+        """Have `on_fenced` called for an instance once the lease is held."""
         self._refused.add(id)
 
     def forget(self, id: str) -> None:
-        """Forget that a stopped container was fenced or refused a start, so that `on_fenced` is not called for it."""
+        """Forget that a stopped instance was fenced or refused a start, so that `on_fenced` is not called for it."""
         self._refused.discard(id)
         self.fence.disarm(id)
 
@@ -171,8 +171,8 @@ class LeaseHolder:
         """Record in the lease that this daemon is stopping on purpose.
 
         Args:
-            awaited: IDs of the containers that would lose data in a failover. They wait for the next daemon process.
-            duration: Seconds for which the containers may keep running meanwhile, if that exceeds the threshold.
+            awaited: IDs of the instances that would lose data in a failover. They wait for the next daemon process.
+            duration: Seconds for which the instances may keep running meanwhile, if that exceeds the threshold.
         """
         self._awaited = tuple(sorted(awaited))
         self._min_duration = max(duration, self._min_duration)
@@ -183,9 +183,9 @@ class LeaseHolder:
                 await self._next_step()
 
     def stop(self) -> None:
-        """Stop renewing. Also stop the fence and its watchdog, unless a protected container is starting.
+        """Stop renewing. Also stop the fence and its watchdog, unless a protected instance is starting.
 
-        No protected container may be running.
+        No protected instance may be running.
         """
         self._is_stopped = True
         if not self._starting:
@@ -257,7 +257,7 @@ class LeaseHolder:
     def _terms(self, grace: float) -> Lease:
         """Return the lease that this member should have, with a new token."""
         view, listed = self._node.store.view(), set(self.listed())
-        # Switching failover off must not bring the deadline forward: the containers stay armed until the commit.
+        # Switching failover off must not bring the deadline forward: the instances stay armed until the commit.
         duration = failover_policy.threshold(view) or (record.duration if (record := self._record()) else 0)
         known = self._wanted() & {*listed, *self.fence.registered()}
         instances = tuple(sorted(id for id in known if id in listed or failover_policy.is_protected(view, id)))
@@ -273,7 +273,7 @@ class LeaseHolder:
             except DriverError as error:
                 if not wanted:
                     raise
-                # A fence without its watchdog is better than killing the containers now.
+                # A fence without its watchdog is better than killing the instances now.
                 self._watchdog_error = f"{WATCHDOG_DEVICE} is not used: {error}"
                 await self.fence.start("")
         if (running := self.fence.running()) is None:
@@ -294,16 +294,16 @@ class LeaseHolder:
         return True
 
     async def _acquire(self, lease: Lease) -> None:
-        """Acquire a lease. After a conflict, the containers that it would add are left for the next attempt.
+        """Acquire a lease. After a conflict, the instances that it would add are left for the next attempt.
 
-        Nothing is renewed meanwhile, and a guest or a restricted client can change its container's records at any rate.
+        Nothing is renewed meanwhile, and a guest or a restricted client can change its instance's records at any rate.
         """
         member, may_add = self._node.member, True
 
         def write(tx: Tx) -> None:
             nonlocal may_add
             listed = set(old.containers if (old := tx.get(LEASES, str(member))) else ())
-            # Should this commit late, a container that has since been started without protection must not be added.
+            # Should this commit late, an instance that has since been started without protection must not be added.
             kept = tuple(
                 id for id in lease.containers if id in listed or (may_add and failover_policy.is_protected(tx, id))
             )
@@ -332,7 +332,7 @@ class LeaseHolder:
         return self._node.store.view().get(LEASES, str(self._node.member))
 
     def listed(self) -> tuple[str, ...]:
-        """Return the IDs of the containers in this member's lease record."""
+        """Return the IDs of the instances in this member's lease record."""
         return record.containers if (record := self._record()) else ()
 
     def _is_local(self, id: str) -> bool:
@@ -340,7 +340,7 @@ class LeaseHolder:
         return instance is not None and instance.member == self._node.member
 
     def _wanted(self) -> set[str]:
-        """Return the IDs of this member's protected containers. Until they are known, these are the listed ones."""
+        """Return the IDs of this member's protected instances. Until they are known, these are the listed ones."""
         view = self._node.store.view()
         if self._eligible is None:
             return {id for id in self.listed() if self._is_local(id) and failover_policy.is_protected(view, id)}

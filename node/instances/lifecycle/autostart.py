@@ -1,6 +1,6 @@
-"""Autostart containers when the daemon starts, and stop them when the host shuts down.
+"""Autostart instances when the daemon starts, and stop them when the host shuts down.
 
-This module decides which containers start or stop, in what order, and which must wait for the cluster.
+This module decides which instances start or stop, in what order, and which must wait for the cluster.
 """
 
 from collections.abc import Callable
@@ -22,20 +22,20 @@ from lxdnode.node.state import Node
 
 logger = structlog.get_logger(__name__)
 _START_TIMEOUT = 30.0
-"""Seconds to wait for one container's start before moving on to the next. Container root, or the author of its image or
+"""Seconds to wait for one instance's start before moving on to the next. Container root, or the author of its image or
 checkpoint, can make a start hang forever.
 """
 _START_ACTIONS = (Action.START, Action.RESTART)
-"""Lock actions after which a container is running. A reboot from inside the container counts as a start."""
+"""Lock actions after which an instance is running. A reboot from inside the instance counts as a start."""
 _DEFAULT_SHUTDOWN_TIMEOUT = 30
-"""Default number of seconds that a container gets to shut down when the host shuts down."""
+"""Default number of seconds that an instance gets to shut down when the host shuts down."""
 
 
 class Autostart:
-    """Starts containers at daemon startup and stops them at host shutdown.
+    """Starts instances at daemon startup and stops them at host shutdown.
 
     Attributes:
-        may_start: Set once the running containers are known, so containers can be started and stopped.
+        may_start: Set once the running instances are known, so instances can be started and stopped.
         done: Set once every autostart has succeeded, failed or timed out.
     """
 
@@ -48,13 +48,13 @@ class Autostart:
         self._queued: set[str] = set()
 
     async def start_instances(self, chosen: Callable[[str], bool]) -> None:
-        """Start this member's autostart containers in `boot.autostart.priority` order.
+        """Start this member's autostart instances in `boot.autostart.priority` order.
 
-        Failures are logged and do not stop the sequence. Containers already queued by an earlier call are skipped. An
+        Failures are logged and do not stop the sequence. Instances already queued by an earlier call are skipped. An
         evacuated member starts nothing.
 
         Args:
-            chosen: Called with a container ID. Returns whether to consider that container.
+            chosen: Called with an instance ID. Returns whether to consider that instance.
         """
         lifecycle, view = self._instances, self._node.store.view()
         if settings_of(view, self._node.member).evacuated:
@@ -84,17 +84,17 @@ class Autostart:
             is_due = now.record.member == self._node.member and should_autostart(now)
             if is_paused(self._node.store.view()):  # Only what the administrator has started for a rehearsal.
                 is_due = is_due and now.status.volatile.get("volatile.last_state.power") == "RUNNING"
-            if is_due and not self._node.shutdown.is_set():  # `stop_all` would miss this container.
+            if is_due and not self._node.shutdown.is_set():  # `stop_all` would miss this instance.
                 await self._instances.start(instance.id, stateful=now.status.stateful)
-        except Exception as error:  # No failure may prevent the other containers or the daemon from starting.
+        except Exception as error:  # No failure may prevent the other instances or the daemon from starting.
             logger.error("failed to autostart container", instance=instance.qualified_name, exc_info=error)
         self._queued.discard(instance.id)
         ended.set()
 
     async def stop_all(self) -> None:
-        """Stop all containers on this member in priority order, for host shutdown.
+        """Stop all instances on this member in priority order, for host shutdown.
 
-        Containers that were not frozen start again with the daemon. A container without a database record keeps
+        Instances that were not frozen start again with the daemon. An instance without a database record keeps
         running, unless the whole database is older than the host's state.
         """
         if self._node.watermark.is_ahead:
@@ -114,9 +114,9 @@ class Autostart:
                     nursery.start_soon(self._stop_and_log_errors, instance)
 
     async def _stop_all_without_database(self) -> None:
-        """Stop all running containers in parallel, without recording their state in the database.
+        """Stop all running instances in parallel, without recording their state in the database.
 
-        Used when the database is older than the host's state and so cannot identify the containers.
+        Used when the database is older than the host's state and so cannot identify the instances.
         """
         async with trio.open_nursery() as nursery:
             for driver in self._instances.runner.drivers.values():
@@ -126,7 +126,7 @@ class Autostart:
     async def _stop_and_log_errors(self, instance: Expanded) -> None:
         try:
             await self._stop(instance)
-        except DriverError as error:  # Still stop the other containers.
+        except DriverError as error:  # Still stop the other instances.
             logger.error(
                 "failed to stop container at host shutdown", instance=instance.qualified_name, error=str(error)
             )
@@ -161,18 +161,18 @@ async def _shut_down(running: RunningInstance) -> None:
 
 
 def shutdown_timeout(instance: Expanded) -> int:
-    """Return the seconds that a container gets to shut down when its host shuts down or is evacuated."""
+    """Return the seconds that an instance gets to shut down when its host shuts down or is evacuated."""
     return max(int_config(instance, "boot.host_shutdown_timeout", _DEFAULT_SHUTDOWN_TIMEOUT), 0)
 
 
 def int_config(instance: Expanded, key: str, default: int = 0) -> int:
-    """Return an integer key of a container's expanded configuration."""
+    """Return an integer key of an instance's expanded configuration."""
     text = instance.config.get(key, "")
     return parse_integer(text) if text else default
 
 
 def should_autostart(instance: Expanded) -> bool:
-    """Return whether a container starts with the daemon."""
+    """Return whether an instance starts with the daemon."""
     wanted = instance.config.get("boot.autostart", "")
     if instance.record.phase != "created" or is_false(wanted) or is_true(instance.config.get(START_PROTECTION)):
         return False

@@ -1,7 +1,7 @@
-"""Resolve a container creation request into a target member, a source and a configuration.
+"""Resolve an instance creation request into a target member, a source and a configuration.
 
-This module validates the request with LXD's error messages and works out what the container inherits from its source.
-It does not create the container or forward the request.
+This module validates the request with LXD's error messages and works out what the instance inherits from its source.
+It does not create the instance or forward the request.
 """
 
 import secrets
@@ -68,7 +68,7 @@ turtle viper walrus wasp weasel whale wolf wombat worm wren yak zebra
 
 
 class CreateRequestSource(Protocol):
-    """The `source` field of a container creation request."""
+    """The `source` field of an instance creation request."""
 
     type: str
     mode: str
@@ -89,7 +89,7 @@ class CreateRequestSource(Protocol):
 
 
 class CreateRequest(Protocol):
-    """A container creation request.
+    """An instance creation request.
 
     Attributes:
         instance_type: Size preset, such as `c2-m4`.
@@ -109,7 +109,7 @@ class CreateRequest(Protocol):
 
     @property
     def source(self) -> CreateRequestSource:
-        """Source from which the container is created."""
+        """Source from which the instance is created."""
 
 
 def member_for(
@@ -121,14 +121,14 @@ def member_for(
     target: str,
     forwarded: bool,
 ) -> int:
-    """Return the ID of the member that should create the container.
+    """Return the ID of the member that should create the instance.
 
     Args:
         target: A member's name, `@GROUP`, or "". Without it, a copy is created on its source's member if possible.
         forwarded: Another member has already chosen this one.
 
     Raises:
-        NodeError: The container cannot be created on any member.
+        NodeError: The instance cannot be created on any member.
     """
     validation.reject_snapshot_name(request.name)
     validation.check_any_pool_exists(view)
@@ -151,13 +151,13 @@ def member_for(
 
 
 def instance_to_refresh(view: View, project: str, request: CreateRequest) -> str | None:
-    """Return the ID of the existing container that a request refreshes, or None if it creates a container."""
+    """Return the ID of the existing instance that a request refreshes, or None if it creates an instance."""
     is_refresh = request.source.refresh and request.source.type in ("copy", "migration")
     return view.find(KIND, request.name, project) if is_refresh else None
 
 
 def _workload(view: View, node: Node, project: str, request: CreateRequest) -> placement.Workload:
-    """Return what the container of a creation request needs from its member."""
+    """Return what the instance of a creation request needs from its member."""
     if request.source.type == "copy":
         origin = _find_origin(view, node, project, request.source, request.type)
     else:
@@ -183,7 +183,7 @@ def _workload(view: View, node: Node, project: str, request: CreateRequest) -> p
 def resolve_request(
     view: View, node: Node, project: str, request: CreateRequest
 ) -> tuple[db.InstanceSpec, InstanceSource]:
-    """Resolve a creation request into the new container's specification and its source.
+    """Resolve a creation request into the new instance's specification and its source.
 
     Raises:
         NodeError: The request is invalid. Messages match LXD's.
@@ -232,7 +232,7 @@ async def create(
     operation: Operation,
     requestor: str,
 ) -> str:
-    """Create a container, first downloading its image if necessary, and return its ID."""
+    """Create an instance, first downloading its image if necessary, and return its ID."""
     if isinstance(origin, RemoteImageSource):
         if admission.has_policy(node.store.view(), wanted.project):  # Fail before the download.
             await node.store.dry_run_pure(lambda tx: db.reserve(tx, new_id(), wanted, instances.host, operation.id))
@@ -252,7 +252,7 @@ async def create(
 async def download(
     node: Node, downloads: Downloads, project: str, origin: RemoteImageSource, operation: Operation, requestor: str
 ) -> ImageSource:
-    """Download the image for a container in `project` unless it is cached, and return it as a local source."""
+    """Download the image for an instance in `project` unless it is cached, and return it as a local source."""
     with interruptible():
         report = operation.progress("download_progress")
         owner = effective_project(node.store.view(), project, IMAGES_FEATURE)
@@ -288,7 +288,7 @@ def _find_origin(view: View, node: Node, project: str, request: CreateRequestSou
 
     Raises:
         Invalid: The source is malformed.
-        NotFound: The source image or container does not exist.
+        NotFound: The source image or instance does not exist.
         NotImplementedHere: The migration mode is not supported.
     """
     if request.type == "none":
@@ -306,7 +306,7 @@ def _find_origin(view: View, node: Node, project: str, request: CreateRequestSou
 
 
 def _image_source(view: View, project: str, request: CreateRequestSource, kind: str) -> InstanceSource:
-    """Resolve the image source of a container in `project` to a local or remote image."""
+    """Resolve the image source of an instance in `project` to a local or remote image."""
     if not is_remote(request):
         owner = effective_project(view, request.project or project, IMAGES_FEATURE)
         return local_image_source(view, project, owner, _fingerprint(view, owner, request, kind))
@@ -320,7 +320,7 @@ def _image_source(view: View, project: str, request: CreateRequestSource, kind: 
 
 
 def local_image_source(view: View, project: str, owner: str, fingerprint: str) -> ImageSource:
-    """Return the source of a container in `project` for an image of the project `owner`, given a fingerprint prefix.
+    """Return the source of an instance in `project` for an image of the project `owner`, given a fingerprint prefix.
 
     Raises:
         NotFound: No image matches.
@@ -359,11 +359,11 @@ def _fingerprint(view: View, project: str, request: CreateRequestSource, kind: s
 
 
 def _source_member(view: View, project: str, request: CreateRequestSource) -> int:
-    """Return the ID of the member that holds the source container of a copy.
+    """Return the ID of the member that holds the source instance of a copy.
 
     Raises:
         Invalid: No source is named.
-        NotFound: The source container does not exist.
+        NotFound: The source instance does not exist.
     """
     return db.owner(view, request.project or project, _instance_name(request))
 
@@ -428,7 +428,7 @@ def _is_copied(key: str) -> bool:
 
 
 def generate_name(is_taken: Callable[[str], bool]) -> str:
-    """Generate an unused two-word container name."""
+    """Generate an unused two-word instance name."""
     for _ in range(_ATTEMPTS):
         name = f"{secrets.choice(_ADJECTIVES.split())}-{secrets.choice(_ANIMALS.split())}"
         if not is_taken(name):
@@ -437,5 +437,5 @@ def generate_name(is_taken: Callable[[str], bool]) -> str:
 
 
 def new_id() -> str:
-    """Generate the ID for a new container."""
+    """Generate the ID for a new instance."""
     return str(uuid.uuid4())

@@ -1,8 +1,8 @@
-"""Return to a project what a container no longer uses after its limits were lowered.
+"""Return to a project what an instance no longer uses after its limits were lowered.
 
 A configuration is saved before it is applied, and applying it can fail or, on an offline member, wait. The old amounts
-therefore stay allocated (`HELD_ALLOCATIONS`) until the container's member confirms the new ones. Rejected: stopping a
-container that fails to update, which frees no disk space and turns a typo in a profile into an outage.
+therefore stay allocated (`HELD_ALLOCATIONS`) until the instance's member confirms the new ones. Rejected: stopping an
+instance that fails to update, which frees no disk space and turns a typo in a profile into an outage.
 """
 
 from contextlib import suppress
@@ -25,7 +25,7 @@ _UPDATE_TIMEOUT = 5.0
 
 
 class HeldAllocations:
-    """Releases the held allocations of this member's containers. Methods take container IDs."""
+    """Releases the held allocations of this member's instances. Methods take instance IDs."""
 
     def __init__(self, node: Node, runner: Runner, root_volumes: RootVolumes) -> None:
         self._node = node
@@ -33,7 +33,7 @@ class HeldAllocations:
         self._root_volumes = root_volumes
 
     def reconcilers(self) -> list[Reconciler]:
-        """Return reconcilers that try a release when an allocation is held, and when a container stops or moves."""
+        """Return reconcilers that try a release when an allocation is held, and when an instance stops or moves."""
         tables = (HELD_ALLOCATIONS, STATUS, INSTANCES)
         return [Reconciler(table.name, self._ids, self._reconcile, self._has_record) for table in tables]
 
@@ -57,9 +57,9 @@ class HeldAllocations:
             raise NodeError(f"the container's lower {', '.join(held)} is not in effect yet")
 
     async def release(self, id: str) -> None:
-        """Release what a container is known not to use any more. The reconcilers retry the rest.
+        """Release what an instance is known not to use any more. The reconcilers retry the rest.
 
-        A busy container is skipped: it may be starting with the old limits, or its update may be rolled back.
+        A busy instance is skipped: it may be starting with the old limits, or its update may be rolled back.
         """
         if not self._held(id) or self._node.locks.holder(id):
             return
@@ -91,7 +91,7 @@ class HeldAllocations:
 
 
 def _release(tx: Tx, checked: Expanded, applied: list[str]) -> None:
-    """Release a container's held amounts of the `applied` limits, unless its limits have changed since the check."""
+    """Release an instance's held amounts of the `applied` limits, unless its limits have changed since the check."""
     held = tx.get(HELD_ALLOCATIONS, checked.id)
     if held is None or limits.of_instance(expand(tx, checked.id)) != limits.of_instance(checked):
         return

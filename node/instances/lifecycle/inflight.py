@@ -1,4 +1,4 @@
-"""Track container migrations and moves in progress, so that a deletion or forced stop can abort them."""
+"""Track instance migrations and moves in progress, so that a deletion or forced stop can abort them."""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -40,7 +40,7 @@ class Sender:
 
 
 class Transfers:
-    """Registry of the container transfers in progress on this member, by container ID."""
+    """Registry of the instance transfers in progress on this member, by instance ID."""
 
     def __init__(self) -> None:
         self._incoming: dict[str, trio.CancelScope] = {}
@@ -48,14 +48,14 @@ class Transfers:
         self._checkpointing: set[str] = set()
         self._senders: dict[str, Sender] = {}
         self.delivered: set[str] = set()
-        """IDs of the containers that another server has received, while their transfer is still being cleaned up."""
+        """IDs of the instances that another server has received, while their transfer is still being cleaned up."""
 
     @contextmanager
     def incoming(self, id: str) -> Iterator[None]:
         """Register an incoming transfer for the duration of the block.
 
         Raises:
-            NodeError: The container was deleted during the transfer.
+            NodeError: The instance was deleted during the transfer.
         """
         with _registered_scope(self._incoming, id) as scope:
             yield
@@ -73,7 +73,7 @@ class Transfers:
 
     @contextmanager
     def checkpointing(self, id: str) -> Iterator[None]:
-        """Register a CRIU dump for the duration of the block. The container can stall the dump until it is killed."""
+        """Register a CRIU dump for the duration of the block. The instance can stall the dump until it is killed."""
         self._checkpointing.add(id)
         try:
             yield
@@ -82,7 +82,7 @@ class Transfers:
 
     @contextmanager
     def sender(self, id: str) -> Iterator[Sender]:
-        """Register and yield a `Sender`, which records source-side errors while a container is being moved."""
+        """Register and yield a `Sender`, which records source-side errors while an instance is being moved."""
         self._senders[id] = sender = Sender()
         try:
             yield sender
@@ -90,22 +90,22 @@ class Transfers:
             del self._senders[id]
 
     def sending(self, id: str) -> AbstractContextManager[None]:
-        """Return a context manager that reports errors in sending a container's data to its move, if any."""
+        """Return a context manager that reports errors in sending an instance's data to its move, if any."""
         return self._senders.get(id, Sender()).sending()
 
     def cancel_incoming(self, id: str) -> bool:
-        """Cancel a container's incoming transfer, and return whether there was one.
+        """Cancel an instance's incoming transfer, and return whether there was one.
 
         The creation is rolled back unless the transfer has just completed.
         """
         return _cancel(self._incoming, id)
 
     def is_outgoing(self, id: str) -> bool:
-        """Return whether a container is being sent, or checkpointed in order to be sent."""
+        """Return whether an instance is being sent, or checkpointed in order to be sent."""
         return id in self._outgoing or id in self._checkpointing
 
     def cancel_outgoing(self, id: str) -> None:
-        """Cancel a container's outgoing transfer, if there is one."""
+        """Cancel an instance's outgoing transfer, if there is one."""
         _cancel(self._outgoing, id)
 
 

@@ -1,6 +1,6 @@
-"""Container lifecycle operations: create, update, rename, delete, start, stop and freeze.
+"""Instance lifecycle operations: create, update, rename, delete, start, stop and freeze.
 
-This module serializes the operations on each container and rolls them back on failure. It delegates processes to the
+This module serializes the operations on each instance and rolls them back on failure. It delegates processes to the
 runner, volumes to `RootVolumes`, and database writes to transaction functions.
 """
 
@@ -52,11 +52,11 @@ logger = structlog.get_logger(__name__)
 _SCHEDULED_WAIT_TIMEOUT = 30.0
 _DELETION_FIELDS = ("member", "phase", "operation")
 _LOCK_TIMEOUT = 10.0
-"""Seconds that a short operation waits for a long one. Snapshots and copies of small containers end within it."""
+"""Seconds that a short operation waits for a long one. Snapshots and copies of small instances end within it."""
 
 
 class Lifecycle:
-    """Lifecycle operations on this member's containers.
+    """Lifecycle operations on this member's instances.
 
     Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
     """
@@ -87,11 +87,11 @@ class Lifecycle:
         self._restarts = AutoRestarts(node, self.runner, reports, lease, self._delete_ephemeral)
         self._exited: dict[
             str, InstanceHandle
-        ] = {}  # Containers that exited by themselves, until they restart or stay stopped.
+        ] = {}  # Instances that exited by themselves, until they restart or stay stopped.
 
     @property
     def host(self) -> db.Host:
-        """The properties of this host that container transactions need."""
+        """The properties of this host that instance transactions need."""
         return self.runner.host
 
     # Create, update, rename and delete
@@ -99,10 +99,10 @@ class Lifecycle:
     async def create(
         self, id: str, wanted: db.InstanceSpec, origin: InstanceSource, operation: str, requestor: str
     ) -> None:
-        """Create a container from its source, rolling everything back on failure.
+        """Create an instance from its source, rolling everything back on failure.
 
         Args:
-            operation: ID of the operation that creates the container.
+            operation: ID of the operation that creates the instance.
         """
         request = f"create container {qualify(wanted.project, wanted.name)}"
         await self._node.wait_until_ready()
@@ -150,11 +150,11 @@ class Lifecycle:
         check: Callable[[Expanded], None],
         change: Callable[[Expanded], Mapping[str, Any]],
     ) -> None:
-        """Update a container's configuration, and apply it live where possible.
+        """Update an instance's configuration, and apply it live where possible.
 
         Args:
-            check: Precondition on the current container. Raises to reject the update.
-            change: Computes the keyword arguments of `db.update` from the current container.
+            check: Precondition on the current instance. Raises to reject the update.
+            change: Computes the keyword arguments of `db.update` from the current instance.
         """
 
         def write(tx: Tx) -> tuple[Expanded, Expanded]:
@@ -196,13 +196,13 @@ class Lifecycle:
     async def rename(
         self, id: str, new: str, requestor: str, project: str = "", reconfigure: db.Reconfigure | None = None
     ) -> None:
-        """Rename a stopped container, along with its volume and logs, and move it to `project` if one is given."""
+        """Rename a stopped instance, along with its volume and logs, and move it to `project` if one is given."""
         await self._node.wait_until_ready()
         async with self.exclusive(id, Action.RENAME):
             await self.renames.rename(self._get(id), new, requestor, project, reconfigure)
 
     async def delete(self, id: str, requestor: str, *, to_trash: bool = False) -> None:
-        """Delete a stopped container and everything that belongs to it, aborting any incoming migration.
+        """Delete a stopped instance and everything that belongs to it, aborting any incoming migration.
 
         Args:
             to_trash: Keep it in the trash, if its project has a retention period.
@@ -237,7 +237,7 @@ class Lifecycle:
         await self.delete_records(id)
 
     async def _delete_ephemeral(self, id: str) -> None:
-        """Delete a stopped container if it is ephemeral and not protected by `security.protection.delete`."""
+        """Delete a stopped instance if it is ephemeral and not protected by `security.protection.delete`."""
         instance = self._get(id)
         if instance.record.ephemeral and not is_true(instance.config.get("security.protection.delete")):
             await self._delete(id, f"member:{self._node.member}", as_ephemeral=True)
@@ -245,7 +245,7 @@ class Lifecycle:
     # State changes
 
     async def start(self, id: str, *, stateful: bool = False) -> None:
-        """Start a container.
+        """Start an instance.
 
         Args:
             stateful: Restore the checkpoint of a stateful stop. Otherwise the checkpoint is discarded.
@@ -278,12 +278,12 @@ class Lifecycle:
         await self.runner.start(id, event="", stateful=True)
 
     async def stop(self, id: str, *, timeout: int = -1, force: bool = False, stateful: bool = False) -> None:
-        """Stop a container, and delete it if it is ephemeral.
+        """Stop an instance, and delete it if it is ephemeral.
 
         Args:
             timeout: Seconds to wait for a clean shutdown. -1 means no limit, and 0 is the same as `force`.
-            force: Kill the container. This also completes a pending clean stop and aborts a blocked start.
-            stateful: Checkpoint the container first. It keeps running if the checkpoint fails.
+            force: Kill the instance. This also completes a pending clean stop and aborts a blocked start.
+            stateful: Checkpoint the instance first. It keeps running if the checkpoint fails.
         """
         force = force or timeout == 0
         if force and await self._abort_start(id):
@@ -315,7 +315,7 @@ class Lifecycle:
             await self._delete_ephemeral(id)
 
     def _may_stall(self, action: Action | None) -> bool:
-        """Return whether the guest or a lost quorum can stall an action on a running container."""
+        """Return whether the guest or a lost quorum can stall an action on a running instance."""
         if action and action.effect in (Effect.SETTINGS, Effect.SNAPSHOTS):
             return bool(self._node.log.status().missing)
         return action is not None and action.effect is Effect.READS_FILES
@@ -333,10 +333,10 @@ class Lifecycle:
         return False
 
     async def restart(self, id: str, *, timeout: int = -1, force: bool = False) -> None:
-        """Stop a container, cleanly or by force, and start it again.
+        """Stop an instance, cleanly or by force, and start it again.
 
         `timeout` and `force` have the same meaning as for `stop`. If the daemon crashes in between, the next daemon
-        process starts the container. An ephemeral container is not deleted.
+        process starts the instance. An ephemeral instance is not deleted.
         """
         force = force or timeout == 0
         self._require_running(id, "The instance is already stopped")
@@ -358,13 +358,13 @@ class Lifecycle:
 
     @asynccontextmanager
     async def stopped(self, id: str, *, stateful: bool = False) -> AsyncIterator[None]:
-        """Kill a running container for the duration of the block, and start it again afterwards.
+        """Kill a running instance for the duration of the block, and start it again afterwards.
 
-        The caller must hold the container's lock. If the block fails, the container stays stopped, unless the error
+        The caller must hold the instance's lock. If the block fails, the instance stays stopped, unless the error
         is RestoreRefused.
 
         Args:
-            stateful: Start from the checkpoint that the block provides, even if the container was not running.
+            stateful: Start from the checkpoint that the block provides, even if the instance was not running.
         """
         live = self.runner.live(id)
         if live is not None:
@@ -385,9 +385,9 @@ class Lifecycle:
                 raise
 
     async def stop_temporarily(self, id: str, live: InstanceHandle, timeout: int) -> None:
-        """Shut down a container that is to be started again, and kill it if that takes more than `timeout` seconds.
+        """Shut down an instance that is to be started again, and kill it if that takes more than `timeout` seconds.
 
-        The caller must hold the container's lock. The power state stays RUNNING, and an ephemeral container is kept.
+        The caller must hold the instance's lock. The power state stays RUNNING, and an ephemeral instance is kept.
         """
         live.busy = True
         try:
@@ -397,7 +397,7 @@ class Lifecycle:
         await self._reports.report(id, STOPPED, event, power="RUNNING")
 
     async def shut_down_or_kill(self, id: str, live: InstanceHandle, timeout: int) -> str:
-        """Shut down a container, or kill it after `timeout` seconds, and return the lifecycle event that applies."""
+        """Shut down an instance, or kill it after `timeout` seconds, and return the lifecycle event that applies."""
         if timeout:
             with suppress(NodeError):
                 await self.shut_down(id, live, timeout)
@@ -408,7 +408,7 @@ class Lifecycle:
         return "instance-stopped"
 
     async def freeze(self, id: str) -> None:
-        """Freeze all processes of a running container."""
+        """Freeze all processes of a running instance."""
         async with self.exclusive(id, Action.FREEZE):
             live = self._require_running(id, "The container isn't running")
             if live.is_frozen:
@@ -417,7 +417,7 @@ class Lifecycle:
             await self._reports.report(id, FROZEN, "instance-paused")
 
     async def unfreeze(self, id: str) -> None:
-        """Resume a frozen container."""
+        """Resume a frozen instance."""
         async with self.exclusive(id, Action.UNFREEZE):
             live = self._require_running(id, "The container isn't running")
             if not live.is_frozen:
@@ -432,13 +432,13 @@ class Lifecycle:
     async def _stop_running(
         self, id: str, live: InstanceHandle, timeout: int, force: bool, *, restarting: bool = False
     ) -> None:
-        """Stop a running container and record its new state.
+        """Stop a running instance and record its new state.
 
         Args:
-            restarting: A start follows. Emit no event, and have the container autostarted if the daemon dies first.
+            restarting: A start follows. Emit no event, and have the instance autostarted if the daemon dies first.
 
         Raises:
-            NodeError: The clean shutdown timed out. The container keeps running.
+            NodeError: The clean shutdown timed out. The instance keeps running.
         """
         live.busy = True
         try:
@@ -455,9 +455,9 @@ class Lifecycle:
             await self._reports.report(id, STOPPED, "instance-stopped" if force else "instance-shutdown")
 
     async def _kill_during_operation(self, id: str, live: InstanceHandle) -> None:
-        """Kill a container while a long operation holds its lock.
+        """Kill an instance while a long operation holds its lock.
 
-        A running container can stall a copy indefinitely. The snapshot, copy or backup in progress gets the files as
+        A running instance can stall a copy indefinitely. The snapshot, copy or backup in progress gets the files as
         they are after the kill.
         """
         self.transfers.cancel_outgoing(id)
@@ -468,7 +468,7 @@ class Lifecycle:
             await is_idle.wait()
 
     async def _finish_stop(self, id: str, done: trio.Event) -> None:
-        """Finish a forced stop: wait for the container's lock, then delete the container if it is ephemeral."""
+        """Finish a forced stop: wait for the instance's lock, then delete the instance if it is ephemeral."""
         try:
             async with self._node.locks.hold(id, Action.STOP):
                 if self.runner.live(id) is None and self._node.store.view().get(INSTANCES, id) is not None:
@@ -478,10 +478,10 @@ class Lifecycle:
         done.set()
 
     async def stop_stateful(self, id: str, live: InstanceHandle, power: str = "") -> None:
-        """Checkpoint and stop a locked container. It keeps running if the checkpoint fails.
+        """Checkpoint and stop a locked instance. It keeps running if the checkpoint fails.
 
         Args:
-            power: `RUNNING` if the container is to be started again.
+            power: `RUNNING` if the instance is to be started again.
         """
         await self._thaw(id, live)
         live.busy = True
@@ -495,7 +495,7 @@ class Lifecycle:
         await self.runner.checkpoint_store.clear_intent(id)
 
     async def shut_down(self, id: str, live: InstanceHandle, timeout: int) -> None:
-        """Ask a container to shut down cleanly, and wait until it has stopped.
+        """Ask an instance to shut down cleanly, and wait until it has stopped.
 
         Raises:
             NodeError: It is still running after `timeout` seconds. A negative timeout means no limit.
@@ -514,7 +514,7 @@ class Lifecycle:
         )
 
     async def _on_exit(self, id: str, live: InstanceHandle) -> None:
-        """Handle a container exit that the daemon did not request: a reboot or shutdown from inside."""
+        """Handle an instance exit that the daemon did not request: a reboot or shutdown from inside."""
         self._exited[id] = live
         async with self._node.locks.hold(id, Action.START if live.target == "reboot" else Action.STOP):
             if self.runner.live(id) is None:
@@ -576,7 +576,7 @@ class Lifecycle:
                 await self._restarts.leave_stopped(id)
 
     async def _stop_reboot_loop(self, id: str) -> None:
-        """Force-stop a rebooting container.
+        """Force-stop a rebooting instance.
 
         In a fast reboot loop, it runs too briefly for a normal stop to catch it.
         """
@@ -590,7 +590,7 @@ class Lifecycle:
     # Helpers
 
     async def pool_failure(self, id: str) -> str:
-        """Check the pools that a container uses, and describe the failure of one. Return "" if all are healthy."""
+        """Check the pools that an instance uses, and describe the failure of one. Return "" if all are healthy."""
         pools = sorted(pools_of(self._get(id)))
         failures = await self._storage.health.check()
         return next((failures[pool] for pool in pools if pool in failures), "")
@@ -606,10 +606,10 @@ class Lifecycle:
                 await self.root_volumes.resize(id)
 
     async def delete_records(self, id: str) -> None:
-        """Delete a container's database records after its data has been removed."""
+        """Delete an instance's database records after its data has been removed."""
         view = self._node.store.view()
         pieces = list(batched_deletions(view, id, partial(db.delete_records, id=id)))
-        if view.get(TRASH, id):  # A retry after a lost quorum may find the container restored under the same ID.
+        if view.get(TRASH, id):  # A retry after a lost quorum may find the instance restored under the same ID.
             pieces = [partial(_unless_restored, id, view.get(INSTANCES, id), piece) for piece in pieces]
         await self._node.delete_records_in_batches(pieces, f"delete record of container {self._reports.name(id)}")
 
@@ -624,10 +624,10 @@ class Lifecycle:
 
     @asynccontextmanager
     async def exclusive(self, id: str, action: Action) -> AsyncIterator[None]:
-        """Lock a container for the block. Fails instead of queueing if another operation holds the lock."""
+        """Lock an instance for the block. Fails instead of queueing if another operation holds the lock."""
         with trio.move_on_after(_SCHEDULED_WAIT_TIMEOUT):
             # No client has asked for a scheduled snapshot or for the cleanup after an exit or a transfer, so none
-            # expects "busy". `lxc move` deletes the container as soon as the other server has it.
+            # expects "busy". `lxc move` deletes the instance as soon as the other server has it.
             while (
                 (holder := self._node.locks.holder(id)) is Action.SCHEDULED
                 or (holder is Action.STOP and id in self._exited)
@@ -657,7 +657,7 @@ class Lifecycle:
 
     @asynccontextmanager
     async def queued(self, id: str, action: Action) -> AsyncIterator[None]:
-        """Lock a container for a short operation, waiting for the current holder to finish.
+        """Lock an instance for a short operation, waiting for the current holder to finish.
 
         Raises:
             NodeError: A long operation still holds the lock after `_LOCK_TIMEOUT` seconds, or a move came first.
@@ -674,18 +674,18 @@ class Lifecycle:
             yield
 
     def check_not_failing_over(self, id: str) -> None:
-        """Raise NodeError if a container is being handed over, because a change could miss its last replication."""
+        """Raise NodeError if an instance is being handed over, because a change could miss its last replication."""
         if self._lease.is_handing_over(id):
             raise instance_busy("failover")
 
     def check_not_pinned(self, id: str) -> None:
-        """Raise NodeError if an operation, such as an export, is reading a container's snapshots."""
+        """Raise NodeError if an operation, such as an export, is reading an instance's snapshots."""
         if (reader := self._node.locks.pinned_by(id)) is not None:
             raise instance_busy(reader.text)
 
 
 def _unless_restored(id: str, deleted: Instance | None, func: Callable[[Tx], None], tx: Tx) -> None:
-    """Run a transaction function only if a container still has the record with which it went to the trash."""
+    """Run a transaction function only if an instance still has the record with which it went to the trash."""
     record = tx.get(INSTANCES, id)
     if record and deleted and all(getattr(record, key) == getattr(deleted, key) for key in _DELETION_FIELDS):
         func(tx)

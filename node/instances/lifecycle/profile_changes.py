@@ -1,4 +1,4 @@
-"""Apply profile changes to the containers that use the profile, on every cluster member.
+"""Apply profile changes to the instances that use the profile, on every cluster member.
 
 A profile update waits for the reachable members. Offline members apply the change when they return.
 """
@@ -33,7 +33,7 @@ _NOT_APPLIED = "The following containers failed to update (profile change still 
 
 
 _MIXED = "mixed"
-"""Recorded instead of a size while that is applied to only some containers."""
+"""Recorded instead of a size while that is applied to only some instances."""
 
 
 class _Size(msgspec.Struct):
@@ -45,9 +45,9 @@ _SIZES = StateKind("profile-sizes", _Size)
 
 
 class ProfileChanges:
-    """Applies profile changes to the containers on this member.
+    """Applies profile changes to the instances on this member.
 
-    A new root disk size is applied to all containers, and other changes only to running containers.
+    A new root disk size is applied to all instances, and other changes only to running instances.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class ProfileChanges:
         self._applied: dict[str, Profile] = {}
         """Last applied version of each profile. Both the request and the reconciler deliver each change."""
         self._in_progress: dict[str, Profile | None] = {}
-        """Newer profile versions that may be partly applied: in progress, failed for a container, or interrupted."""
+        """Newer profile versions that may be partly applied: in progress, failed for an instance, or interrupted."""
         self._sized = set(node.local_state.names(_SIZES))
         """IDs of the profiles that may have an applied root disk size."""
 
@@ -75,7 +75,7 @@ class ProfileChanges:
         Offline members apply the change when they return.
 
         Raises:
-            NodeError: Some containers could not be updated. The message lists them.
+            NodeError: Some instances could not be updated. The message lists them.
         """
         failed: list[str] = []
 
@@ -106,15 +106,15 @@ class ProfileChanges:
             raise NodeError("\n".join([_NOT_APPLIED, *failed]))
 
     async def apply(self, profile: str, *, check: bool = False) -> None:
-        """Apply the current version of a profile to the local containers that use it.
+        """Apply the current version of a profile to the local instances that use it.
 
         Args:
-            check: Also validate the settings that take effect only at a container's next start.
+            check: Also validate the settings that take effect only at an instance's next start.
 
         Raises:
-            NodeError: Some containers could not be updated. The message has one line for each.
+            NodeError: Some instances could not be updated. The message has one line for each.
         """
-        # The running containers must be known, to apply changes made while the daemon was down.
+        # The running instances must be known, to apply changes made while the daemon was down.
         await self._runner.discovered.wait()
         view = self._node.store.view()
         lock, record = f"profile:{profile}", view.get(PROFILES, profile)
@@ -129,7 +129,7 @@ class ProfileChanges:
             await self._apply(profile, check)
 
     def _start_updates(self, profile: str, record: Profile | None) -> dict[str, LiveUpdate]:
-        """Start a live update of each running container that uses a profile, and return the updates by container ID.
+        """Start a live update of each running instance that uses a profile, and return the updates by instance ID.
 
         The updates run concurrently, because container root can stall the update of its own container.
         """
@@ -144,7 +144,7 @@ class ProfileChanges:
         updates = self._start_updates(profile, record) if is_new else {}
         size = _root_size(record)
         is_resized = size != (self._node.local_state.get(_SIZES, profile) or _Size()).size
-        if is_resized:  # After a failure, some containers have the new size, even if the profile is changed back.
+        if is_resized:  # After a failure, some instances have the new size, even if the profile is changed back.
             await self._save_applied_size(profile, _MIXED)
         local = [(id, one) for id, one in local_instances(self._node.log).items() if profile in one.profiles]
         async for id, instance in Sliced(sorted(local, key=lambda pair: (pair[1].project, pair[1].name))):
@@ -174,7 +174,7 @@ class ProfileChanges:
             self._applied[profile] = record
 
     async def _apply_to(self, instance: Expanded, old: Profile | None, update: LiveUpdate | None) -> None:
-        """Apply a profile change to one container and to its MAAS device. `old` is the previously applied profile."""
+        """Apply a profile change to one instance and to its MAAS device. `old` is the previously applied profile."""
         await (update.wait() if update else self._runner.apply(instance.id))
         self._maas.schedule_sync(instance, replace(instance, devices=old.devices if old else {}))
 
@@ -188,7 +188,7 @@ class ProfileChanges:
 
 
 async def _members_using(view: View, profile: str) -> set[int]:
-    """Return the IDs of the members with containers that use a profile. There may be thousands of those."""
+    """Return the IDs of the members with instances that use a profile. There may be thousands of those."""
     ids = Sliced(profile_users(view, profile))
     return {instance.member async for id in ids if (instance := view.get(INSTANCES, id))}
 

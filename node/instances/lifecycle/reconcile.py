@@ -1,6 +1,6 @@
-"""Reconcile the containers running on this member with their database records.
+"""Reconcile the instances running on this member with their database records.
 
-Configuration changes are applied no matter which member wrote them. Containers that another member took over while this
+Configuration changes are applied no matter which member wrote them. Instances that another member took over while this
 one was offline are stopped. The shared storage pool has already fenced this host off from their volumes.
 """
 
@@ -20,7 +20,7 @@ logger = structlog.get_logger(__name__)
 
 
 class InstanceReconciler:
-    """Applies container record changes on this member, including those it missed while offline."""
+    """Applies instance record changes on this member, including those it missed while offline."""
 
     def __init__(self, node: Node, storage: Storage, instances: Lifecycle) -> None:
         self._node = node
@@ -28,36 +28,36 @@ class InstanceReconciler:
         self._instances = instances
 
     def reconciler(self) -> Reconciler:
-        """Return a reconciler that runs whenever a container record changes on any member."""
+        """Return a reconciler that runs whenever an instance record changes on any member."""
         return Reconciler(INSTANCES.name, self._ids, self.apply)
 
     def _ids(self) -> list[str]:
-        """Return the IDs of this member's containers, plus "" to trigger a check for taken-over containers."""
+        """Return the IDs of this member's instances, plus "" to trigger a check for taken-over instances."""
         return [
             "",
             *(id for id, instance in self._node.store.view().all(INSTANCES) if instance.member == self._node.member),
         ]
 
     async def apply(self, id: str) -> None:
-        """Apply the database configuration of a container to its running instance on this member.
+        """Apply the database configuration of an instance to its running instance on this member.
 
-        If `id` is not a container of this member, stop all local containers that other members have taken over instead.
+        If `id` is not an instance of this member, stop all local instances that other members have taken over instead.
 
         Raises:
             DriverError: The change could not be applied on the host.
         """
         await self._instances.runner.discovered.wait()
         instance = self._node.store.view().get(INSTANCES, id)
-        # A container that another member took over may still be running here.
+        # An instance that another member took over may still be running here.
         if instance and instance.member == self._node.member:
             await self._instances.runner.apply(id)
         else:
             await self._stop_taken_over()
 
     async def _stop_taken_over(self) -> None:
-        """Stop local containers that another member has taken over, and release their shared volumes.
+        """Stop local instances that another member has taken over, and release their shared volumes.
 
-        This scans the volumes in use rather than the records, because the container may since have been renamed or
+        This scans the volumes in use rather than the records, because the instance may since have been renamed or
         deleted.
 
         Raises:
@@ -77,17 +77,17 @@ class InstanceReconciler:
     async def _is_taken_over(self, id: str | None, pool: str, name: str) -> bool:
         """Return whether another member has taken over a shared volume.
 
-        That is so if another member's container record names the volume, or the pool reports that this host lost it. A
-        missing record alone is not enough: the container may keep running here until `lxd-node adopt` recovers it.
+        That is so if another member's instance record names the volume, or the pool reports that this host lost it. A
+        missing record alone is not enough: the instance may keep running here until `lxd-node adopt` recovers it.
         """
         instance = self._node.store.view().get(INSTANCES, id) if id else None
         is_named = instance is not None and (instance.pool, instance.qualified_name) == (pool, name)
         return is_named or await self._storage.shared.is_taken_over(pool, name)
 
     def _may_be_taken_over(self, id: str | None) -> bool:
-        """Return whether another member may have taken over a container without a normal move.
+        """Return whether another member may have taken over an instance without a normal move.
 
-        That is so if the container has no record, or belongs to another member and this member has no move in progress
+        That is so if the instance has no record, or belongs to another member and this member has no move in progress
         for it.
         """
         instance = self._node.store.view().get(INSTANCES, id) if id else None

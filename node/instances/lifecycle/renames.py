@@ -1,7 +1,7 @@
-"""Rename containers on this member.
+"""Rename instances on this member.
 
 A rename reserves the new name, renames the volumes and then updates the record. The reservation is always released
-eventually. The caller must hold the container's lock.
+eventually. The caller must hold the instance's lock.
 """
 
 from contextlib import suppress
@@ -25,7 +25,7 @@ from lxdnode.node.store.tables import Tx
 
 
 class Renames:
-    """Renames containers and recovers interrupted renames.
+    """Renames instances and recovers interrupted renames.
 
     Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
     """
@@ -36,12 +36,12 @@ class Renames:
         self._runner = runner
         self._root_volumes = data
         self._in_progress: set[str] = set()
-        """IDs of the containers that are being renamed."""
+        """IDs of the instances that are being renamed."""
 
     async def rename(
         self, instance: Expanded, new: str, requestor: str, project: str = "", reconfigure: db.Reconfigure | None = None
     ) -> None:
-        """Rename a stopped container, along with its volume and logs, and move it to `project` if one is given."""
+        """Rename a stopped instance, along with its volume and logs, and move it to `project` if one is given."""
         if self._runner.live(instance.id) is not None:  # Its start may not be recorded in the database yet.
             raise NodeError(db.RENAME_RUNNING_ERROR)
         await self._node.store.dry_run_pure(lambda tx: db.rename(tx, instance.id, new, project, reconfigure))
@@ -88,7 +88,7 @@ class Renames:
             await self._root_volumes.apply_quota(expand(self._node.store.view(), id))
 
     async def retry_rollback(self, id: str) -> None:
-        """Retry the rollback of a failed rename. The caller must hold the container's lock."""
+        """Retry the rollback of a failed rename. The caller must hold the instance's lock."""
         if self._node.ready.is_set() and self._runner.live(id) is None and self._root_volumes.has_pending_rename(id):
             await self._root_volumes.recover_rename(id)
             with suppress(Unavailable):
@@ -103,7 +103,7 @@ class Renames:
                 await self._node.deletion_retries.run_or_enqueue(self._release, id)
 
     async def _release(self, id: str) -> None:
-        """Release a container's name reservation, unless a move, a later rename or a volume still needs it."""
+        """Release an instance's name reservation, unless a move, a later rename or a volume still needs it."""
 
         def release(tx: Tx) -> None:
             record = tx.get(INSTANCES, id)

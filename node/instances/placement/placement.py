@@ -1,4 +1,4 @@
-"""Choose the cluster member for a container, or explain why no member fits (doc/clustering.md, "Placement").
+"""Choose the cluster member for an instance, or explain why no member fits (doc/clustering.md, "Placement").
 
 Everything is read from the database and from the reports that members send with their heartbeats, so a decision never
 waits for another member.
@@ -47,18 +47,18 @@ _LIMIT = "limits.memory"
 _LOW_MEMORY = 0.1
 """A member with less than this share of its memory available is used only if all others are as short of it."""
 _RECORD_TIME, _DOWNLOAD_TIME = 3.0, 120.0
-"""Seconds for which a launch counts while its container has no record, without and with a download."""
+"""Seconds for which a launch counts while its instance has no record, without and with a download."""
 
 
 @dataclass(frozen=True)
 class Workload:
-    """What a container needs from a member.
+    """What an instance needs from a member.
 
     Attributes:
         architecture: "" if any will do.
         config: Expanded configuration.
         devices: Expanded devices.
-        id: The container's ID, or "" if it does not exist yet.
+        id: The instance's ID, or "" if it does not exist yet.
     """
 
     project: str
@@ -70,7 +70,7 @@ class Workload:
 
     @classmethod
     def of(cls, instance: Expanded) -> "Workload":
-        """Return the needs of an existing container."""
+        """Return the needs of an existing instance."""
         architecture = instance.record.architecture
         return cls(instance.project, architecture, instance.config, instance.devices, instance.id, instance.type)
 
@@ -85,7 +85,7 @@ def _default_memory(instance_type: str) -> str:
 
 
 class NoMemberFits(NodeError):
-    """No member can take a container. `reasons` holds the reason for each member that was considered, by name."""
+    """No member can take an instance. `reasons` holds the reason for each member that was considered, by name."""
 
     def __init__(self, reasons: Mapping[str, str]) -> None:
         details = "; ".join(f"{name} {reason}" for name, reason in reasons.items()) or "there is no other member"
@@ -94,18 +94,18 @@ class NoMemberFits(NodeError):
 
 
 class Launches:
-    """The containers that this member has placed, until their records exist. Simultaneous launches spread by them."""
+    """The instances that this member has placed, until their records exist. Simultaneous launches spread by them."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._pending: list[tuple[float, str, int, Workload]] = []
-        """(deadline, container name, member ID, workload) of each launch. Nothing reports a failed one."""
+        """(deadline, instance name, member ID, workload) of each launch. Nothing reports a failed one."""
 
     def place(self, view: View, name: str, workload: Workload, group: str, *, downloads: bool) -> int:
-        """Choose the member for a new container as `choose_member` does, and remember the choice.
+        """Choose the member for a new instance as `choose_member` does, and remember the choice.
 
         Args:
-            downloads: The container is recorded only after its image has been downloaded.
+            downloads: The instance is recorded only after its image has been downloaded.
         """
         self._prune(view)
         planned = [(number, other) for _deadline, _name, number, other in self._pending]
@@ -115,7 +115,7 @@ class Launches:
         return number
 
     async def run(self, raft: RaftNode) -> None:
-        """Forget each launch when its container is recorded, because it may be deleted before the next launch."""
+        """Forget each launch when its instance is recorded, because it may be deleted before the next launch."""
         async with raft.watch(INSTANCES.name) as changes:
             async for _ in changes:
                 self._prune(self._node.store.view())
@@ -129,11 +129,11 @@ class Launches:
 
 
 class _Usage:
-    """Totals of the recorded containers, which are updated from the changed ones so that a choice scans nothing.
+    """Totals of the recorded instances, which are updated from the changed ones so that a choice scans nothing.
 
     Attributes:
-        counts: Number of containers and snapshots, by member ID.
-        limits: Number of containers, by member ID and `limits.memory`.
+        counts: Number of instances and snapshots, by member ID.
+        limits: Number of instances, by member ID and `limits.memory`.
     """
 
     def __init__(self) -> None:
@@ -141,7 +141,7 @@ class _Usage:
         self.limits = Counter[tuple[int, str]]()
         self._changed = ChangedInstances(profile_settings=lambda profile: profile.config.get("limits.memory"))
         self._counted: dict[str, tuple[int, str, int]] = {}
-        """(member ID, `limits.memory`, number of snapshots) by container ID."""
+        """(member ID, `limits.memory`, number of snapshots) by instance ID."""
 
     def update(self, log: RaftNode) -> None:
         """Bring the totals up to the latest database state."""
@@ -175,23 +175,23 @@ def choose_member(
     preferred: Collection[int] = (),
     needs_memory: bool = True,
 ) -> int:
-    """Return the ID of the best member for a container.
+    """Return the ID of the best member for an instance.
 
     Reachable members come before those that merely count as online, then those that its placement group prefers, then
-    those that hold its volumes on a shared pool. A strict placement group rules members out only for a new container.
-    Members that are short of memory come last. A container with `limits.memory` then goes where the limits of the
-    other containers leave the most memory. The remaining tie is broken by the number of containers and snapshots.
+    those that hold its volumes on a shared pool. A strict placement group rules members out only for a new instance.
+    Members that are short of memory come last. An instance with `limits.memory` then goes where the limits of the
+    other instances leave the most memory. The remaining tie is broken by the number of instances and snapshots.
 
     Args:
         group: Consider only the members of this cluster group.
         exclude: IDs of members not to consider.
         among: IDs of the only members to consider.
-        planned: Containers that have been assigned to a member ID, but are not yet recorded there.
+        planned: Instances that have been assigned to a member ID, but are not yet recorded there.
         preferred: IDs of the members that have a replica. They come first among those that the placement group leaves.
         needs_memory: Reject members with less available memory than `limits.memory`, instead of ranking them last.
 
     Raises:
-        NoMemberFits: No member can take the container.
+        NoMemberFits: No member can take the instance.
         NotFound: The group does not exist.
         Forbidden: The project may not use the group.
     """
@@ -228,7 +228,7 @@ def choose_member(
 
 
 def _peers(view: View, group: PlacementGroup, workload: Workload, planned: list[tuple[int, Workload]]) -> Counter[int]:
-    """Count the other containers of a placement group by member ID, as they will be after the planned changes."""
+    """Count the other instances of a placement group by member ID, as they will be after the planned changes."""
     locations = placement_groups.locations(view, group)
     for index, (number, other) in enumerate(planned):
         if placement_groups.find(view, other.project, other.config) == group:
@@ -245,7 +245,7 @@ def resolve_target(view: View, node: Node, workload: Workload, target: str, excl
         exclude: IDs of members not to choose from a group.
 
     Raises:
-        NodeError: The member or group does not exist, or cannot take the container.
+        NodeError: The member or group does not exist, or cannot take the instance.
     """
     if target.startswith(GROUP_PREFIX):
         return choose_member(view, node, workload, group=target.removeprefix(GROUP_PREFIX), exclude=exclude)
@@ -256,7 +256,7 @@ def resolve_target(view: View, node: Node, workload: Workload, target: str, excl
 
 
 def check_target(view: View, project: str, number: int) -> int:
-    """Check that a project may put containers on the member with ID `number`, and return that ID.
+    """Check that a project may put instances on the member with ID `number`, and return that ID.
 
     Raises:
         Invalid: The member is a witness.
@@ -275,7 +275,7 @@ def check_project(view: View, project: str, number: int) -> None:
 
 
 def accepts(view: View, project: str, number: int) -> bool:
-    """Return whether a project may put containers on the member with ID `number`."""
+    """Return whether a project may put instances on the member with ID `number`."""
     return not _closed(view, project, number)
 
 
@@ -299,7 +299,7 @@ def _closed(view: View, project: str, number: int) -> str:
 
 
 def unsuitable(view: View, member: Member, workload: Workload) -> str:
-    """Return why a member cannot run a container even if it is named as the target, or "" if it can."""
+    """Return why a member cannot run an instance even if it is named as the target, or "" if it can."""
     if reason := _closed(view, workload.project, member.number):
         return reason
     if workload.architecture and member.architecture and workload.architecture not in runnable_on(member.architecture):
@@ -364,7 +364,7 @@ def _least_loaded(
     def rank(number: int) -> tuple[int, ...]:
         own = memory.get(number)
         is_low = own is not None and own.memory_available < own.memory_total * _LOW_MEMORY
-        # Equal servers differ by a few megabytes, which must not outweigh the number of containers.
+        # Equal servers differ by a few megabytes, which must not outweigh the number of instances.
         room = round(uncommitted[number] / 2**26)
         return -volumes[number], bool(_lacks_memory(workload, own)), is_low, -room, counts[number], number
 

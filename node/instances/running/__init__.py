@@ -1,1 +1,1 @@
-"""Start, live-update and monitor the running containers on this member."""
+"""Start, live-update and monitor the running instances on this member."""

@@ -1,6 +1,6 @@
-"""Keep two running containers from using the same IP or MAC address on one bridge.
+"""Keep two running instances from using the same IP or MAC address on one bridge.
 
-Stopped containers may share an address, as a copy does with its original. The one that runs first holds it."""
+Stopped instances may share an address, as a copy does with its original. The one that runs first holds it."""
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
@@ -34,7 +34,7 @@ Addresses = Mapping[tuple[str, str], used_by.Nic]
 
 
 class AddressGuard:
-    """Allocates and reserves the addresses of this member's containers.
+    """Allocates and reserves the addresses of this member's instances.
 
     Conflicts are raised as DriverError, like any other failure to start a device."""
 
@@ -46,32 +46,32 @@ class AddressGuard:
         self._reports = reports
         self._live = live
         self._reserved: list[tuple[str, Addresses]] = []
-        """(container ID, addresses) for each start or device change in progress."""
+        """(instance ID, addresses) for each start or device change in progress."""
         self._attached = WeakKeyDictionary[InstanceHandle, tuple[dict[str, AttachedDevice], Addresses]]()
-        """The addresses of each running container, with the attached devices that they were derived from."""
+        """The addresses of each running instance, with the attached devices that they were derived from."""
 
     def held(self) -> dict[tuple[str, str], str]:
-        """Return the ID of the container that holds each (bridge, address) on this member."""
+        """Return the ID of the instance that holds each (bridge, address) on this member."""
         return {address: id for id, addresses in self._holders() for address in addresses}
 
     def _holders(self) -> list[tuple[str, Addresses]]:
-        # Use the attached NICs, not the configured ones: a profile can give a container an address that it never gets.
+        # Use the attached NICs, not the configured ones: a profile can give an instance an address that it never gets.
         return [*((id, self._attached_addresses(live)) for id, live in self._live.items()), *self._reserved]
 
     def _attached_addresses(self, live: InstanceHandle) -> Addresses:
-        """Return a running container's addresses. They are remembered, because each start checks all containers."""
+        """Return a running instance's addresses. They are remembered, because each start checks all instances."""
         known = self._attached.get(live)
         if known is None or known[0] != live.attached_devices:
             known = self._attached[live] = dict(live.attached_devices), _addresses(_attached_nics(live))
         return known[1]
 
     async def allocate(self, id: str, *, in_use: bool) -> Expanded:
-        """Allocate IP addresses to a container's IP-filtered NICs, and return the updated container.
+        """Allocate IP addresses to an instance's IP-filtered NICs, and return the updated instance.
 
         A quorum is needed only if an address changes.
 
         Args:
-            in_use: The container is running with its addresses, so it keeps them while they are in the DHCP range.
+            in_use: The instance is running with its addresses, so it keeps them while they are in the DHCP range.
         """
         instance = expand(self._node.store.view(), id)
         await self._networks.check_not_leased(instance)
@@ -91,13 +91,13 @@ class AddressGuard:
         return expand(self._node.store.view(), id)
 
     def check_start(self, instance: Expanded) -> None:
-        """Raise NodeError or DriverError if a container could not start with its addresses now."""
+        """Raise NodeError or DriverError if an instance could not start with its addresses now."""
         validation.check_start(self._node.store.view(), instance)
         self._check(instance, _addresses(used_by.nics_of(instance)))
 
     @asynccontextmanager
     async def starting(self, instance: Expanded) -> AsyncIterator[None]:
-        """Reserve a container's addresses while it starts."""
+        """Reserve an instance's addresses while it starts."""
         validation.check_start(self._node.store.view(), instance)
         for reason in validation.unserved_addresses(self._node.store.view(), instance):
             logger.warning("static address has no effect", instance=instance.qualified_name, reason=reason)
@@ -117,7 +117,7 @@ class AddressGuard:
 
     @contextmanager
     def changing(self, instance: Expanded, live: InstanceHandle) -> Iterator[None]:
-        """Reserve the addresses that a running container gains while its devices change."""
+        """Reserve the addresses that a running instance gains while its devices change."""
         present = self._attached_addresses(live)
         wanted = _addresses(used_by.nics_of(instance))
         with self._reserve(instance, {address: nic for address, nic in wanted.items() if address not in present}):
@@ -144,7 +144,7 @@ class AddressGuard:
                 _check_no_overlap(wanted, addresses)
 
     def _remote_conflicts(self, instance: Expanded, wanted: Addresses) -> Iterator[tuple[str, Addresses]]:
-        """Yield other members' containers that have an address in `wanted` on a network spanning members."""
+        """Yield other members' instances that have an address in `wanted` on a network spanning members."""
         view = self._node.store.view()
         shared = {address for address in wanted if _spans_members(view, address[0])}
         for id, record in view.all(INSTANCES) if shared else ():
@@ -155,9 +155,9 @@ class AddressGuard:
 
 
 def _announce_start(tx: Tx, id: str, wanted: Addresses, conflicts: Mapping[str, Addresses]) -> None:
-    """Record a container as running before it starts, unless a container with a conflicting address is running.
+    """Record an instance as running before it starts, unless an instance with a conflicting address is running.
 
-    If two members try this at once, one gets a transaction conflict and then sees the other's container running. A
+    If two members try this at once, one gets a transaction conflict and then sees the other's instance running. A
     separate claim was rejected because it would need its own cleanup after a crash.
     """
     for other_instance, addresses in conflicts.items():

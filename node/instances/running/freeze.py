@@ -1,6 +1,6 @@
-"""Freeze a container while its files are copied, to get a consistent copy.
+"""Freeze an instance while its files are copied, to get a consistent copy.
 
-The container is always unfrozen afterwards. If the daemon crashes, the next daemon process unfreezes it, because its
+The instance is always unfrozen afterwards. If the daemon crashes, the next daemon process unfreezes it, because its
 record says that it is running.
 """
 
@@ -15,9 +15,9 @@ from lxdnode.node.instances.driver.handle import InstanceHandle
 
 
 def freezer_for(live: InstanceHandle | None) -> Freezer | None:
-    """Return a context manager factory that freezes a container, or None if it is stopped or already frozen.
+    """Return a context manager factory that freezes an instance, or None if it is stopped or already frozen.
 
-    The caller must hold the container's lock, so that only one freeze is active at a time.
+    The caller must hold the instance's lock, so that only one freeze is active at a time.
     """
     return None if live is None or live.is_frozen else _Freezer(live)
 

@@ -1,4 +1,4 @@
-"""Preflight checks of a container's configuration against this host. They change nothing."""
+"""Preflight checks of an instance's configuration against this host. They change nothing."""
 
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.node.instances import db as instance_db
@@ -9,7 +9,7 @@ from lxdnode.node.state import Node
 
 
 async def check_next_start(node: Node, runner: Runner, id: str) -> None:
-    """Validate the settings that take effect only at a container's next start.
+    """Validate the settings that take effect only at an instance's next start.
 
     These are its ID map, `raw.lxc`, its SSH keys and, while it is stopped, its AppArmor profile.
 

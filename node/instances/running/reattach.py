@@ -1,6 +1,6 @@
-"""Reconcile running containers with their database records when the daemon starts.
+"""Reconcile running instances with their database records when the daemon starts.
 
-This module decides which containers belong to this member and which to unfreeze, and cleans up after those that stopped
+This module decides which instances belong to this member and which to unfreeze, and cleans up after those that stopped
 while the daemon was down.
 """
 
@@ -26,7 +26,7 @@ logger = structlog.get_logger(__name__)
 
 
 class LiveInstances(Protocol):
-    """The `Runner` methods needed to resume supervising running containers after a daemon restart."""
+    """The `Runner` methods needed to resume supervising running instances after a daemon restart."""
 
     def live(self, id: str) -> InstanceHandle | None: ...
     def state(self, id: str) -> str: ...
@@ -36,7 +36,7 @@ class Reattacher:
     """Resolves differences between the database and the host that arose while the daemon was down.
 
     Attributes:
-        ran_before_ready: IDs of the containers that were running at any time before the daemon became ready.
+        ran_before_ready: IDs of the instances that were running at any time before the daemon became ready.
     """
 
     def __init__(self, node: Node, instances: LiveInstances, reports: StatusWriter, drivers: Drivers) -> None:
@@ -47,7 +47,7 @@ class Reattacher:
         self.ran_before_ready: set[str] = set()
 
     def mark_running(self, id: str) -> None:
-        """Remember that a container was started or reattached before the daemon became ready."""
+        """Remember that an instance was started or reattached before the daemon became ready."""
         if not self._node.ready.is_set():
             self.ran_before_ready.add(id)
 
@@ -65,7 +65,7 @@ class Reattacher:
                 yield expand(view, id), running
 
     async def sync_state_later(self, id: str, live: InstanceHandle) -> None:
-        """Wait for a reattached container's cgroups, then undo any leftover freeze and record its state."""
+        """Wait for a reattached instance's cgroups, then undo any leftover freeze and record its state."""
         await live.running.wait_for_cgroups()
         async with self._node.locks.hold(id, Action.REATTACH):
             try:
@@ -79,7 +79,7 @@ class Reattacher:
                 )
 
     async def sync_state(self, instance: Expanded, running: RunningInstance) -> None:
-        """Unfreeze a reattached container unless it is meant to be frozen, and record its actual state."""
+        """Unfreeze a reattached instance unless it is meant to be frozen, and record its actual state."""
         id = instance.id
         known = self._reports.pending_report(id)
         if running.frozen and (known.state if known else instance.status.state) != FROZEN:
@@ -90,10 +90,10 @@ class Reattacher:
             await self._reports.report(id, self._instances.state(id))
 
     async def clear_stopped(self, view: View, interrupted_starts: set[str]) -> None:
-        """Clean up and mark as stopped the containers that are recorded as running but were not found.
+        """Clean up and mark as stopped the instances that are recorded as running but were not found.
 
         Args:
-            interrupted_starts: Names of the containers whose start the previous daemon process did not finish. They are
+            interrupted_starts: Names of the instances whose start the previous daemon process did not finish. They are
                 cleaned up too.
         """
         stopped = self._recorded_but_not_running(view)
@@ -104,9 +104,9 @@ class Reattacher:
         self._reports.resume(stopped)
 
     async def report_stopped(self) -> None:
-        """Clean up and mark as stopped the containers that are recorded as running but are not.
+        """Clean up and mark as stopped the instances that are recorded as running but are not.
 
-        This covers starts that were committed just as the previous daemon process exited. Those containers are not
+        This covers starts that were committed just as the previous daemon process exited. Those instances are not
         running, because an interrupted start is killed.
         """
         for id, name in self._recorded_but_not_running(self._node.store.view()).items():
@@ -117,7 +117,7 @@ class Reattacher:
                         await self._reports.report_exited(id)
 
     def _recorded_but_not_running(self, view: View) -> dict[str, str]:
-        """Return the names, by ID, of this member's containers that are recorded as running but are not."""
+        """Return the names, by ID, of this member's instances that are recorded as running but are not."""
         return {
             id: instance.qualified_name
             for id, instance in view.all(INSTANCES)

@@ -1,6 +1,6 @@
-"""Start, live-update and monitor the containers on this member, and reattach to them after a daemon restart.
+"""Start, live-update and monitor the instances on this member, and reattach to them after a daemon restart.
 
-Callers must validate the request and hold the container's lock. At daemon startup, running containers are discovered
+Callers must validate the request and hold the instance's lock. At daemon startup, running instances are discovered
 only from /proc.
 """
 
@@ -53,7 +53,7 @@ logger = structlog.get_logger(__name__)
 NewDrivers = Callable[[Node, Storage, VolumeShifter], Drivers]
 """Constructs the instance drivers, which share the shifter of custom volumes."""
 InstanceCallback = Callable[[str, InstanceHandle], Awaitable[None]]
-"""Callback that takes the ID and handle of a container that is running or has just exited."""
+"""Callback that takes the ID and handle of an instance that is running or has just exited."""
 _MAX_CONCURRENT_UPDATES, _SLOT_TIMEOUT = 4, 0.5
 """Maximum number of concurrent updates, and the seconds after which a slow update stops counting towards that limit."""
 _DISCOVERY_TIMEOUT = 90.0
@@ -61,7 +61,7 @@ _DISCOVERY_TIMEOUT = 90.0
 
 
 class LiveUpdate:
-    """The outcome of one live update of a container."""
+    """The outcome of one live update of an instance."""
 
     def __init__(self) -> None:
         self.done = trio.Event()
@@ -75,12 +75,12 @@ class LiveUpdate:
 
 
 class LiveUpdateQueue:
-    """Schedules live updates, coalescing the requests for each container.
+    """Schedules live updates, coalescing the requests for each instance.
 
     Each container gets its own task, because container root can block the update of its container.
 
     Args:
-        apply: Updates the container with the given ID.
+        apply: Updates the instance with the given ID.
         spawn: Starts a background task, given a function and its argument.
     """
 
@@ -88,11 +88,11 @@ class LiveUpdateQueue:
         self._apply = apply
         self._spawn = spawn
         self._next: dict[str, LiveUpdate | None] = {}
-        """For each container that has a task, the next update that the task has not started yet."""
+        """For each instance that has a task, the next update that the task has not started yet."""
         self._limiter = trio.CapacityLimiter(_MAX_CONCURRENT_UPDATES)
 
     def schedule(self, id: str) -> LiveUpdate:
-        """Schedule a live update of a container, and return an object for awaiting its outcome.
+        """Schedule a live update of an instance, and return an object for awaiting its outcome.
 
         The update starts after this call. It runs even if nobody waits for it, and a failure is logged.
         """
@@ -113,7 +113,7 @@ class LiveUpdateQueue:
     async def _run(self, id: str, update: LiveUpdate) -> None:
         try:
             await self._apply(id)
-        except Exception as error:  # Even an internal error must not stop the updates of other containers.
+        except Exception as error:  # Even an internal error must not stop the updates of other instances.
             update.failure, cause = error, first_exception(error)
             trace = error if is_internal_error(cause) else None
             logger.warning(
@@ -123,12 +123,12 @@ class LiveUpdateQueue:
 
 
 class Runner:
-    """Starts and supervises this member's containers.
+    """Starts and supervises this member's instances.
 
-    The `discovered` event is set once all containers that were already running have been found.
+    The `discovered` event is set once all instances that were already running have been found.
 
     Args:
-        on_end: Called with the ID and handle of a container that exited by itself.
+        on_end: Called with the ID and handle of an instance that exited by itself.
     """
 
     def __init__(
@@ -186,7 +186,7 @@ class Runner:
             await trio.sleep_forever()
 
     async def wait_until_discovered(self) -> None:
-        """Wait until it is known which containers are running. Before that, all of them would appear to be stopped.
+        """Wait until it is known which instances are running. Before that, all of them would appear to be stopped.
 
         Raises:
             Unavailable: The daemon's start is blocked.
@@ -201,7 +201,7 @@ class Runner:
 
     @property
     def host(self) -> instance_db.Host:
-        """The properties of this host that container transactions need."""
+        """The properties of this host that instance transactions need."""
         member = find_member(self._node.store.view(), self._node.member)
         return instance_db.Host(
             self._node.member, member.incarnation if member else 0, self.range, self._node.directory / POOLS
@@ -237,19 +237,19 @@ class Runner:
         return {name for driver in self.drivers.values() for name in await driver.running_names()}
 
     def live(self, id: str) -> InstanceHandle | None:
-        """Return the handle of a running container, or None if it is not running."""
+        """Return the handle of a running instance, or None if it is not running."""
         return self._live.get(id)
 
     def all(self) -> dict[str, InstanceHandle]:
-        """Return the handles of all running containers, by ID."""
+        """Return the handles of all running instances, by ID."""
         return dict(self._live)
 
     def bridged(self) -> Iterator[tuple[str, Nic]]:
-        """Yield (container name, NIC) for each bridged NIC of each running container."""
+        """Yield (instance name, NIC) for each bridged NIC of each running instance."""
         return ((live.running.name, nic) for live in self._live.values() for nic in live.bridged)
 
     def state(self, id: str) -> str:
-        """Return a container's actual state on this host: stopped, running or frozen."""
+        """Return an instance's actual state on this host: stopped, running or frozen."""
         live = self._live.get(id)
         if live is None or not live.running.alive:
             return STOPPED
@@ -257,28 +257,28 @@ class Runner:
 
     def cgroup_of(self, instance: Expanded) -> str:
         """Return the name of the cgroup in which an instance runs or would be started, for fencing."""
-        live = self._live.get(instance.id)  # An adopted container has the cgroup of its former record.
+        live = self._live.get(instance.id)  # An adopted instance has the cgroup of its former record.
         driver = self.driver(instance.type)
         return (live and live.running.cgroup) or driver.cgroup_name(instance.id, instance.qualified_name)
 
     def paths(self, name: str) -> InstancePaths:
-        """Return the paths of a container's logs and runtime files."""
+        """Return the paths of an instance's logs and runtime files."""
         return InstancePaths(self._node.directory, name)
 
     def remove_runtime_files(self, name: str) -> None:
-        """Remove a container's device directory, logs and driver files (see `InstancePaths.remove`)."""
+        """Remove an instance's device directory, logs and driver files (see `InstancePaths.remove`)."""
         self.paths(name).remove()
         for driver in self.drivers.values():
             driver.remove_files(name)
 
     def rename(self, old: str, new: str) -> None:
-        """Move a container's logs to its new name, and remove the driver files of the old name."""
+        """Move an instance's logs to its new name, and remove the driver files of the old name."""
         self.paths(old).rename(self.paths(new))
         for driver in self.drivers.values():
             driver.remove_files(old)
 
     async def disk_usage(self, instance: Expanded) -> int | None:
-        """Return the disk usage of a container's volume in bytes, or None if the storage driver cannot report it."""
+        """Return the disk usage of an instance's volume in bytes, or None if the storage driver cannot report it."""
         return await self._storage.usage(instance.record)
 
     async def start(
@@ -291,10 +291,10 @@ class Runner:
         is_reboot: bool = False,
         incoming: MachineDescription | None = None,
     ) -> None:
-        """Start a stopped container and record its new state.
+        """Start a stopped instance and record its new state.
 
         Args:
-            stateful: Restore the container from its checkpoint.
+            stateful: Restore the instance from its checkpoint.
             held: Keep it frozen, and do not record the start, until `resume_after_move` is called.
             is_reboot: The guest has rebooted. It can do so indefinitely, so no `@startup` snapshot is taken.
             incoming: See `StartSpec`.
@@ -342,10 +342,10 @@ class Runner:
         else:
             await report()
         self.on_configured(live)
-        live.paths.starting.unlink(missing_ok=True)  # The container may have exited already.
+        live.paths.starting.unlink(missing_ok=True)  # The instance may have exited already.
 
     def _apply_missed_changes(self, started: Expanded) -> None:
-        """Apply configuration changes that were made during a start, when there was no running container to update.
+        """Apply configuration changes that were made during a start, when there was no running instance to update.
 
         Container root controls when a reboot happens, so it could otherwise evade a profile change.
         """
@@ -354,8 +354,8 @@ class Runner:
             self.update(started.id)
 
     async def _prepare_host(self, instance: Expanded) -> None:
-        """Prepare the host for a container start. None of this needs a rollback if the start fails."""
-        self._maas.schedule_sync(instance)  # Do not wait for MAAS: it may be running in one of the containers.
+        """Prepare the host for an instance start. None of this needs a rollback if the start fails."""
+        self._maas.schedule_sync(instance)  # Do not wait for MAAS: it may be running in one of the instances.
         await self._storage.make_ready(instance.record.pool, instance.qualified_name)
         await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
         await self._networks.prepare_nics(instance)
@@ -366,14 +366,14 @@ class Runner:
         ports.require_all(tx, id)
 
     async def _fill_volatile(self, id: str) -> None:
-        """Allocate any volatile keys that a container lacks for a start. Quorum is needed only if some are missing."""
+        """Allocate any volatile keys that an instance lacks for a start. Quorum is needed only if some are missing."""
         tx = Tx(self._node.log.state)
         self._allocate(id, tx)
         if not tx.is_empty:
             await self._reports.transact(f"start container {self._reports.name(id)}", partial(self._allocate, id))
 
     async def apply(self, id: str) -> None:
-        """Apply the configured confinement, limits and devices to a running container.
+        """Apply the configured confinement, limits and devices to a running instance.
 
         Devices that are no longer configured are detached even after a failure, because container root can make a limit
         fail.
@@ -391,7 +391,7 @@ class Runner:
                 raise
 
     def update(self, id: str) -> LiveUpdate:
-        """Schedule a live update of a running container in a background task.
+        """Schedule a live update of a running instance in a background task.
 
         Access to removed devices is revoked independently, because the guest can block the update itself.
         """
@@ -400,7 +400,7 @@ class Runner:
 
     @asynccontextmanager
     async def update_lock(self, id: str) -> AsyncIterator[None]:
-        """Block other live updates of a container for the duration of the block.
+        """Block other live updates of an instance for the duration of the block.
 
         This keeps a reconciler from applying configuration that an update has committed but may still roll back.
         """
@@ -412,11 +412,11 @@ class Runner:
                     return
 
     async def apply_locked(self, id: str) -> None:
-        """Apply the configured confinement, limits and devices to a running container, without locking.
+        """Apply the configured confinement, limits and devices to a running instance, without locking.
 
         The caller must be inside `update_lock`.
         """
-        live = self._live.get(id)  # Read before any await: `update_lock` has not locked a container that starts later.
+        live = self._live.get(id)  # Read before any await: `update_lock` has not locked an instance that starts later.
         if live and live.held and live.busy:  # It is receiving its state, and must remain identical to its source.
             return
         instance = await self._complete_nics(id) if live and live.running.alive else None
@@ -434,7 +434,7 @@ class Runner:
             await self._reports.report_host_names(instance, live.host_names)
 
     async def _complete_nics(self, id: str) -> Expanded:
-        """Allocate missing NIC names and addresses, such as for a NIC added by a profile, and return the container."""
+        """Allocate missing NIC names and addresses, such as for a NIC added by a profile, and return the instance."""
         instance = expand(self._node.store.view(), id)
         is_incomplete = volatile.has_missing_keys(instance.status.volatile, instance.devices)
         if is_incomplete or ports.has_backlog(self._node.store.view()):
@@ -445,7 +445,7 @@ class Runner:
         return await self.addresses.allocate(id, in_use=True)
 
     def start_task(self, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
-        """Run a background task for up to the daemon's lifetime. It starts once the running containers are known."""
+        """Run a background task for up to the daemon's lifetime. It starts once the running instances are known."""
         task = partial(self._node.tasks.run_once, "instances", work, *arguments)
         if self.discovered.is_set():
             self._nursery.start_soon(task)
@@ -462,7 +462,7 @@ class Runner:
         self._nursery.start_soon(self._wait_for_exit, live.id, live)
 
     async def _wait_for_exit(self, id: str, live: InstanceHandle) -> None:
-        """Wait for a container to exit and clean up. Call the exit handler unless an operation handles the exit."""
+        """Wait for an instance to exit and clean up. Call the exit handler unless an operation handles the exit."""
         current_requestor.set("")  # Do not attribute the exit to the requestor of the start.
         try:
             live.target = await live.running.wait_stopped()
@@ -476,10 +476,10 @@ class Runner:
             await self._on_end(id, live)
 
     async def _reattach_all(self) -> None:
-        """Reattach to running containers, and record the state changes that happened while the daemon was down."""
+        """Reattach to running instances, and record the state changes that happened while the daemon was down."""
         found = {type: await driver.find_all() for type, driver in self.drivers.items()}
         view = self._node.store.view()
-        async with trio.open_nursery() as nursery:  # Each container can block for 30 seconds.
+        async with trio.open_nursery() as nursery:  # Each instance can block for 30 seconds.
             for type, by_name in found.items():
                 for instance, running in self.reattacher.own_instances(view, type, by_name):
                     nursery.start_soon(self._reattach, instance, running)
@@ -490,7 +490,7 @@ class Runner:
         await self.reattacher.clear_stopped(view, pending)
 
     async def reattach(self, id: str) -> None:
-        """Reattach to a running container that has only now been assigned to this member in the database."""
+        """Reattach to a running instance that has only now been assigned to this member in the database."""
         if id in self._live:
             await self._reports.report(id, self.state(id))
             return
@@ -502,9 +502,9 @@ class Runner:
             self._lease.update_cgroup(instance)
 
     async def kill_by_name(self, name: str) -> None:
-        """Kill the local processes, if any, of a container that belongs to another member, without recording the stop.
+        """Kill the local processes, if any, of an instance that belongs to another member, without recording the stop.
 
-        `name` is the name that the container had on this member.
+        `name` is the name that the instance had on this member.
         """
         if live := next((live for live in self._live.values() if live.running.name == name), None):
             await live.abort()
@@ -516,7 +516,7 @@ class Runner:
                 await trio.to_thread.run_sync(driver.clean_devices, name)
 
     async def resume_after_move(self, id: str) -> None:
-        """Resume a container that was frozen for a move and belongs to this member, even after a daemon restart."""
+        """Resume an instance that was frozen for a move and belongs to this member, even after a daemon restart."""
         live = self._live.get(id)
         if live is None:
             await self.reattach(id)
@@ -532,9 +532,9 @@ class Runner:
             await live.running.freeze(False)
 
     async def _reattach(self, instance: Expanded, running: RunningInstance) -> None:
-        """Resume supervising a running container.
+        """Resume supervising a running instance.
 
-        If its start was interrupted, the container is incomplete and no client is waiting for it, so it is killed.
+        If its start was interrupted, the instance is incomplete and no client is waiting for it, so it is killed.
         """
         live = await self.driver(instance.type).reattach(instance, running, self._supervise)
         self.on_configured(live)
@@ -562,9 +562,9 @@ def _has_checkpoint(volume: Path) -> bool:
 
 
 def raise_file_limit() -> None:
-    """Raise the soft open file limit to the hard limit, for this process and its containers.
+    """Raise the soft open file limit to the hard limit, for this process and its instances.
 
-    Each container needs two pidfds, which would soon exhaust the usual limit of 1024.
+    Each instance needs two pidfds, which would soon exhaust the usual limit of 1024.
     """
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

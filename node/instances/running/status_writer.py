@@ -1,7 +1,7 @@
-"""Write the state of this member's containers to the database.
+"""Write the state of this member's instances to the database.
 
 Without quorum, a status report is saved locally, merged with later reports and committed when quorum returns. Reports
-for one container are committed in order.
+for one instance are committed in order.
 """
 
 import time
@@ -43,7 +43,7 @@ _ACTION_BY_EVENT = {
 
 
 class StatusReport(msgspec.Struct, frozen=True):
-    """A container status update: the latest state, the lifecycle events that led to it, and changed volatile keys."""
+    """An instance status update: the latest state, the lifecycle events that led to it, and changed volatile keys."""
 
     state: str
     events: list[str] = []
@@ -80,7 +80,7 @@ class StatusReport(msgspec.Struct, frozen=True):
         """Write this report in a transaction.
 
         Raises:
-            NotFound: The container no longer exists.
+            NotFound: The instance no longer exists.
         """
         for event in self.events or [""]:
             instance_db.transition(
@@ -96,14 +96,14 @@ class StatusReport(msgspec.Struct, frozen=True):
 
 
 UNREPORTED = StateKind("unreported", StatusReport)
-"""Kind of the local state files that hold pending status reports, keyed by container ID."""
+"""Kind of the local state files that hold pending status reports, keyed by instance ID."""
 
 
 class StatusWriter:
-    """Commits container status reports, and queues them while there is no quorum.
+    """Commits instance status reports, and queues them while there is no quorum.
 
     Args:
-        state: Returns a container's actual state, given its ID.
+        state: Returns an instance's actual state, given its ID.
     """
 
     def __init__(self, node: Node, state: Callable[[str], str]) -> None:
@@ -118,15 +118,15 @@ class StatusWriter:
         self._nursery = nursery
 
     def resume(self, stopped: Iterable[str]) -> None:
-        """Commit the reports left by a previous daemon process. Call this once the running containers are known.
+        """Commit the reports left by a previous daemon process. Call this once the running instances are known.
 
         Args:
-            stopped: IDs of the containers that stopped while the daemon was down.
+            stopped: IDs of the instances that stopped while the daemon was down.
         """
         self._is_resumed = True
         for id in self._pending:
             self._nursery.start_soon(self._retry, id)
-        # Check every container: its start may be missing from the database too.
+        # Check every instance: its start may be missing from the database too.
         for id, instance in self._node.store.view().all(INSTANCES):
             if (
                 instance.member == self._node.member
@@ -140,9 +140,9 @@ class StatusWriter:
                 self._nursery.start_soon(self.report_exited, id)
 
     async def report_exited(self, id: str) -> None:
-        """Record a container as stopped, unless it is running again.
+        """Record an instance as stopped, unless it is running again.
 
-        `volatile.last_state.power` is left unchanged, so the container is still autostarted.
+        `volatile.last_state.power` is left unchanged, so the instance is still autostarted.
         """
         async with self._node.locks.hold_named(f"report:{id}", "report"):
             if self._state(id) != STOPPED:
@@ -156,7 +156,7 @@ class StatusWriter:
                 await self.enqueue(id, StatusReport(STOPPED))
 
     def name(self, id: str) -> str:
-        """Return a container's qualified name, or its ID if it no longer exists."""
+        """Return an instance's qualified name, or its ID if it no longer exists."""
         record = self._node.store.view().get(INSTANCES, id)
         return record.qualified_name if record else id
 
@@ -177,13 +177,13 @@ class StatusWriter:
         stateful: bool = False,
         host_names: dict[str, str] | None = None,
     ) -> None:
-        """Record a container's new state in the database. Without quorum, the report is queued.
+        """Record an instance's new state in the database. Without quorum, the report is queued.
 
         Args:
             idmap: The ID map with which the container was started.
             power: Value for `volatile.last_state.power`, which controls autostart. By default it follows `state`.
-            stateful: The stopped container has a checkpoint.
-            host_names: The host interfaces of the started container's NICs, by device name.
+            stateful: The stopped instance has a checkpoint.
+            host_names: The host interfaces of the started instance's NICs, by device name.
         """
         now = time.time() if started else None
         power = power or ("STOPPED" if state == STOPPED else "RUNNING")
@@ -200,7 +200,7 @@ class StatusWriter:
             await self._commit_or_enqueue(id, known.merged_with(state, event, now, extra, stateful))
 
     async def report_ready(self, id: str, is_ready: bool) -> None:
-        """Record whether a container's guest is ready, if that is a change. Without quorum, the report is queued."""
+        """Record whether an instance's guest is ready, if that is a change. Without quorum, the report is queued."""
         if self.is_ready(id) == is_ready:
             return
         async with self._node.locks.hold_named(f"report:{id}", "report"):
@@ -210,7 +210,7 @@ class StatusWriter:
             await self._commit_or_enqueue(id, known.merged_with(state, event, None, changed, known.stateful))
 
     def is_ready(self, id: str) -> bool:
-        """Return whether a container's guest has reported that it is ready."""
+        """Return whether an instance's guest has reported that it is ready."""
         return self.expand_with_pending(id).status.volatile.get(READY_KEY) == "true"
 
     async def _commit_or_enqueue(self, id: str, report: StatusReport) -> None:
@@ -226,7 +226,7 @@ class StatusWriter:
             await self.enqueue(id, report)
 
     async def report_host_names(self, instance: Expanded, names: dict[str, str]) -> None:
-        """Record the host interfaces of a running container's NICs if they have changed. A failure is only logged."""
+        """Record the host interfaces of a running instance's NICs if they have changed. A failure is only logged."""
         if volatile.with_host_names(instance.status.volatile, names) == instance.status.volatile:
             return
         request = f"record the host interfaces of container {instance.qualified_name}"
@@ -238,7 +238,7 @@ class StatusWriter:
     async def enqueue(self, id: str, report: StatusReport) -> None:
         """Queue a report that could not be committed, and save it to disk for the next daemon process.
 
-        If the disk is full, only the fact that the container must not be autostarted is persisted.
+        If the disk is full, only the fact that the instance must not be autostarted is persisted.
         """
         self._retry_later(id, report)
         try:
@@ -280,9 +280,9 @@ class StatusWriter:
         self._pending.pop(id, None)
 
     async def _retry(self, id: str) -> None:
-        """Retry writing a container's queued status report to the database until no report is queued.
+        """Retry writing an instance's queued status report to the database until no report is queued.
 
-        The container's actual state overrides the state in the report.
+        The instance's actual state overrides the state in the report.
         """
         while True:
             await trio.sleep(_RETRY_INTERVAL)
@@ -294,14 +294,14 @@ class StatusWriter:
                     await self._commit(id, msgspec.structs.replace(report, state=self._state(id)))
 
     def pending_report(self, id: str) -> StatusReport | None:
-        """Return a container's status report that is still waiting to be written to the database, or None."""
+        """Return an instance's status report that is still waiting to be written to the database, or None."""
         return self._pending.get(id)
 
     def expand_with_pending(self, id: str) -> Expanded:
-        """Return a container with its profiles applied, including any status change not yet in the database.
+        """Return an instance with its profiles applied, including any status change not yet in the database.
 
         Raises:
-            NotFound: The container does not exist.
+            NotFound: The instance does not exist.
         """
         tx = Tx(self._node.log.state)
         if report := self._pending.get(id):
@@ -309,9 +309,9 @@ class StatusWriter:
         return expand(tx, id)
 
     def pending_states(self) -> dict[str, str]:
-        """Return the actual state, by ID, of each container whose status is not yet in the database."""
+        """Return the actual state, by ID, of each instance whose status is not yet in the database."""
         return {id: self._state(id) if self._is_resumed else report.state for id, report in self._pending.items()}
 
     def pending_stateful(self) -> dict[str, bool]:
-        """Return, by container ID, the `stateful` flags that are still waiting to be written to the database."""
+        """Return, by instance ID, the `stateful` flags that are still waiting to be written to the database."""
         return {id: report.stateful for id, report in self._pending.items() if report.stateful is not None}

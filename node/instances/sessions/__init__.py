@@ -1,1 +1,1 @@
-"""Exec and console sessions in containers."""
+"""Exec and console sessions in instances."""

@@ -1,4 +1,4 @@
-"""Attach a client to a container's console over websockets, and access the console log (API extension `console`)."""
+"""Attach a client to an instance's console over websockets, and access the console log (API extension `console`)."""
 
 from contextlib import ExitStack, suppress
 
@@ -29,7 +29,7 @@ _OUTPUT_TIMEOUT = 10.0
 
 
 class ConsoleSession:
-    """One client's console session with a container on this member."""
+    """One client's console session with an instance on this member."""
 
     def __init__(self, live: InstanceHandle, width: int, height: int, *, force: bool) -> None:
         self._force = force
@@ -38,7 +38,7 @@ class ConsoleSession:
         self.sockets = OperationWebsockets(("0", CONTROL))
 
     async def run(self, _operation: Operation) -> None:
-        """Relay between the client and the console until the control websocket closes or the container exits."""
+        """Relay between the client and the console until the control websocket closes or the instance exits."""
         terminal, control = await self.sockets.join("0", CONTROL)
         async with (
             self._live.console_clients.register("console", force=self._force) as until_takeover,
@@ -62,7 +62,7 @@ class ConsoleSession:
         scope.cancel()
 
     async def _wait_for_exit(self, scope: trio.CancelScope) -> None:
-        """Wait for the container to exit, then end the console session.
+        """Wait for the instance to exit, then end the console session.
 
         The PTY does not signal the exit, because a helper process keeps it open.
         """
@@ -104,10 +104,10 @@ def new_session(
 
 
 async def read_log(runner: Runner, instance: Expanded) -> bytes:
-    """Return the last 128 KiB of a container's console log. The container does not need to be running.
+    """Return the last 128 KiB of an instance's console log. The instance does not need to be running.
 
     Raises:
-        NodeError: The container has never run.
+        NodeError: The instance has never run.
     """
     try:
         return await trio.to_thread.run_sync(console_log.read, runner.paths(instance.qualified_name).console)
@@ -142,7 +142,7 @@ async def read_output(runner: Runner, instance: Expanded, cursor: str, *, wait: 
 
 
 async def clear_log(runner: Runner, instance: Expanded) -> None:
-    """Truncate a container's console log.
+    """Truncate an instance's console log.
 
     Raises:
         DriverError: The log is not a regular file.

@@ -48,13 +48,13 @@ _ERROR_BY_STATUS = {126: "Command not executable", 127: "Command not found"}
 
 @dataclass(frozen=True)
 class CommandRequest:
-    """A client's request to execute a command in a container.
+    """A client's request to execute a command in an instance.
 
     Attributes:
         width: Terminal width, or 0 if not given.
         height: Terminal height, or 0 if not given.
-        user: UID inside the container.
-        group: GID inside the container.
+        user: UID inside the instance.
+        group: GID inside the instance.
         directory: Working directory. "" means the home directory for root, and `/` for other users.
         url_prefix: The collection under which the client expects the URLs of recorded output.
     """
@@ -72,7 +72,7 @@ class CommandRequest:
 
 
 class ExecSession:
-    """One exec session in a container on this member."""
+    """One exec session in an instance on this member."""
 
     def __init__(self, runner: Runner, instance: Expanded, request: CommandRequest) -> None:
         self._runner = runner
@@ -202,7 +202,7 @@ class ExecSession:
         )
 
     async def _environment(self) -> dict[str, str]:
-        """Return the command's environment: defaults, overridden by the container's variables and then the request's.
+        """Return the command's environment: defaults, overridden by the instance's variables and then the request's.
 
         Nothing is inherited from the daemon.
         """

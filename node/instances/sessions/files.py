@@ -26,7 +26,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.trio_util import run_until
 
 MAX_SFTP_SESSIONS = 64
-"""Maximum concurrent SFTP sessions per container. Each is a process on the host."""
+"""Maximum concurrent SFTP sessions per instance. Each is a process on the host."""
 
 
 def open_root(node: Node, runner: Runner, id: str) -> Root:
@@ -36,7 +36,7 @@ def open_root(node: Node, runner: Runner, id: str) -> Root:
 
 
 def has_memory_limit(live: InstanceHandle | None) -> bool:
-    """Return whether a container is running with `limits.memory`."""
+    """Return whether an instance is running with `limits.memory`."""
     return live is not None and bool(live.applied.get("limits.memory"))
 
 
@@ -89,11 +89,11 @@ async def serve_sftp(
 ) -> None:
     """Start an SFTP server for a local container, and run `relay` on the connection to it.
 
-    The session ends when the container stops or starts, and before its files are moved, replaced or deleted. No
+    The session ends when the instance stops or starts, and before its files are moved, replaced or deleted. No
     acknowledged write can therefore be lost, and the server cannot keep a volume busy.
 
     Raises:
-        NodeError: The container is busy, or the server did not start.
+        NodeError: The instance is busy, or the server did not start.
     """
     live = runner.live(id)
     with node.locks.session(id, {Effect.REPLACES_FILES} if live else {Effect.REPLACES_FILES, Effect.POWER}):
@@ -110,16 +110,16 @@ async def serve_sftp(
 
 
 def check_write_persists(node: Node, runner: Runner, lease: LeaseHolder, instance: Expanded) -> None:
-    """Check that a file written to a container cannot be lost to a concurrent move or deletion.
+    """Check that a file written to an instance cannot be lost to a concurrent move or deletion.
 
-    Writes to a container that keeps running during a move are safe, because the differences are sent later. Call this
+    Writes to an instance that keeps running during a move are safe, because the differences are sent later. Call this
     after the write, and also before it, because a write can make a move fail.
 
     Args:
-        instance: The container as it was when the write began.
+        instance: The instance as it was when the write began.
 
     Raises:
-        NodeError: The container has been deleted, has moved or is moving.
+        NodeError: The instance has been deleted, has moved or is moving.
     """
     old, new, live = instance.record, node.store.view().get(INSTANCES, instance.id), runner.live(instance.id)
     if new is None or new.phase == "deleting":

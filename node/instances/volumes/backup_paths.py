@@ -16,7 +16,7 @@ def backup_path(state: Path, id: str) -> Path:
 def remove(state: Path, ids: Iterable[str]) -> None:
     """Remove the backup files with the given IDs, but not their database records.
 
-    The records are deleted together with the container's record.
+    The records are deleted together with the instance's record.
     """
     for id in ids:
         large_files.unlink(backup_path(state, id))

@@ -1,4 +1,4 @@
-"""Migration sink that turns the messages and volumes sent by another server into a container."""
+"""Migration sink that turns the messages and volumes sent by another server into an instance."""
 
 from collections.abc import Callable, Collection
 from functools import partial
@@ -38,10 +38,10 @@ _MAX_TIMESTAMP = 253402300799
 
 
 class InstanceSink:
-    """Receives a container's volumes and metadata from a migration source.
+    """Receives an instance's volumes and metadata from a migration source.
 
     Args:
-        on_reserved: Called once the container's name is reserved.
+        on_reserved: Called once the instance's name is reserved.
         live: Accept a live migration.
         with_checkpoints: Accept the checkpoints of stateful snapshots.
         is_admin: An administrator has requested the migration.
@@ -80,7 +80,7 @@ class InstanceSink:
 
     @property
     def volatile(self) -> dict[str, str]:
-        """Volatile keys for the received container: the ID map of its files and the pending template trigger."""
+        """Volatile keys for the received instance: the ID map of its files and the pending template trigger."""
         shifted = {"volatile.last_state.idmap": self.disk_idmap} if self._layout.is_shifted else {}
         return shifted | {"volatile.apply_template": "copy"}
 
@@ -148,23 +148,23 @@ class InstanceSink:
         return self._sink.compares_contents
 
     async def transfer(self, stage: Stage, snapshot: str) -> None:
-        """Receive the next volume: a snapshot, or the container if `snapshot` is ""."""
+        """Receive the next volume: a snapshot, or the instance if `snapshot` is ""."""
         name = f"{expand(self._node.store.view(), self._id).name}/{snapshot}".rstrip("/")
         receive = partial(self._sink.receive_files, name=name)
         await stage.update(receive)
         if self._layout.has_disk:
             async with stage.driver.mounted(stage.volume) as path:
                 await self._sink.receive_disk(path, name)
-        # A running source sends a final delta. For a new container, a checkpoint may come first: see `_fill`.
+        # A running source sends a final delta. For a new instance, a checkpoint may come first: see `_fill`.
         if self._is_refresh and not snapshot and self._has_final_pass:
             await stage.update(partial(receive, is_repeated=True), is_repeated=True)
 
     async def validate(self, path: Path, snapshot: str) -> None:
-        """Validate and sync the received files of a snapshot, or of the container if `snapshot` is ""."""
+        """Validate and sync the received files of a snapshot, or of the instance if `snapshot` is ""."""
         await validate_volume(path, self._checkpoint_validator(snapshot) if snapshot else None, self._type)
 
     async def fill(self, pool: str, name: str, size: str) -> None:
-        """Receive the snapshot volumes, then the container's root volume."""
+        """Receive the snapshot volumes, then the instance's root volume."""
         try:
             await self._fill(pool, name, size)
         except (DriverError, NodeError) as error:

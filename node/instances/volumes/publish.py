@@ -1,4 +1,4 @@
-"""Publish a local container or snapshot as an image (`lxc publish`)."""
+"""Publish a local instance or snapshot as an image (`lxc publish`)."""
 
 import platform
 import time
@@ -39,11 +39,11 @@ _NEVER = datetime(1, 1, 1, tzinfo=UTC).timestamp()
 
 @dataclass(frozen=True)
 class PublishSource:
-    """The container or snapshot to publish as an image.
+    """The instance or snapshot to publish as an image.
 
     Attributes:
-        name: Container name, or `CONTAINER/SNAPSHOT`.
-        properties: Image properties that replace those in the container's metadata.yaml. None keeps them.
+        name: Instance name, or `CONTAINER/SNAPSHOT`.
+        properties: Image properties that replace those in the instance's metadata.yaml. None keeps them.
         compressor: Compression program, `none`, or "" for the server's default.
     """
 
@@ -62,7 +62,7 @@ async def publish(
     incoming: IncomingImage,
     requestor: str,
 ) -> tuple[str, int]:
-    """Create an image from a stopped local container or a snapshot, and return (fingerprint, size).
+    """Create an image from a stopped local instance or a snapshot, and return (fingerprint, size).
 
     Raises:
         NodeError: Publishing failed. Messages match LXD's.
@@ -107,7 +107,7 @@ async def publish(
 
 
 def _find(view: View, id: str, snapshot: str) -> Expanded:
-    """Return the expanded container or snapshot to publish. A running container is rejected."""
+    """Return the expanded instance or snapshot to publish. A running instance is rejected."""
     if snapshot:
         return snapshot_db.as_instance(view, id, snapshot_db.find(view, id, snapshot)[1])
     instance = expand(view, id)
@@ -117,12 +117,12 @@ def _find(view: View, id: str, snapshot: str) -> Expanded:
 
 
 def _metadata(volume: Path, instance: Expanded, properties: Mapping[str, str] | None) -> bytes:
-    """Return the metadata.yaml for a published image: the container's own or a generated one, with `properties`.
+    """Return the metadata.yaml for a published image: the instance's own or a generated one, with `properties`.
 
-    The container's file comes from an untrusted image, so call this from a worker thread.
+    The instance's file comes from an untrusted image, so call this from a worker thread.
 
     Raises:
-        DriverError: The container's metadata.yaml is invalid.
+        DriverError: The instance's metadata.yaml is invalid.
     """
     text = metadata.read_from_volume(volume)
     if is_application(instance.config):

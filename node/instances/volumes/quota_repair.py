@@ -34,7 +34,7 @@ async def _repair_pool(node: Node, driver: Driver) -> None:
 
 
 def _sizes(node: Node, pool: str, only: str = "") -> Iterator[tuple[str, Volume, int]]:
-    """Yield (ID, volume, size in bytes) of this member's containers and custom file system volumes in a pool."""
+    """Yield (ID, volume, size in bytes) of this member's instances and custom file system volumes in a pool."""
     view = node.store.view()
     for id, instance in view.all(INSTANCES):
         if instance.type != CONTAINER:  # Its disk bounds a virtual machine.

@@ -1,4 +1,4 @@
-"""Manage a container's local data: its root volume, symlink and logs.
+"""Manage an instance's local data: its root volume, symlink and logs.
 
 Each change writes an intent record first, so that it can be completed or rolled back after a crash. This module does
 not write to the database.
@@ -39,7 +39,7 @@ from lxdnode.node.storage.transfer import TarballSource
 
 
 class RootVolumes:
-    """Root volumes and related local data of this member's containers.
+    """Root volumes and related local data of this member's instances.
 
     Methods are safe to retry, and raise DriverError or NodeError.
     """
@@ -55,7 +55,7 @@ class RootVolumes:
         await self._node.local_state.delete(VOLUMES, id)
 
     async def create(self, instance: Expanded, origin: InstanceSource) -> tuple[Snapshot, ...]:
-        """Create a container's root volume from its source, and return the snapshots created with it.
+        """Create an instance's root volume from its source, and return the snapshots created with it.
 
         The caller must call `clear_intent` afterwards.
 
@@ -90,7 +90,7 @@ class RootVolumes:
             undo.add("delete the intent record", self.clear_intent, instance.id)
             undo.add(f"remove {volume}", self.remove, record, snapshots)
             # An image may first be unpacked into a cached volume, which commits transactions and is shared with other
-            # containers.
+            # instances.
             with nullcontext() if is_image else interruptible():
                 await self._fill(instance, origin)
             if root_size(instance) or record.volume.get("size"):  # A new volume has no quota to clear.
@@ -104,7 +104,7 @@ class RootVolumes:
         await fsutil.sync_directories(path)
 
     async def remove_stale_logs(self, name: str) -> None:
-        """Remove the logs under a qualified name, before a container gets that name on this member."""
+        """Remove the logs under a qualified name, before an instance gets that name on this member."""
         if (paths := self._runner.paths(name)).logs.exists():
             await trio.to_thread.run_sync(paths.remove_logs)
 
@@ -137,7 +137,7 @@ class RootVolumes:
                 await self.initialize(instance, await create())
 
     async def _copy(self, pool: str, name: str, size: str, origin: source.CopySource) -> None:
-        """Copy a container's volume and snapshots, possibly into another pool."""
+        """Copy an instance's volume and snapshots, possibly into another pool."""
         snapshots = [snapshot.name for snapshot in origin.snapshots]
         async with self._node.locks.hold(origin.id, Action.COPY):
             copied = intents.readable(self._node, origin.id)
@@ -160,7 +160,7 @@ class RootVolumes:
 
     @asynccontextmanager
     async def resizing(self, instance: Expanded, wanted: Mapping[str, Any]) -> AsyncIterator[None]:
-        """Keep a crash recovery record during the block if a container update may resize the root disk.
+        """Keep a crash recovery record during the block if an instance update may resize the root disk.
 
         The database is updated before the volume, so a crash in between needs recovery.
 
@@ -170,7 +170,7 @@ class RootVolumes:
         if (wanted["devices"], wanted["profiles"]) == (instance.record.devices, instance.profiles):
             yield
             return
-        if self.has_pending_rename(instance.id):  # A container has only one volume intent record.
+        if self.has_pending_rename(instance.id):  # An instance has only one volume intent record.
             raise NodeError("A previous rename was interrupted. Start or rename the container to roll it back")
         await self._node.local_state.put(
             VOLUMES, instance.id, VolumeIntent("resize", instance.record.pool, instance.qualified_name)
@@ -181,25 +181,25 @@ class RootVolumes:
             await self.clear_intent(instance.id)
 
     async def check_fits(self, instance: Expanded, files: Volume | None = None) -> None:
-        """Raise Forbidden if a container's project has a disk limit and its files exceed its root disk's size.
+        """Raise Forbidden if an instance's project has a disk limit and its files exceed its root disk's size.
 
         Args:
-            files: The volume or snapshot that is to become the container's volume, if not its current one.
+            files: The volume or snapshot that is to become the instance's volume, if not its current one.
         """
         await layout_of(instance.type).check_fits(self._storage, instance, files or root_volume(instance.record))
 
     async def resize(self, id: str) -> None:
-        """Apply the current size of a container's root disk, unless `check_fits` refuses it."""
-        async with self._node.locks.hold_briefly(f"size:{id}"):  # Profile changes do not lock the container.
+        """Apply the current size of an instance's root disk, unless `check_fits` refuses it."""
+        async with self._node.locks.hold_briefly(f"size:{id}"):  # Profile changes do not lock the instance.
             instance = expand(self._node.store.view(), id)
             await layout_of(instance.type).check_resize(self._storage, instance)
             await self.apply_quota(instance)
             if (live := self._runner.live(id)) and live.running.alive:
                 await live.announce_disk_size(instance)
-            await self.check_fits(instance)  # The container could write until now.
+            await self.check_fits(instance)  # The instance could write until now.
 
     async def prepare_project_move(self, instance: Expanded, moved: Expanded) -> None:
-        """Apply the size that a container has in its new project, or raise Forbidden if that evades a disk limit."""
+        """Apply the size that an instance has in its new project, or raise Forbidden if that evades a disk limit."""
         limit = self._storage.disk_limit(instance.record.pool, moved.project)
         limit.check_pool()
         await self.check_fits(moved, root_volume(instance.record))
@@ -220,19 +220,19 @@ class RootVolumes:
             await layout_of(instance.type).set_quota(self._storage, instance, size, project or instance.project)
 
     async def remove(self, instance: Instance, snapshots: Iterable[str] = ()) -> None:
-        """Delete a container's local data and the named snapshots."""
+        """Delete an instance's local data and the named snapshots."""
         await self._storage.delete_instance(instance.pool, instance.qualified_name, snapshots)
         await trio.to_thread.run_sync(self._runner.remove_runtime_files, instance.qualified_name)
 
     async def acquire_shared(self, instance: Instance, snapshots: Iterable[str]) -> None:
-        """Activate on this host the volumes of a container in a shared pool that another member was using."""
+        """Activate on this host the volumes of an instance in a shared pool that another member was using."""
         storage, pool, name = self._storage, instance.pool, instance.qualified_name
         await storage.shared.acquire(pool, name, snapshots)
         storage.link(name, storage.instance_path(pool, name))
         storage.snapshots.link(pool, name)
 
     async def release(self, instance: Instance, snapshots: Iterable[str]) -> None:
-        """Remove the local data of a container that now belongs to another member.
+        """Remove the local data of an instance that now belongs to another member.
 
         Volumes in a shared pool are kept.
         """
@@ -245,7 +245,7 @@ class RootVolumes:
             await self.remove(instance, snapshots)
 
     async def remove_all(self, id: str, instance: Instance) -> None:
-        """Delete a container's local data, including all snapshots and backups. A trash entry gets the volumes."""
+        """Delete an instance's local data, including all snapshots and backups. A trash entry gets the volumes."""
         remove_backups(self._node.directory, [backup for backup, _ in self._node.store.view().all(BACKUPS, id)])
         if entry := trash.keeping(self._node.store.view(), id):
             name = instance.qualified_name
@@ -260,7 +260,7 @@ class RootVolumes:
         await self._node.local_state.delete(intents.SHIFTS, id)
 
     async def check_no_orphans(self, pool: str, name: str, snapshots: list[str]) -> None:
-        """Refuse a move if an orphaned volume in `pool` has the name of the container or of one of its snapshots."""
+        """Refuse a move if an orphaned volume in `pool` has the name of the instance or of one of its snapshots."""
         driver = self._storage.driver(pool)
         volume = Volume(Kind.CONTAINER, name)
         if await driver.has_volume(volume):
@@ -272,7 +272,7 @@ class RootVolumes:
             await self._storage.snapshots.check_no_orphan(pool, name, snapshot)
 
     async def copy_to_pool(self, instance: Expanded, pool: str, snapshots: Iterable[str]) -> None:
-        """Copy a stopped container's volume and the named snapshots to another pool."""
+        """Copy a stopped instance's volume and the named snapshots to another pool."""
         record, size = instance.record, root_size(instance)
         limit = self._storage.disk_limit(pool, record.project)
         limit.check_pool()
@@ -281,27 +281,27 @@ class RootVolumes:
         await limit.check_fits(root_volume(record), parse_size(size), record.name)
 
     async def sync_to_disk(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
-        """Flush a container's volumes to disk before the source is deleted, so a power loss cannot lose both copies."""
+        """Flush an instance's volumes to disk before the source is deleted, so a power loss cannot lose both copies."""
         storage = self._storage
         async with storage.snapshots.mounted(pool, name, snapshots) as paths:
             await fsutil.sync(storage.instance_path(pool, name), *paths.values())
 
     async def delete_from_pool(self, pool: str, name: str, snapshots: Iterable[str], instance: Instance) -> None:
-        """Delete the leftover copy of a container's volumes from `pool`, and restore its symlinks.
+        """Delete the leftover copy of an instance's volumes from `pool`, and restore its symlinks.
 
-        The container itself must be in another pool.
+        The instance itself must be in another pool.
         """
         await self._storage.delete_instance(pool, name, snapshots)
         self._storage.link(instance.qualified_name, self._storage.instance_path(instance.pool, instance.qualified_name))
         self._storage.snapshots.link(instance.pool, instance.qualified_name)
 
     def snapshot_names(self, id: str) -> list[str]:
-        """Return the names of a container's snapshots in any phase, oldest first."""
+        """Return the names of an instance's snapshots in any phase, oldest first."""
         snapshots = (snapshot for _, snapshot in self._node.store.view().all(SNAPSHOTS, id))
         return [snapshot.name for snapshot in sorted(snapshots, key=lambda snapshot: snapshot.created_at)]
 
     async def rename(self, id: str, pool: str, old: str, new: str) -> None:
-        """Rename a container's volumes and logs, unless they already have the new name.
+        """Rename an instance's volumes and logs, unless they already have the new name.
 
         The caller must call `clear_intent` afterwards.
         """
@@ -312,7 +312,7 @@ class RootVolumes:
         await trio.to_thread.run_sync(self._runner.rename, old, new)
 
     def has_pending_rename(self, id: str) -> bool:
-        """Return whether a container has an intent record for an unfinished rename."""
+        """Return whether an instance has an intent record for an unfinished rename."""
         intent = self._node.local_state.get(VOLUMES, id)
         return intent is not None and intent.work == "rename"
 
@@ -347,7 +347,7 @@ class RootVolumes:
         Creations and restores from the trash are rolled back. Renames, deletions and resizes are completed.
 
         Returns:
-            The IDs of the containers whose records must now be deleted.
+            The IDs of the instances whose records must now be deleted.
         """
         view = self._node.store.view()
         for id, intent in list(self._node.local_state.all(VOLUMES)):
@@ -380,7 +380,7 @@ class RootVolumes:
             await self.apply_quota(expand(self._node.store.view(), id))
 
     def _is_claimed(self, id: str, pool: str, name: str) -> bool:
-        """Return whether a volume name may belong to another container.
+        """Return whether a volume name may belong to another instance.
 
         The old name can be reused as soon as a rename is committed.
         """
@@ -392,14 +392,14 @@ class RootVolumes:
         return owner.member == self._node.member or self._storage.shared.is_shared(pool)
 
     async def _remove_unless_name_reused(self, id: str, intent: VolumeIntent) -> None:
-        """Delete the volumes of an interrupted creation, unless another container has taken the name since."""
+        """Delete the volumes of an interrupted creation, unless another instance has taken the name since."""
         if name_reservations.find_owner(self._node.store.view(), intent.name) in (None, id):
             created = Instance(name=intent.name, member=self._node.member, pool=intent.pool)
             await self.remove(created, intent.snapshots)
 
 
 async def _source_snapshots(origin: InstanceSource, pool: str) -> tuple[Snapshot, ...]:
-    """Return the snapshots that are created together with the container from its source."""
+    """Return the snapshots that are created together with the instance from its source."""
     match origin:
         case source.MigrationSource():
             return await origin.sink.exchange_headers(pool)

@@ -1,4 +1,4 @@
-"""Sources of a new container: an image, another container, a snapshot, a backup, a migration, or none."""
+"""Sources of a new instance: an image, another instance, a snapshot, a backup, a migration, or none."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,14 +15,14 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 @dataclass(frozen=True, kw_only=True)
 class InstanceSource:
-    """The source of a new container, with the defaults that the container inherits from it.
+    """The source of a new instance, with the defaults that the instance inherits from it.
 
-    This base class itself stands for an empty container.
+    This base class itself stands for an empty instance.
 
     Attributes:
         type: The instance type, or "" if the request decides it.
         volume: Configuration of the root volume.
-        resources: Names of other containers to list in the operation's resources.
+        resources: Names of other instances to list in the operation's resources.
         disk_size: Bytes of a virtual machine's disk, or 0 if that is unknown.
     """
 
@@ -45,7 +45,7 @@ class InstanceSource:
 
 @dataclass(frozen=True, kw_only=True)
 class ImageSource(InstanceSource):
-    """Container source: an image in this cluster, identified by its full fingerprint."""
+    """Instance source: an image in this cluster, identified by its full fingerprint."""
 
     fingerprint: str
     project: str = DEFAULT_PROJECT
@@ -64,7 +64,7 @@ class DiskSource(InstanceSource):
 
 @dataclass(frozen=True, kw_only=True)
 class RemoteImageSource(InstanceSource):
-    """Container source: an image on a remote server. It is replaced by a local image source after the download."""
+    """Instance source: an image on a remote server. It is replaced by a local image source after the download."""
 
     source: Remote
     secret: str
@@ -72,7 +72,7 @@ class RemoteImageSource(InstanceSource):
 
 @dataclass(frozen=True, kw_only=True)
 class CopySource(InstanceSource):
-    """Container source: another container on this member, and the snapshots to copy with it.
+    """Instance source: another instance on this member, and the snapshots to copy with it.
 
     Attributes:
         with_snapshots: The request includes the snapshots, even if there are none.
@@ -88,12 +88,12 @@ class CopySource(InstanceSource):
 
 @dataclass(frozen=True, kw_only=True)
 class RemoteCopySource(InstanceSource):
-    """Container source: a container or snapshot on another member, transferred with the migration protocol."""
+    """Instance source: an instance or snapshot on another member, transferred with the migration protocol."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class SnapshotSource(InstanceSource):
-    """Container source: a named snapshot of a container on this member."""
+    """Instance source: a named snapshot of an instance on this member."""
 
     id: str
     record: Instance
@@ -102,7 +102,7 @@ class SnapshotSource(InstanceSource):
 
 @dataclass(frozen=True, kw_only=True)
 class BackupSource(InstanceSource):
-    """Container source: a decompressed backup tarball and the snapshots in it.
+    """Instance source: a decompressed backup tarball and the snapshots in it.
 
     Attributes:
         backend: Storage driver whose send streams the backup holds, or "" for plain files.
@@ -117,7 +117,7 @@ class BackupSource(InstanceSource):
 
 @dataclass(frozen=True, kw_only=True)
 class FilesSource(InstanceSource):
-    """Container source: the files of one volume without snapshots, and the check that they must pass."""
+    """Instance source: the files of one volume without snapshots, and the check that they must pass."""
 
     files: Source
     validate: Validate
@@ -125,6 +125,6 @@ class FilesSource(InstanceSource):
 
 @dataclass(frozen=True, kw_only=True)
 class MigrationSource(InstanceSource):
-    """Container source: an incoming migration from another server."""
+    """Instance source: an incoming migration from another server."""
 
     sink: InstanceSink

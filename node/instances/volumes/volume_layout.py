@@ -151,12 +151,12 @@ def root_size(instance: Expanded) -> str:
 
 
 def root_quota(instance: Expanded) -> int:
-    """Return the size in bytes of a container's root disk device or else of its volume, or 0 if neither has one."""
+    """Return the size in bytes of an instance's root disk device or else of its volume, or 0 if neither has one."""
     return parse_size(root_size(instance)) or parse_size(instance.record.volume.get("size", ""))
 
 
 def root_volume(instance: Instance) -> Volume:
-    """Return a container's volume, with its configuration."""
+    """Return an instance's volume, with its configuration."""
     return Volume(Kind.CONTAINER, instance.qualified_name, instance.volume)
 
 

@@ -1,1 +1,1 @@
-"""Register containers as MAAS devices so that MAAS allocates their addresses (`maas.subnet.*` NIC keys)."""
+"""Register instances as MAAS devices so that MAAS allocates their addresses (`maas.subnet.*` NIC keys)."""

@@ -1,4 +1,4 @@
-"""Synchronize one MAAS device with its container.
+"""Synchronize one MAAS device with its instance.
 
 Each step inspects the current state in MAAS first, so an interrupted run can safely be repeated.
 """
@@ -14,7 +14,7 @@ from lxdnode.node.instances.addresses.maas.client import Client
 
 
 class Interface(msgspec.Struct, frozen=True):
-    """A container NIC to register in MAAS.
+    """An instance NIC to register in MAAS.
 
     Attributes:
         subnets: IP address for each subnet name, or "" to let MAAS choose one.
@@ -26,14 +26,14 @@ class Interface(msgspec.Struct, frozen=True):
 
 
 class DeviceSpec(msgspec.Struct, frozen=True):
-    """Desired MAAS device for a container. The name is lowercase, as in DNS. No interfaces means no device."""
+    """Desired MAAS device for an instance. The name is lowercase, as in DNS. No interfaces means no device."""
 
     name: str = ""
     interfaces: tuple[Interface, ...] = ()
 
 
 class DeviceIdentifiers(msgspec.Struct, frozen=True):
-    """Names and MAC addresses that identify a container's MAAS device.
+    """Names and MAC addresses that identify an instance's MAAS device.
 
     A device must match one of each. A copy may have the same MAC address, and a machine that MAAS allocated to another
     user may have the same name.
@@ -88,7 +88,7 @@ class _Device(msgspec.Struct):
 
 
 async def sync_device(maas: Client, machine: str, wanted: DeviceSpec, known: DeviceIdentifiers) -> None:
-    """Create, update or delete the MAAS device of a container on `machine`.
+    """Create, update or delete the MAAS device of an instance on `machine`.
 
     Raises:
         NodeError: MAAS rejected a request, or does not have the machine or a subnet.
@@ -116,9 +116,9 @@ async def sync_device(maas: Client, machine: str, wanted: DeviceSpec, known: Dev
 
 
 async def check_not_registered(maas: Client, known: DeviceIdentifiers) -> None:
-    """Raise NodeError if MAAS already has a device that matches a container about to be created.
+    """Raise NodeError if MAAS already has a device that matches an instance about to be created.
 
-    That device belongs to another container, such as the one that a backup was exported from.
+    That device belongs to another instance, such as the one that a backup was exported from.
     """
     if device := await _find(maas, known):
         raise NodeError(

@@ -1,4 +1,4 @@
-"""Keep MAAS up to date with this member's containers.
+"""Keep MAAS up to date with this member's instances.
 
 Changes that a client requests are registered synchronously. All others are registered in the background and retried
 until they succeed.
@@ -47,14 +47,14 @@ def _maas_nics(instance: Expanded) -> dict[str, dict[str, str]]:
 
 
 def _hostname(instance: Expanded) -> str:
-    """Return a container's name in MAAS, which allows no underscore."""
+    """Return an instance's name in MAAS, which allows no underscore."""
     return instance.qualified_name.lower().replace("_", "--")
 
 
 def device_spec(instance: Expanded | None) -> DeviceSpec:
-    """Return the desired MAAS device for a container.
+    """Return the desired MAAS device for an instance.
 
-    A NIC that comes from a profile has no MAC address, and is skipped, until the container's next start.
+    A NIC that comes from a profile has no MAC address, and is skipped, until the instance's next start.
     """
     interfaces = []
     for name, nic in _maas_nics(instance).items() if instance else ():
@@ -69,7 +69,7 @@ def device_spec(instance: Expanded | None) -> DeviceSpec:
 
 
 def device_identifiers(*instance: Expanded | None) -> DeviceIdentifiers:
-    """Return the names and MAC addresses under which MAAS may know any of the given versions of a container."""
+    """Return the names and MAC addresses under which MAAS may know any of the given versions of an instance."""
     existing = [stat_result for stat_result in instance if stat_result]
     keys = [(key, value) for volume in existing for key, value in volume.status.volatile.items()]
     own = [device.get("hwaddr", "") for volume in existing for device in volume.devices.values()]
@@ -78,7 +78,7 @@ def device_identifiers(*instance: Expanded | None) -> DeviceIdentifiers:
 
 
 class Registration:
-    """Registers containers in MAAS. Inactive unless both `maas.api.url` and `maas.api.key` are set.
+    """Registers instances in MAAS. Inactive unless both `maas.api.url` and `maas.api.key` are set.
 
     Args:
         start_task: Starts a background task.
@@ -92,9 +92,9 @@ class Registration:
 
     @asynccontextmanager
     async def changing(self, old: Expanded | None, new: Expanded | None) -> AsyncIterator[None]:
-        """Update a container's MAAS device from `old` to `new`, and revert the update if the block fails.
+        """Update an instance's MAAS device from `old` to `new`, and revert the update if the block fails.
 
-        None means that the container does not exist.
+        None means that the instance does not exist.
 
         Raises:
             NodeError: MAAS could not be updated.
@@ -126,10 +126,10 @@ class Registration:
             self._enqueue(id, identifiers, _MIN_RETRY_DELAY)
 
     def schedule_sync(self, *instance: Expanded) -> None:
-        """Schedule a background update of a container's MAAS device.
+        """Schedule a background update of an instance's MAAS device.
 
         Args:
-            *found: The current or previous versions of the container, whose names and MAC addresses identify the
+            *found: The current or previous versions of the instance, whose names and MAC addresses identify the
                 device.
         """
         if any(map(_maas_nics, instance)) and self._client() is not None:
