@@ -131,7 +131,7 @@ def render_instance(view: View, instance: Expanded, live_state: LiveState, grant
 def render_snapshot(
     view: View, id: str, snapshot: SnapshotRecord, grants: Grants, *, size: int = -1, legacy: bool = False
 ) -> Snapshot:
-    """Build the API object of a snapshot of the instance `id`. With `legacy`, its name is CONTAINER/SNAPSHOT."""
+    """Build the API object of a snapshot of the instance `id`. With `legacy`, its name is INSTANCE/SNAPSHOT."""
     as_instance = snapshot_db.as_instance(view, id, snapshot)
     rendered = Snapshot(
         architecture=snapshot.architecture,

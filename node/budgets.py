@@ -56,7 +56,7 @@ LOGS = Budget(
     "delete recorded output with DELETE /1.0/instances/NAME/logs/FILE",
     "limits.logs",
 )
-HISTORY = Budget("changes in the history", 64 << 20, 0, "make fewer changes to large profiles and containers")
+HISTORY = Budget("changes in the history", 64 << 20, 0, "make fewer changes to large profiles and instances")
 HISTORY_REFILL = (16 << 20) / 3600
 """Bytes per second by which the use of `HISTORY` falls."""
 LOGGED_SIZE = 16 << 10

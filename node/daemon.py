@@ -345,7 +345,7 @@ class _Daemon:
             await nursery.start(_on_signal, node, nursery.cancel_scope.cancel)
             # Readiness does not wait for quorum. systemd would block the boot and then kill a member that the others
             # need in order to reach it.
-            self._notifier.send("READY=1", "STATUS=Waiting for quorum and starting containers")
+            self._notifier.send("READY=1", "STATUS=Waiting for quorum and starting instances")
             await node.shutdown.wait()
             with trio.move_on_after(60 * node.settings.number("core.shutdown_timeout")):
                 await run_until(node.operations.wait_for_running, node.shutdown_forced.wait)

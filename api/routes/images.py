@@ -346,11 +346,11 @@ def _publish(request: ApiRequest, body: ImagesPost) -> Operation:
 def _check_source(source: Asked) -> None:
     """Validate the instance or snapshot name of a publish request, with LXD's error messages."""
     if not source.name:
-        raise NodeError(with_remedy("No source provided", "Set source.name to the container or snapshot to publish"))
+        raise NodeError(with_remedy("No source provided", "Set source.name to the instance or snapshot to publish"))
     if source.type == "snapshot":
         if "/" not in source.name:
             raise NodeError(
-                with_remedy("Not a snapshot", "A source of type snapshot needs a name of the form CONTAINER/SNAPSHOT")
+                with_remedy("Not a snapshot", "A source of type snapshot needs a name of the form INSTANCE/SNAPSHOT")
             )
     elif "/" in source.name:
         raise NodeError(with_remedy("This is a snapshot", "Publish it with a source of type snapshot"))

@@ -89,7 +89,7 @@ async def show_log(request: ApiRequest) -> Response:
         file, size = await open_with_size(Path(path))
         return raw(FileBody(file, 0, size), {"Content-Disposition": f"inline;filename={path.name}"}, size)
     except FileNotFoundError:
-        raise NotFound(f"Log {path.name} of container {instance.name}: no such file or directory") from None
+        raise NotFound(f"Log {path.name} of instance {instance.name}: no such file or directory") from None
 
 
 @blueprint.api_route("DELETE", "/1.0/instances/<name>/logs/<file>", permission=Permission.EXEC)
@@ -102,7 +102,7 @@ async def delete_log(request: ApiRequest) -> Response:
     try:
         await path.unlink()
     except FileNotFoundError:
-        raise NotFound(f"Log {path.name} of container {instance.name}: no such file or directory") from None
+        raise NotFound(f"Log {path.name} of instance {instance.name}: no such file or directory") from None
     return empty()
 
 

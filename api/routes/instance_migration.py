@@ -212,7 +212,7 @@ async def _from_member(request: ApiRequest, source: Source, name: str) -> Dial:
     project = source.project or request.project
     member = find_member(view, instance_db.owner(view, project, instance))
     if member is None:
-        raise NodeError(f"Container '{instance}' is not on any member of this cluster")
+        raise NodeError(f"Instance '{instance}' is not on any member of this cluster")
     path = with_project(
         f"/1.0/containers/{instance}" + (f"/snapshots/{quote(snapshot)}" if is_snapshot else ""), project
     )

@@ -572,7 +572,7 @@ def _plan_member_move(
     except placement.NoMemberFits as error:
         raise NodeError(". ".join(dict.fromkeys([str(error), *obstacles.values()]))) from None
     if target == request.node.member:
-        raise Invalid(f"Container {instance.name} is on member {request.query['target']} already")
+        raise Invalid(f"Instance {instance.name} is on member {request.query['target']} already")
     if target not in request.node.members.reachable():
         raise Invalid(with_remedy("Target node is offline", "Start that cluster member, or choose another target"))
     own = request.services.instances

@@ -40,7 +40,7 @@ class Backup(msgspec.Struct):
 
 
 class LegacyBackup(msgspec.Struct):
-    """An instance backup under /1.0/containers. `name` has the form `CONTAINER/BACKUP`."""
+    """An instance backup under /1.0/containers. `name` has the form `INSTANCE/BACKUP`."""
 
     name: str
     creation_date: datetime

@@ -222,7 +222,7 @@ class SnapshotPost(msgspec.Struct):
 class Snapshot(msgspec.Struct):
     """An instance snapshot. `size` is its disk usage in bytes, or -1 if that is unknown.
 
-    Under /1.0/containers, `name` has the form `CONTAINER/SNAPSHOT`.
+    Under /1.0/containers, `name` has the form `INSTANCE/SNAPSHOT`.
     """
 
     architecture: str

@@ -28,7 +28,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has no quorum"
-          description: Nothing can be changed through this member, and its protected containers are killed. Run "lxd-node cluster status" on it.
+          description: Nothing can be changed through this member, and its protected instances are killed. Run "lxd-node cluster status" on it.
 
       - alert: LxdNodeNoFailureTolerance
         expr: max by (job) (lxd_node_raft_failure_tolerance) == 0 and max by (job) (lxd_node_raft_voters) >= 3
@@ -99,7 +99,7 @@ groups:
           severity: warning
         annotations:
           summary: Database writes on {{ $labels.instance }} take {{ $value | humanizeDuration }}
-          description: Limit the I/O of containers that share the disk of the state directory, or move it to a faster disk.
+          description: Limit the I/O of instances that share the disk of the state directory, or move it to a faster disk.
 
       - alert: LxdNodeEventLoopLag
         expr: histogram_quantile(0.99, rate(lxd_node_event_loop_lag_seconds_bucket[5m])) > 0.5
@@ -153,43 +153,43 @@ groups:
           severity: warning
         annotations:
           summary: Storage pool {{ $labels.pool }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full
-          description: Delete containers, snapshots, volumes or images, or grow the pool.
+          description: Delete instances, snapshots, volumes or images, or grow the pool.
 
-  - name: lxd-node-containers
+  - name: lxd-node-instances
     rules:
-      - alert: LxdNodeContainerLowOnMemory
+      - alert: LxdNodeInstanceLowOnMemory
         expr: lxd_memory_MemAvailable_bytes / lxd_memory_MemTotal_bytes < 0.05
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: Container {{ $labels.name }} has {{ $value | humanizePercentage }} of its memory left
+          summary: Instance {{ $labels.name }} has {{ $value | humanizePercentage }} of its memory left
           description: Raise its limits.memory before the kernel kills its processes.
 
-      - alert: LxdNodeContainerUnprotected
+      - alert: LxdNodeInstanceUnprotected
         expr: lxd_node_failover_protected == 0
         for: 30m
         labels:
           severity: warning
         annotations:
-          summary: Container {{ $labels.name }} would not fail over
+          summary: Instance {{ $labels.name }} would not fail over
           description: lxd-node failover list shows the reason.
 
-      - alert: LxdNodeContainerFailedOver
+      - alert: LxdNodeInstanceFailedOver
         expr: time() - max by (job, project, name) (lxd_node_failover_last_timestamp_seconds) < 3600
         labels:
           severity: warning
         annotations:
-          summary: Container {{ $labels.name }} failed over {{ $value | humanizeDuration }} ago
+          summary: Instance {{ $labels.name }} failed over {{ $value | humanizeDuration }} ago
           description: lxc warning list says why, and whether writes may be missing.
 
-      - alert: LxdNodeContainerDown
+      - alert: LxdNodeInstanceDown
         expr: max by (job, project, name) (lxd_node_failover_down) == 1
         for: 2m
         labels:
           severity: critical
         annotations:
-          summary: Container {{ $labels.name }} is down, and has not started on another member
+          summary: Instance {{ $labels.name }} is down, and has not started on another member
           description: lxd-node failover list shows the reason.
 
       - alert: LxdNodeAddressDown
@@ -207,16 +207,16 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The replica of container {{ $labels.name }} is out of date
+          summary: The replica of instance {{ $labels.name }} is out of date
           description: A failover would lose more than cluster.failover.interval. lxc warning list has the replication's error.
 
-      - alert: LxdNodeContainerUnreadable
+      - alert: LxdNodeInstanceUnreadable
         expr: lxd_node_instances_unreadable > 0
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} running containers on {{ $labels.instance }} have no metrics"
+          summary: "{{ $value }} running instances on {{ $labels.instance }} have no metrics"
           description: The daemon's log has their IDs. The usual cause is a disk device on a file system that hangs.
 
   - name: lxd-node-backups

@@ -180,7 +180,7 @@ def root_disk(devices: Mapping[str, Device]) -> tuple[str, Device]:
         raise ValueError(
             with_remedy(
                 "No root device could be found",
-                "Add a disk device with path=/ and a pool to the container or its profile",
+                "Add a disk device with path=/ and a pool to the instance or its profile",
             )
         )
     if len(roots) > 1:

@@ -374,7 +374,7 @@ def _due(volume: Path, triggers: Collection[str]) -> list[tuple[str, Template, s
         (path, template, trigger) for path, template in templates for trigger in triggers if trigger in template.when
     ]
     if len(due) > _MAX_TEMPLATES:
-        raise DriverError(f"The container has {len(due)} templates to render, but the limit is {_MAX_TEMPLATES}")
+        raise DriverError(f"The instance has {len(due)} templates to render, but the limit is {_MAX_TEMPLATES}")
     return due
 
 

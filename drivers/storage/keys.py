@@ -91,7 +91,7 @@ def check_expiry(value: str) -> None:
 def _volume_schedule(value: str) -> None:
     check_schedule(value)
     if has_startup(value):
-        raise ValueError("Invalid snapshots.schedule: @startup applies only to containers")
+        raise ValueError("Invalid snapshots.schedule: @startup applies only to instances")
 
 
 def _mount_options(value: str) -> None:

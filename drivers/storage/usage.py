@@ -14,7 +14,7 @@ class Gauge:
     fraction: float
     resource: str = "space"
     advice: str = (
-        'delete containers, snapshots, volumes or images from it, or increase its "size" or grow the underlying storage'
+        'delete instances, snapshots, volumes or images from it, or increase its "size" or grow the underlying storage'
     )
 
     def warning(self, pool: str) -> str:

@@ -74,7 +74,7 @@ def shutdown(directory: str | None, timeout: float | None, force: bool) -> None:
     from lxdnode.drivers.linux.process import Process  # Slow to import, and no other command needs it.
 
     client = Client(state_directory(directory), timeout)
-    with progress("stopping the containers"):
+    with progress("stopping the instances"):
         # The socket does not show whether the daemon has exited, because it may belong to systemd.
         process = Process.open(client.request("GET", "/1.0")["environment"]["server_pid"])
         client.request("PUT", "/internal/shutdown?force=true" if force else "/internal/shutdown")

@@ -32,7 +32,7 @@ def list_instances(directory: str | None, style: str) -> None:
     show(rows, _COLUMNS, style)
     bound = [f"{row['project']}/{row['name']}: {phrase}" for row in rows for phrase in row.get("bound_addresses", ())]
     if bound and style == "table":
-        click.echo("These addresses would not follow their container. Those on an overlay network do:")
+        click.echo("These addresses would not follow their instance. Those on an overlay network do:")
         for line in bound:
             click.echo(f"  {escape_unprintable(line)}")
 
@@ -61,7 +61,7 @@ def force(directory: str | None, project: str, yes: bool, name: str) -> None:
     statuses = client.request("GET", "/1.0/cluster/failover")
     status = next((one for one in statuses if (one["project"], one["name"]) == (project, name)), None)
     if status is None:
-        raise ApiError(f'Project "{project}" has no container "{name}" with cluster.failover=true')
+        raise ApiError(f'Project "{project}" has no instance "{name}" with cluster.failover=true')
     if status["replica_taken_at"]:
         taken_at = datetime.fromisoformat(status["replica_taken_at"])
         click.echo(
@@ -101,7 +101,7 @@ def drain(directory: str | None) -> None:
                         client.request("POST", url("replica"))
                     client.request("POST", url("failover"), {})
                 if client.request("GET", url("state"))["failover"]["location"] == status["location"]:
-                    raise ApiError(f'Container "{status["name"]}" did not start on its standby, and has come back')
+                    raise ApiError(f'Instance "{status["name"]}" did not start on its standby, and has come back')
                 click.echo(f"Moved {status['name']} of project {status['project']}")
         except ApiError as error:
             errors.append(str(error))

@@ -70,7 +70,7 @@ def replace(tx: Tx, resources: ResourceManagers, member: Member, wanted: MemberS
 def _check_can_become_witness(view: View, resources: ResourceManagers, member: Member) -> None:
     refusal = f'Cannot make "{member.name}" a witness'
     if member_db.hosts(view) == [member]:
-        raise Invalid(f"{refusal}: no other member could run containers")
+        raise Invalid(f"{refusal}: no other member could run instances")
     try:
         for manager in resources:
             manager.check_removable(view, member.number)

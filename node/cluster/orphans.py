@@ -123,7 +123,7 @@ class Orphans:
                 item = OrphanResult(orphan.name, "deleted")
                 try:
                     if orphan.volume.kind is Kind.CONTAINER and orphan.volume.name in running:
-                        raise NodeError("the orphaned container is running: adopt it, then stop and delete it")
+                        raise NodeError("the orphaned instance is running: adopt it, then stop and delete it")
                     await self._delete(orphan)
                 except (NodeError, DriverError) as error:
                     item = OrphanResult(orphan.name, problem=str(error))
@@ -145,7 +145,7 @@ class Orphans:
                 )
             if self._node.locks.is_any_object_held or is_receiving(self._node):
                 # A volume that is being renamed has a name with no record yet.
-                raise NodeError("Containers or volumes of this member are being changed: try again when that is done")
+                raise NodeError("Instances or volumes of this member are being changed: try again when that is done")
             chosen = [orphan for orphan in await self._find_all() if orphan.name in names]
             for orphan in chosen:
                 _check_not_reserved(self._node.store.view(), orphan)
@@ -265,7 +265,7 @@ class Orphans:
         id = find_qualified(tx, name)
         record = tx.get(INSTANCES, id) if id else None
         if id is None or record is None or (record.member, record.pool) != (self._node.member, orphan.pool):
-            raise NodeError(f"there is no container {name} on this pool")
+            raise NodeError(f"there is no instance {name} on this pool")
         return id
 
 
@@ -285,7 +285,7 @@ def _check_name(tx: Tx, orphan: _Orphan) -> None:
     if tx.find(KIND, name, project) is not None:
         member = name_of(tx, instance_db.owner(tx, project, name))
         raise NodeError(
-            f"a container {name} already exists on member {member}: rename it (lxc rename {name} NEW) and "
+            f"an instance {name} already exists on member {member}: rename it (lxc rename {name} NEW) and "
             f"adopt this volume, or delete this volume (lxd-node forget {orphan.name})"
         )
 

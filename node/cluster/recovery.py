@@ -382,7 +382,7 @@ def _inventory(view: View, names: View) -> Iterator[tuple[str, int | None]]:
         names: The database from which to take the members' names.
     """
     for _, instance in view.all(INSTANCES):
-        yield f"container {instance.qualified_name} of {member_db.name_of(names, instance.member)}", instance.member
+        yield f"instance {instance.qualified_name} of {member_db.name_of(names, instance.member)}", instance.member
     for pool_id, pool in view.all(POOLS):
         for _, volume in view.all(VOLUMES, pool_id):
             if volume.kind == "custom":

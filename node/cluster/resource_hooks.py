@@ -80,7 +80,7 @@ class ResourceManagers:
     def check_empty(self, view: View, own: int) -> None:
         """Raise Invalid if a joining server has instances, images, volumes or projects, which would be lost."""
         by_kind = {
-            "containers": [record.qualified_name for _id, record in view.all(INSTANCES)],
+            "instances": [record.qualified_name for _id, record in view.all(INSTANCES)],
             "images": self.images.fingerprints(view),
             "custom volumes": self.storage.custom_volumes(view, own),
             'trash entries (see "lxd-node trash empty")': [

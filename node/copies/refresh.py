@@ -86,7 +86,7 @@ class Refreshes:
     ) -> None:
         """Refresh an instance from an instance or snapshot on this member."""
         if origin.id == id:
-            raise Invalid("A container cannot be refreshed from itself: restore a snapshot of it instead")
+            raise Invalid("An instance cannot be refreshed from itself: restore a snapshot of it instead")
         await self._node.wait_until_ready()
         async with self._node.locks.hold(origin.id, Action.COPY):
             view, record = self._node.store.view(), intents.readable(self._node, origin.id)
@@ -278,12 +278,12 @@ class Refreshes:
         instance = intents.current(self._node, id)
         pool, name = instance.pool, instance.qualified_name
         commit = partial(
-            self._node.store.transact_until_committed, requestor=requestor, request=f"refresh container {name}"
+            self._node.store.transact_until_committed, requestor=requestor, request=f"refresh instance {name}"
         )
 
         def record_files(tx: Tx) -> None:
             if self._reports.pending_report(id):  # It describes the previous files and their ID map.
-                raise Unavailable("an earlier start or stop of the container has not been recorded in the database yet")
+                raise Unavailable("an earlier start or stop of the instance has not been recorded in the database yet")
             instance_db.set_disk_idmap(tx, id, intent.disk_idmap)
             instance_db.transition(tx, id, STOPPED, stateful=False, apply_template="copy")
             if intent.image_keys is not None:
@@ -339,7 +339,7 @@ class Refreshes:
         return stage_for(self._storage.driver(instance.pool), volume, _pending_volume(instance, intent.stage))
 
     async def _transact(self, id: str, requestor: str, rule: Callable[[Tx], None]) -> None:
-        request = f"refresh container {self._reports.name(id)}"
+        request = f"refresh instance {self._reports.name(id)}"
         await self._node.store.transact(rule, requestor=requestor, request=request, waits=True)
 
 

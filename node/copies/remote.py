@@ -56,9 +56,9 @@ from lxdnode.node.storage.transfer import temporary_clone
 from lxdnode.node.store.tables import View
 
 _POWER = "volatile.last_state.power"
-_STOPPED = "The container was force-stopped while its files were being transferred"
+_STOPPED = "The instance was force-stopped while its files were being transferred"
 _NO_POOLS = "This LXD instance does not have any storage pools configured."
-_NO_POOL = "Can't find a storage pool for the container to use"
+_NO_POOL = "Can't find a storage pool for the instance to use"
 NO_LIVE_VM = "A virtual machine moves live only within its cluster. Use --stateless, or stop it first"
 _NO_CRIU = (
     "Unable to perform container live migration. CRIU isn't installed on the {} server. "
@@ -237,7 +237,7 @@ class Migrations:
         """Checkpoint a running instance for a live migration, and yield the directory that holds the checkpoint."""
         instance, live = expand(view, id), self._instances.runner.live(id)
         if live is None:
-            raise NodeError("The container stopped during the migration")
+            raise NodeError("The instance stopped during the migration")
         directory = self._instances.runner.paths(instance.qualified_name).devices / "leaving"
         async with live_cutover(self._instances, instance, live, directory / FINAL):
             yield directory

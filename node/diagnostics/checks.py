@@ -97,7 +97,7 @@ async def run_checks(context: Context) -> Report:
     async def run(name: str) -> None:
         try:
             if name in _FOR_CONTAINERS and is_witness(context.view, context.member):
-                raise Skip("a witness runs no containers")
+                raise Skip("a witness runs no instances")
             with trio.move_on_after(scaled_timeout(_TIMEOUT)):
                 results[name] = await CHECKS[name](context)
                 return

@@ -10,7 +10,7 @@ from lxdnode.node.failover.records import LEASES
 from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.store.lifecycle_events import url
 
-_REMEDY = 'Fix that cause. "lxd-node failover list" shows the state of all protected containers'
+_REMEDY = 'Fix that cause. "lxd-node failover list" shows the state of all protected instances'
 _RECENT = timedelta(days=1)
 
 
@@ -19,7 +19,7 @@ async def check_failover(context: Context) -> list[Finding]:
     failover = context.require_daemon().failover
     findings = [*_instances(context, failover), *_recent_failovers(context)]
     if failover.lease.error:
-        message = f"This member's protected containers are at risk: {failover.lease.error}"
+        message = f"This member's protected instances are at risk: {failover.lease.error}"
         findings.append(Finding("Lease or watchdog problem", "high", message, _REMEDY))
     return findings
 
@@ -34,7 +34,7 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
         if current.status == "Degraded" and id in own:
             kind = "Replica is out of date"
         elif current.status == "Unprotected" and id in own | stranded:
-            kind = "Container cannot fail over"
+            kind = "Instance cannot fail over"
         elif errors:
             kind = "Failover error"
         else:
@@ -42,7 +42,7 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
         yield Finding(
             kind,
             "moderate" if id in own and current.status in ("Protected", "Degraded") else "high",
-            f'Container "{instance.qualified_name}": ' + "; ".join(filter(None, (current.message, *errors))),
+            f'Instance "{instance.qualified_name}": ' + "; ".join(filter(None, (current.message, *errors))),
             _REMEDY,
             instance.qualified_name,
             url("instances", instance.name, project=instance.project),
@@ -63,9 +63,9 @@ def _recent_failovers(context: Context) -> Iterator[Finding]:
                 f'If there were some, "lxd-node adopt --dry-run" lists the diverged data once {last.source} is back'
             )
         yield Finding(
-            "Container has failed over",
+            "Instance has failed over",
             "moderate" if last.lost_since else "low",
-            f'Container "{instance.qualified_name}" failed over from {last.source} at {last.at:%F %T} UTC, because '
+            f'Instance "{instance.qualified_name}" failed over from {last.source} at {last.at:%F %T} UTC, because '
             f"{last.reason}. {loss}",
             remedy,
             f"{instance.qualified_name}: {last.count}",

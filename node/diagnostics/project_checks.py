@@ -33,9 +33,9 @@ def check_limits(context: Context) -> Iterator[Finding]:
             yield Finding(
                 "Lowered limit is not in effect",
                 "low",
-                f'Container "{instance.name}" still counts with its previous, higher value towards '
+                f'Instance "{instance.name}" still counts with its previous, higher value towards '
                 f'{" and ".join(held.amounts)} of project "{instance.project}"',
-                "Stop the container, delete files from its root disk if that is too small, or raise the value again",
+                "Stop the instance, delete files from its root disk if that is too small, or raise the value again",
                 instance.qualified_name,
                 instance_url(instance.project, instance.name),
             )

@@ -84,7 +84,7 @@ async def check_orphans(context: Context) -> list[Finding]:
     orphans = await daemon.storage.local_orphans(context.view)
     # A volume that is being renamed or received has no record yet.
     if orphans and (daemon.node.locks.is_any_object_held or is_receiving(daemon.node)):
-        raise Skip("containers or volumes are being changed")
+        raise Skip("instances or volumes are being changed")
     return [
         Finding(
             "Orphaned volume",

@@ -177,7 +177,7 @@ class Evacuations:
                 for instance in plan.in_order(due, priority):
                     if failure := await self._attempt(job, instance, is_due, handle):
                         failures.append(f"\n - {_label(instance)}: {failure}")
-            subject = "containers" if failures else "addresses"
+            subject = "instances" if failures else "addresses"
             if action == "evacuate" and (failure := await self._wait_for_addresses()):
                 failures.append(f"\n - {failure}")
             if failures:
@@ -309,7 +309,7 @@ class Evacuations:
             await trio.sleep_forever()
         with suppress(NodeError):  # The move then runs to its end.
             await self._node.log.wait_until(lambda: db.is_copying(self._node.store.view(), id))
-            await self._transact(job, "cancel the move of a container", lambda tx: db.abort_copy(tx, id, source))
+            await self._transact(job, "cancel the move of an instance", lambda tx: db.abort_copy(tx, id, source))
         await trio.sleep_forever()
 
     async def _start_or_return(self, job: Job, id: str, source: int, former_name: str = "") -> None:
@@ -320,7 +320,7 @@ class Evacuations:
         except Unavailable as error:
             self._unstarted.add(id)
             self.steps.in_background(self.finish_move, id)
-            raise Unavailable(f"{error}. The container has moved, and starts when its member is back") from None
+            raise Unavailable(f"{error}. The instance has moved, and starts when its member is back") from None
         except (NodeError, DriverError) as error:
             failure = f"It does not start on {self._name(target)}: {error}"
             try:
@@ -375,7 +375,7 @@ class Evacuations:
             await trio.sleep(_RECHECK_INTERVAL)
 
     async def _set_origin(self, job: Job, instance: Expanded, member: int) -> None:
-        request = f"{'evacuate' if member else 'restore'} container {instance.qualified_name}"
+        request = f"{'evacuate' if member else 'restore'} instance {instance.qualified_name}"
         await self._transact(job, request, lambda tx: db.set_origin(tx, instance.id, member))
 
     async def _transact(self, job: Job, request: str, func: Callable[[Tx], None]) -> None:

@@ -93,7 +93,7 @@ def decide(
             reasons.append(str(error))
         elif requested == policy.AUTO:
             return Decision(policy.STOP, reason=". ".join(reasons))
-        return Decision(FAIL, reason=". ".join([*reasons, "To stop the container instead, set cluster.evacuate=stop"]))
+        return Decision(FAIL, reason=". ".join([*reasons, "To stop the instance instead, set cluster.evacuate=stop"]))
     is_live = requested == policy.LIVE_MIGRATE and instance.status.state != STOPPED
     live_obstacle = "" if instance.status.state == STOPPED else policy.live_obstacle(instance)
     if is_live and live_obstacle:

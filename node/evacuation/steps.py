@@ -79,7 +79,7 @@ class EvacuationSteps:
         """
         async with self._node.locks.hold(id, Action.STOP):
             if self._reports.pending_report(id):
-                raise Unavailable("an earlier start or stop of the container has not been recorded in the database yet")
+                raise Unavailable("an earlier start or stop of the instance has not been recorded in the database yet")
             if (live := self._runner.live(id)) and (member := self._get(id).status.stopped_for):
                 await self._stop(id, member, requestor, live)
 
@@ -95,7 +95,7 @@ class EvacuationSteps:
         elif is_stopping:
             await live.ended.wait()
         else:
-            raise NodeError("The container has just stopped or rebooted by itself")
+            raise NodeError("The instance has just stopped or rebooted by itself")
 
     async def _try_stateful_stop(self, id: str, live: InstanceHandle) -> bool:
         try:
@@ -184,7 +184,7 @@ class EvacuationSteps:
                 await self._runner.start(id, stateful=self._get(id).status.stateful)
 
     async def _transact(self, id: str, requestor: str, func: Callable[[Tx], None]) -> None:
-        request = f"evacuate container {self._reports.name(id)}"
+        request = f"evacuate instance {self._reports.name(id)}"
         await self._node.store.transact(func, requestor=requestor, request=request)
 
     def _get(self, id: str) -> Expanded:

@@ -272,7 +272,7 @@ async def _read_nested_subvolumes(tarball: Tarball) -> tuple[Subvolume, ...]:
     if tarball.index.backend not in STREAM_FORMATS:
         raise NodeError(
             f'The backup of {tarball.index.name} is optimized for storage driver "{tarball.index.backend}", '
-            "which is not supported for import. Export the container again without --optimized-storage"
+            "which is not supported for import. Export the instance again without --optimized-storage"
         )
     text = await archive.read(tarball.path, archive.HEADER) or b""
     return await compute(backup_format.read_subvolumes, text)
@@ -295,7 +295,7 @@ async def _read_metadata(tarball: Tarball) -> tuple[BackupConfig, BackupInstance
         description = await compute(backup_format.read_backup_config, text)
     saved = description.container or description.instance
     if saved is None:
-        raise Invalid("Backup does not contain a container")
+        raise Invalid("Backup does not contain an instance")
     if saved.type not in INSTANCE_TYPES or saved.type != tarball.index.type:
         raise Invalid("Backup has an invalid instance type")
     return description, saved, _listed_snapshots(tarball.index, description)

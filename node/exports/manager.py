@@ -235,7 +235,7 @@ class Backups:
 
 def _check_not_deleted(view: View, instance: str) -> None:
     if view.get(INSTANCES, instance) is None:  # An ephemeral instance has stopped.
-        raise NodeError("Cannot finish the backup: the container was deleted during the backup")
+        raise NodeError("Cannot finish the backup: the instance was deleted during the backup")
 
 
 def _mark_created(tx: Tx, instance: str, id: str) -> None:

@@ -132,7 +132,7 @@ def _name_conflict(view: View, instance: Expanded, member: int) -> str:
         if failover_policy.is_replicated(view, disk["pool"]) and volumes_db.find(view, instance.project, disk, member):
             return f'has its own volume "{disk["source"]}" in pool "{disk["pool"]}" (rename or delete it)'
     is_left = any(left.name == instance.qualified_name for _key, left in view.all(DIVERGENCES, str(member)))
-    return "has yet to return and set its old data of the container aside" if is_left else ""
+    return "has yet to return and set its old data of the instance aside" if is_left else ""
 
 
 def diverged_suffix(at: float) -> str:
@@ -181,7 +181,7 @@ def current_replica(view: View, id: str, owner: int, standby: int, move: str = "
     _check_owner(view, id, owner, move)
     replica = view.get(REPLICAS, str(standby), id)
     if replica is None or replica.state != "current":
-        raise NodeError(f"{name_of(view, standby)} is no longer the container's standby")
+        raise NodeError(f"{name_of(view, standby)} is no longer the instance's standby")
     return replica
 
 
@@ -234,7 +234,7 @@ def may_replicate(view: View, id: str, member: int, move: str) -> bool:
 
 def _check_owner(view: View, id: str, member: int, move: str) -> None:
     if not may_replicate(view, id, member, move):
-        raise NodeError("The move has been aborted" if move else "The container has been moved or deleted")
+        raise NodeError("The move has been aborted" if move else "The instance has been moved or deleted")
 
 
 def remove_member(tx: Tx, number: int) -> None:
@@ -300,9 +300,9 @@ def request_handover(tx: Tx, id: str, handover: Handover) -> None:
     """
     name = expand(tx, id).name
     if reason := handover_obstacle(tx, id, handover.source):
-        raise Invalid(f'Cannot fail over container "{name}": {reason}')
+        raise Invalid(f'Cannot fail over instance "{name}": {reason}')
     if pending_handover(tx, id) and not handover.accepts_loss:
-        raise Invalid(f'Container "{name}" is already failing over')
+        raise Invalid(f'Instance "{name}" is already failing over')
     tx.put(HANDOVERS, id, handover)
 
 
@@ -334,7 +334,7 @@ def _takeover_reason(view: View, id: str, member: int, release: Release | None) 
             return handover.reason
     if is_assigned(view, id, member):
         return "its member had lost its lease"
-    raise NodeError("The container no longer needs a failover, or is being moved")
+    raise NodeError("The instance no longer needs a failover, or is being moved")
 
 
 def take_over(tx: Tx, id: str, host: instance_db.Host, release: Release | None = None) -> None:
@@ -460,7 +460,7 @@ def finish(tx: Tx, id: str, member: int, fetched: Divergence | None = None) -> N
         NodeError: The instance has failed over again.
     """
     if not is_failing_over(tx, id, member):
-        raise NodeError("The container has failed over to another member")
+        raise NodeError("The instance has failed over to another member")
     move_db.roll_back(tx, id, member)
     if fetched and (past := tx.get(FAILOVERS, id)):
         if all(volume.id in fetched.copies for volume in fetched.volumes):  # Otherwise a snapshot is missing.

@@ -99,7 +99,7 @@ class DivergedData:
         """Send the files of one of an instance's volumes to its new member. This member's database may be stale."""
         local_state = self._node.local_state
         if id in intents.instances_with_intents(local_state) or volume_snapshots.has_intents(local_state, volume.id):
-            raise NodeError("An interrupted operation has left the container's files in an unknown state")
+            raise NodeError("An interrupted operation has left the instance's files in an unknown state")
         driver = self._storage.driver(volume.pool)
 
         async def check_readable() -> None:  # An empty mount point would empty the receiver's volume.
@@ -133,12 +133,12 @@ class DivergedData:
             if divergence.backups:
                 name = db.diverged_name(Kind.CONTAINER, divergence.name, id, divergence.suffix)
                 kept = backup_paths.set_aside(node.directory, divergence.backups, name)
-                logger.warning("keeping the backups of a container that has failed over", path=str(kept))
+                logger.warning("keeping the backups of an instance that has failed over", path=str(kept))
             action = "delete the old" if is_redundant else "keep the diverged"
             await node.store.transact(
                 lambda tx: tx.delete(DIVERGENCES, key, group),
                 requestor=f"member:{node.member}",
-                request=f"{action} data of container {divergence.name}",
+                request=f"{action} data of instance {divergence.name}",
             )
         if not is_redundant:
             logger.warning("keeping diverged data (see lxd-node adopt and forget)", instance=divergence.name)

@@ -53,21 +53,21 @@ def plan(node: Node, id: str, reason: str, *, accepts_loss: bool, exclude: Colle
             raise NodeError(f'{name_of(view, source)} is offline. To accept a loss, use "lxd-node failover force"')
         return Handover(uuid.uuid4().hex, source, choose_target(node, instance, others, exclude), reason, accepts_loss)
     except NodeError as error:
-        raise Invalid(f'Cannot fail over container "{instance.name}": {error}') from None
+        raise Invalid(f'Cannot fail over instance "{instance.name}": {error}') from None
 
 
 async def request(node: Node, id: str, handover: Handover, requestor: str) -> None:
     """Commit a planned handover, which its target then carries out. Raises NodeError."""
-    description = f"request the failover of container {expand(node.store.view(), id).qualified_name}"
+    description = f"request the failover of instance {expand(node.store.view(), id).qualified_name}"
     write = partial(db.request_handover, id=id, handover=handover)
     await node.store.transact(write, requestor=requestor, request=description)
 
 
 async def abort(node: Node, id: str, handover: Handover, error: str) -> None:
     """Abort a handover for the reason `error`, if it is still pending. Raises NodeError."""
-    logger.warning("aborting the failover of a container", id=id, error=error)
+    logger.warning("aborting the failover of an instance", id=id, error=error)
     write = partial(db.abort_handover, id=id, handover=handover, error=error)
-    await node.store.transact(write, requestor=f"member:{node.member}", request="abort the failover of a container")
+    await node.store.transact(write, requestor=f"member:{node.member}", request="abort the failover of an instance")
 
 
 async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
@@ -84,13 +84,13 @@ async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
     await node.log.wait_until(lambda: not pending_handover(view(), id))
     name = expand(view(), id).name
     if aborted := view().get(HANDOVERS, id):
-        raise NodeError(f'Failed to fail over container "{name}": {aborted.error}')
+        raise NodeError(f'Failed to fail over instance "{name}": {aborted.error}')
     is_provided = partial(node.log.wait_until, lambda: not db.is_failing_over(view(), id, handover.target))
     if await run_until(is_provided, partial(node.peers.wait_offline, handover.target)):
         with trio.move_on_after(scaled_timeout(_START_TIMEOUT)):
             await node.log.wait_until(is_started)
             return
-    raise NodeError(f'Container "{name}" has failed over, but has not started yet. See "lxc warning list"')
+    raise NodeError(f'Instance "{name}" has failed over, but has not started yet. See "lxc warning list"')
 
 
 async def obtain_release(node: Node, id: str, handover: Handover) -> db.Release | None:
@@ -161,7 +161,7 @@ class Releases:
                 with trio.move_on_at(deadline):
                     results.append(await self._release_cleanly(id, handover))
             except Exception as error:  # The instance is killed instead.
-                logger.warning("failed to release a container cleanly", id=id, error=error_message(error))
+                logger.warning("failed to release an instance cleanly", id=id, error=error_message(error))
             done.set()
 
         runner.start_task(attempt)  # A call that waits for a hung disk cannot be cancelled.
@@ -192,7 +192,7 @@ class Releases:
             if live := runner.live(id):
                 with suppress(Unavailable):  # It tells the next daemon process that the guest did not stop by itself.
                     mark = partial(evacuation_db.set_stopped_for, id=id, member=self._node.member)
-                    await self._reports.transact(f"release container {instance.qualified_name}", mark)
+                    await self._reports.transact(f"release instance {instance.qualified_name}", mark)
                 with trio.CancelScope(shield=True):  # A guest that stops later would count as shut down from inside.
                     await self._instances.stop_temporarily(id, live, shutdown_timeout(instance))
                     await self._lease.kill(instance, None)  # It then starts again if the handover is aborted.

@@ -163,7 +163,7 @@ class Failover:
             try:
                 self._follow_instance(jobs, view, id)
             except Exception as error:  # One instance's records must not crash the daemon at every start.
-                logger.error("failed to check the failover of a container", id=id, exc_info=error)
+                logger.error("failed to check the failover of an instance", id=id, exc_info=error)
         if change is None or before != self._eligible.keys() or tables & {SETTINGS.name, CLUSTERS.name}:
             self.lease.update(frozenset(self._eligible))
         if tables & {LEASES.name, HANDOVERS.name}:
@@ -280,7 +280,7 @@ class Failover:
         """Raise Invalid unless an instance is replicated to a standby."""
         view = self._node.store.view()
         if not (failover_policy.is_eligible(view, id) and failover_policy.needs_replica(view, expand(view, id))):
-            raise Invalid(f"The container has no replica: that needs {FAILOVER}=true and a btrfs or ZFS pool")
+            raise Invalid(f"The instance has no replica: that needs {FAILOVER}=true and a btrfs or ZFS pool")
 
     async def replicate(self, id: str) -> None:
         """Update the replica of one of this member's instances now. Raises NodeError or DriverError."""
@@ -329,7 +329,7 @@ class Failover:
         ids = [id for id in ids if self._runner.state(id) == STOPPED]
         for id in ids:
             self.lease.forget(id)
-            logger.warning("container may have failed over, and will not start by itself", instance=local[id].name)
+            logger.warning("instance may have failed over, and will not start by itself", instance=local[id].name)
             if self._runner.discovered.is_set():  # A queued report may say that it should run.
                 await self._reports.report(id, STOPPED)
         return ids

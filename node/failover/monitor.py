@@ -102,7 +102,7 @@ async def _step(node: Node, view: View, due: list[tuple[int, str]], cold_start: 
         await node.store.transact(func, requestor="leader", request=f"{action} {name_of(view, member)}")
 
     for member, token in due:
-        logger.warning("lease has expired: failing over its containers", member=name_of(view, member))
+        logger.warning("lease has expired: failing over its instances", member=name_of(view, member))
         await commit(partial(_expire, member=member, token=token), "expire the lease of", member)
     ages, without_lease = node.log.liveness(), node.members.without_lease()
     for key, lease in node.store.view().all(LEASES):
@@ -158,7 +158,7 @@ def _reason_to_wait(node: Node, instance: Expanded, lease: Lease, cold_start: Co
     view = node.store.view()
     member = instance.record.member
     if settings_of(view, member).evacuated and (mode := instance.config.get("cluster.evacuate")) in STOP_MODES:
-        return f"it is evacuated, and the container has cluster.evacuate={mode}"
+        return f"it is evacuated, and the instance has cluster.evacuate={mode}"
     if not failover_policy.needs_replica(view, instance):
         return ""
     if instance.id in lease.awaited:

@@ -110,7 +110,7 @@ class Replication:
                             return await self._replicate(id)
                 finally:
                     del self._running[id]
-        raise Interrupted("The container is being moved")
+        raise Interrupted("The instance is being moved")
 
     async def _replicate(self, id: str) -> float:
         node = self._node
@@ -124,7 +124,7 @@ class Replication:
             await self._request(id, standby, request)
             await self._prune(id, request.replica)
             return request.replica.taken_at
-        raise Interrupted("The transfer was aborted for another operation on the container")
+        raise Interrupted("The transfer was aborted for another operation on the instance")
 
     @asynccontextmanager
     async def preempted(self, id: str) -> AsyncIterator[None]:

@@ -60,7 +60,7 @@ class Standby:
             )
             is_offline = partial(node.peers.wait_offline, request.member)
             if not await run_until(partial(self._fetch, id, request), is_offline, is_lost):
-                raise Unavailable("The container's member is offline, or no longer has the container")
+                raise Unavailable("The instance's member is offline, or no longer has the instance")
             await self._transact(partial(put, replica=request.replica))
             await node.watermark.advance()
             await self._prune(id, pools, request.replica)
@@ -74,7 +74,7 @@ class Standby:
             url = f"/internal/containers/{id}/replica?copy={copy.name}"
             async with self._node.peers.exchange(request.member, "GET", url) as exchange:
                 if exchange.status != 200:
-                    raise NodeError(f"The container's member returned HTTP status {exchange.status} for {url}")
+                    raise NodeError(f"The instance's member returned HTTP status {exchange.status} for {url}")
                 replicas = replicas_in(self._storage, copy.volume.pool)
                 await replicas.receive(RECEIVED + id, copy.name, request.parents[copy.name], exchange.chunks())
         return True
@@ -170,7 +170,7 @@ class Standby:
             if not await self._storage.driver(pool).has_volume(volume):
                 await replicas_in(self._storage, pool).promote(RECEIVED + id, copy.name, volume)
             if volume.kind is Kind.CONTAINER:
-                logger.warning("keeping the replica of a lost container (see lxd-node adopt)", instance=volume.name)
+                logger.warning("keeping the replica of a lost instance (see lxd-node adopt)", instance=volume.name)
 
     async def _transact(self, func: Callable[[Tx], bool | None]) -> bool | None:
         return await self._node.store.transact(func, requestor=REPLICATION, request="update a replica")

@@ -77,7 +77,7 @@ class Takeovers:
             fetched = await self._create_volumes(instance)
             await self._provide_volumes(instance)
             finish = partial(db.finish, id=id, member=node.member, fetched=fetched)
-            await self._transact(finish, f"finish the failover of container {instance.qualified_name}", waits=True)
+            await self._transact(finish, f"finish the failover of instance {instance.qualified_name}", waits=True)
             await node.watermark.advance()
         self._maas.schedule_sync(instance)
         return True
@@ -94,9 +94,9 @@ class Takeovers:
     async def _commit(self, id: str, release: db.Release | None) -> None:
         view = self._node.store.view()
         instance = expand(view, id)
-        request = f"fail over container {instance.qualified_name} from {name_of(view, instance.record.member)}"
+        request = f"fail over instance {instance.qualified_name} from {name_of(view, instance.record.member)}"
         await self._transact(partial(db.take_over, id=id, host=self._instances.host, release=release), request)
-        logger.warning("taking over container", instance=instance.qualified_name)
+        logger.warning("taking over instance", instance=instance.qualified_name)
 
     async def _create_volumes(self, instance: Expanded) -> Divergence | None:
         """Create an instance's local volumes with the newest data available, and return what the old member gave."""
@@ -118,7 +118,7 @@ class Takeovers:
         async def confirm() -> None:
             await self._node.store.confirm()
             if not db.is_failing_over(self._node.store.view(), instance.id, self._node.member):
-                raise NodeError("The container has failed over to another member")
+                raise NodeError("The instance has failed over to another member")
 
         for *snapshots, volume in db.volumes_of(view, instance):
             driver = storage.driver(volume.pool)

@@ -45,7 +45,7 @@ class DestinationFilter:
             if any(address in subnet for subnet in self.subnets):
                 raise Forbidden(
                     f"Cannot connect to {host} for a restricted client: the address leads to this cluster's "
-                    "containers. Use a server outside the cluster, or upload the data"
+                    "instances. Use a server outside the cluster, or upload the data"
                 )
         return list(map(str, addresses))
 

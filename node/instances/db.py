@@ -19,7 +19,7 @@ from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures
-from lxdnode.drivers.instance_type import CONTAINER
+from lxdnode.drivers.instance_type import CONTAINER, lxd_message
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.keys import check_volume, default_size, known_volume_keys
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, error_context, instance_busy
@@ -164,7 +164,7 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
     own, volatile_keys = volatile.split(without_empty(wanted.config))
     local = {name: without_empty(entry) for name, entry in wanted.devices.items()}
     size = bounds.measure(own | volatile_keys, local, (profile for _, profile in profiles))
-    bounds.check(f'Container "{wanted.name}" with its profiles', size, size if wanted.is_adopted else None)
+    bounds.check(f'Instance "{wanted.name}" with its profiles', size, size if wanted.is_adopted else None)
     with error_context(_CREATING):
         config, devices = validation.validate_and_expand(
             tx, project, own, local, [profile for _, profile in profiles], wanted.source_config, host.pools, is_new=True
@@ -228,7 +228,7 @@ def mark_created(
     """
     instance = _get(tx, id)
     if instance.phase != "pending":
-        raise NotFound(f"Creation of container '{instance.name}' was aborted")
+        raise NotFound(f"Creation of instance '{instance.name}' was aborted")
     tx.put(
         INSTANCES,
         id,
@@ -267,7 +267,7 @@ def update(
     # What a snapshot has stored must stay restorable, so only its profiles count then.
     added = validation.EMPTY_LOCAL_CONFIG if is_restored else (own | volatile_keys, local)
     bounds.check(
-        f'Container "{old.name}" with its profiles',
+        f'Instance "{old.name}" with its profiles',
         bounds.measure(*added, (profile for _, profile in profile_records)),
         bounds.measure(old.local, old.record.devices, (tx.get(PROFILES, one) for one in old.record.profiles)),
     )
@@ -454,7 +454,7 @@ def rename(tx: Tx, id: str, new: str, project: str = "", reconfigure: Reconfigur
     validation.check_name(new)
     name_reservations.check_free(tx, renamed.qualified_name, id)
     if is_running(tx, id):
-        raise NodeError(RENAME_RUNNING_ERROR)
+        raise NodeError(lxd_message(RENAME_RUNNING_ERROR, instance.type))
     tx.release_name(KIND, instance.name, instance.project)
     name_reservations.release(tx, id)
     tx.register_name(KIND, new, id, project=renamed.project)
@@ -481,7 +481,7 @@ def _change_project(tx: Tx, old: Expanded, moved: Instance, reconfigure: Reconfi
         moved = old.record
     profiles = dict(validation.find_profiles_for_create(tx, project, old.profiles))
     records = list(profiles.values())
-    bounds.check(f'Container "{moved.name}" with its profiles', bounds.measure(moved.config, moved.devices, records))
+    bounds.check(f'Instance "{moved.name}" with its profiles', bounds.measure(moved.config, moved.devices, records))
     devices = snapshot_db.with_root_pool(moved.devices, apply_profiles(records, {}, moved.devices)[1], moved.pool)
     validation.validate_and_expand(tx, project, moved.config, devices, records, (moved.config, devices), None)
     for id, snapshot in list(tx.all(SNAPSHOTS, old.id)):
@@ -521,7 +521,8 @@ def mark_deleting(tx: Tx, id: str) -> None:
     """
     instance = expand(tx, id)
     if is_true(instance.config.get("security.protection.delete")):
-        raise NodeError(with_remedy("Container is protected", "Unset security.protection.delete first"))
+        message = lxd_message("Container is protected", instance.type)
+        raise NodeError(with_remedy(message, "Unset security.protection.delete first"))
     tx.put(INSTANCES, id, msgspec.structs.replace(instance.record, phase="deleting"))
     for member, replica in list(replicas_of(tx, id)):
         tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="discarded"), id)

@@ -188,12 +188,12 @@ def check(tx: Tx, id: str) -> None:
     if not is_requested(view, instance.record):
         return
     if reason := cluster_obstacle(view, instance) or obstacle(view, instance) or volume_obstacle(view, instance):
-        raise Invalid(f'Container "{instance.name}" cannot have {FAILOVER}=true: {reason}')
+        raise Invalid(f'Instance "{instance.name}" cannot have {FAILOVER}=true: {reason}')
     standby = instance.config.get(FAILOVER_STANDBY)
     # A standby that has since been renamed or removed must not block other changes.
     old = expand(tx.peek, id).config.get(FAILOVER_STANDBY) if tx.peek.get(INSTANCES, id) else None
     if standby and standby != old and standby not in {member.name for member in member_db.hosts(view)}:
-        raise Invalid(f'Invalid {FAILOVER_STANDBY}: "{standby}" is not a cluster member that can run containers')
+        raise Invalid(f'Invalid {FAILOVER_STANDBY}: "{standby}" is not a cluster member that can run instances')
 
 
 def check_transaction(tx: Tx) -> None:
@@ -242,6 +242,6 @@ def _check_volumes_unprotected(view: View, instance: Expanded) -> None:
         for user in volume_users(view, id) if id else ():
             if user.id != instance.id and is_requested(view, user.record):
                 raise Invalid(
-                    f'Cannot attach volume "{disk["source"]}" to container "{instance.name}": it fails over together '
-                    f'with container "{user.name}". Detach it there, or unset {FAILOVER}'
+                    f'Cannot attach volume "{disk["source"]}" to instance "{instance.name}": it fails over together '
+                    f'with instance "{user.name}". Detach it there, or unset {FAILOVER}'
                 )

@@ -203,7 +203,7 @@ def check_name_unused(local_state: LocalState, id: str, pool: str, name: str) ->
         used = [(work.pool, work.name), (work.pool, work.new)] if work else []
         used += [(move.pool, move.name), (move.target, move.name)] if move else []
         if other != id and (pool, name) in used:
-            raise NodeError(f"Name '{name}' is in use by an unfinished operation on another container. Try again later")
+            raise NodeError(f"Name '{name}' is in use by an unfinished operation on another instance. Try again later")
 
 
 def check_no_pending_shift(local_state: LocalState, id: str) -> None:
@@ -230,7 +230,7 @@ def current(node: Node, id: str) -> Instance:
     """
     instance = expand(node.store.view(), id).record
     if instance.member != node.member:
-        raise NodeError(f"Container '{instance.name}' has just moved to another member. Repeat the command")
+        raise NodeError(f"Instance '{instance.name}' has just moved to another member. Repeat the command")
     return instance
 
 
@@ -251,8 +251,8 @@ def check_no_pending_intent(local_state: LocalState, id: str) -> None:
     """Raise Unavailable if an instance has an interrupted operation, whose recovery requires quorum."""
     if id in instances_with_intents(local_state):
         raise Unavailable(
-            "An operation on this container was interrupted when the daemon stopped. Recovering it requires "
-            "cluster quorum. Start the other members before starting the container"
+            "An operation on this instance was interrupted when the daemon stopped. Recovering it requires "
+            "cluster quorum. Start the other members before starting the instance"
         )
 
 

@@ -104,7 +104,7 @@ def expire(logs: Path, known: Collection[str], now: float, applications: Collect
             except FileNotFoundError:
                 continue  # Renamed or removed concurrently.
             except OSError as error:  # Never crash the daemon over a log file.
-                logger.warning("failed to remove expired container logs", directory=str(directory), error=str(error))
+                logger.warning("failed to remove expired instance logs", directory=str(directory), error=str(error))
 
 
 def _expire(directory: Path, known: bool, now: float, keeps_console: bool) -> None:

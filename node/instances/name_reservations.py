@@ -31,7 +31,7 @@ def check_free(view: View, name: str, id: str = "") -> None:
     if find_qualified(view, name) is not None or trash.is_stored_name(view, name):
         raise AlreadyExists(f'Name "{short_name}" already in use')
     if view.find(_ID_BY_RESERVED_NAME, name) not in (None, id):
-        raise AlreadyExists(f'Name "{short_name}" already in use: another container is being renamed or moved to it')
+        raise AlreadyExists(f'Name "{short_name}" already in use: another instance is being renamed or moved to it')
 
 
 def reserve(tx: Tx, id: str, name: str) -> None:

@@ -35,7 +35,7 @@ from lxdnode.raft.fsm.transaction import TRANSACTION_LIMIT
 _RECORD_OVERHEAD = 1024
 """Bytes that a transaction needs for the keys and the name of a new snapshot, at most."""
 KIND = "snapshot"
-"""Name index for snapshots. Names have the form `CONTAINER/SNAPSHOT`."""
+"""Name index for snapshots. Names have the form `INSTANCE/SNAPSHOT`."""
 
 
 def list_snapshots(view: View, instance: str) -> list[tuple[str, Snapshot]]:
@@ -70,7 +70,7 @@ def unfinished(view: View, member: int) -> Iterator[tuple[str, Instance, str, Sn
 
 
 def as_instance(view: View, instance: str, snapshot: Snapshot) -> Expanded:
-    """Return a snapshot in the form of an instance named `CONTAINER/SNAPSHOT`, with its profiles applied.
+    """Return a snapshot in the form of an instance named `INSTANCE/SNAPSHOT`, with its profiles applied.
 
     Raises:
         NotFound: The instance no longer exists.
@@ -227,7 +227,7 @@ def set_expiry(tx: Tx, instance: str, id: str, expires_at: float) -> None:
 
 
 def check_name_available(view: View, project: str, full: str) -> None:
-    """Raise AlreadyExists if a snapshot with the given `CONTAINER/SNAPSHOT` name exists."""
+    """Raise AlreadyExists if a snapshot with the given `INSTANCE/SNAPSHOT` name exists."""
     if view.find(KIND, full, project) is not None:
         raise AlreadyExists(f"Name '{full}' already in use")
 

@@ -179,11 +179,9 @@ async def read_each(ids: Iterable[str], read_one: Callable[[str], Awaitable[T]])
             with trio.fail_after(timeout):
                 results[id] = await read_one(id)
         except trio.TooSlowError:
-            logger.warning(
-                "omitting container state from listing", instance=id, error=f"no response in {timeout:.0f} s"
-            )
+            logger.warning("omitting instance state from listing", instance=id, error=f"no response in {timeout:.0f} s")
         except (OSError, DriverError, NodeError) as error:
-            logger.info("omitting container state from listing", instance=id, error=str(error))
+            logger.info("omitting instance state from listing", instance=id, error=str(error))
         done.set()
 
     async def work() -> None:
@@ -216,7 +214,7 @@ async def states_by_member(
             await take_turn()  # Many responses arrive together, and decoding a large one takes milliseconds.
             by_member[number] = response.metadata() if response.status >= 400 else response.decode(_Listing).metadata
         except NodeError as error:
-            logger.warning("omitting a member's container states from listing", member=number, error=str(error))
+            logger.warning("omitting a member's instance states from listing", member=number, error=str(error))
 
     async with trio.open_nursery() as nursery:
         for number in members & node.members.reachable() - {node.member}:

@@ -105,7 +105,7 @@ def check_not_witness(view: View, number: int) -> None:
     """Raise Invalid if the member with the given ID is a witness."""
     if is_witness(view, number):
         raise Invalid(
-            f'Cluster member "{name_of(view, number)}" is a witness, which has no containers, storage or networks: '
+            f'Cluster member "{name_of(view, number)}" is a witness, which has no instances, storage or networks: '
             "choose another member"
         )
 

@@ -244,7 +244,7 @@ def freeze_timeout(size: int = 0) -> Iterator[None]:
         yield
     if scope.cancelled_caught:
         raise NodeError(
-            f"Migration timed out: the container was frozen for {limit:.0f} s, and the other server is still "
+            f"Migration timed out: the instance was frozen for {limit:.0f} s, and the other server is still "
             "receiving its files"
         )
 
@@ -316,7 +316,7 @@ class _Sender:
                 with trio.move_on_after(_RESTORE_TIMEOUT):
                     await has_arrived.wait()
                     return
-                raise NodeError(f"The other server did not restore the container within {_RESTORE_TIMEOUT:g} s")
+                raise NodeError(f"The other server did not restore the instance within {_RESTORE_TIMEOUT:g} s")
 
     async def _send(self, item: VolumeToSend, socket: str = FS_SOCKET, idle_timeout: float = math.inf) -> None:
         async with item.freeze():

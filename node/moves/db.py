@@ -22,7 +22,7 @@ from lxdnode.node.storage import backup_db, volumes_db
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx
 
-RUNNING_ERROR = "Container is running. Stop it first"
+RUNNING_ERROR = "Instance is running. Stop it first"
 """Error for an attempt to move a running instance: LXD's message, followed by the remedy."""
 _STATEFUL_RENAME_ERROR = 'Copying stateful instances requires that source "{}" and target "{}" name be identical'
 _IDMAP_MISMATCH = (
@@ -35,7 +35,7 @@ class MoveAborted(NodeError):
     """A move has been rolled back, possibly by another member."""
 
     def __init__(self, name: str) -> None:
-        super().__init__(f"The move of container '{name}' was aborted")
+        super().__init__(f"The move of instance '{name}' was aborted")
 
 
 def begin(
@@ -62,7 +62,7 @@ def begin(
     lease = tx.get(LEASES, str(instance.member)) if is_abandoned else None
     if lease and id in lease.containers and lease.state != "expired":
         raise NodeError(
-            f'Cannot move container "{instance.name}": it may run on its offline member until the lease of that '
+            f'Cannot move instance "{instance.name}": it may run on its offline member until the lease of that '
             "member expires. Wait for its failover"
         )
     if instance_db.is_running(tx, id) and not (live or restarts or is_abandoned):
@@ -134,7 +134,7 @@ def carry_volumes(tx: Tx, id: str, target: int, received: volumes.Carried) -> No
     instance = expand(tx, id)
     # Not read through the transaction, which would conflict with every change of any instance.
     if volumes.carried(tx.peek, instance, target) != received:
-        raise NodeError(f'The volumes of container "{instance.name}" have changed during its move. Retry the move')
+        raise NodeError(f'The volumes of instance "{instance.name}" have changed during its move. Retry the move')
     for *_snapshots, volume in received:
         volumes_db.change_member(tx, tx.get_by_name(POOLS, volume.pool)[0], volume.id, target)
 

@@ -38,7 +38,7 @@ def get_instance(node: Node, id: str) -> Instance:
 
 async def transact(node: Node, requestor: str, func: Callable[[Tx], T]) -> T:
     """Commit a transaction that is a step of a move, and return its result."""
-    return await node.store.transact(func, requestor=requestor, request="move container")
+    return await node.store.transact(func, requestor=requestor, request="move instance")
 
 
 class MoveRecovery:
@@ -90,7 +90,7 @@ class MoveRecovery:
         """Wait until this member has made its replica of an instance that has just moved away, if there is one."""
         intent = self._node.local_state.get(MOVES, id)
         if intent and intent.side == "send" and not await self.try_finalize(id):
-            raise Unavailable("the outcome of the container's move is not known yet")
+            raise Unavailable("the outcome of the instance's move is not known yet")
 
     async def _finalize(self, id: str) -> bool:
         """Clean up after a move: roll it back if it did not commit, and delete any unused local data.
@@ -112,7 +112,7 @@ class MoveRecovery:
                 instance = self._node.store.view().get(INSTANCES, id)
             has_stayed = instance is not None and instance.member == member
             if instance and instance.phase == "moving" and (has_stayed or intent.operation in ("", instance.operation)):
-                raise Unavailable("the container's move to another member is still in progress")
+                raise Unavailable("the instance's move to another member is still in progress")
         else:
             has_stayed = await self._roll_back(id)
         if intent.side == "pool":

@@ -371,7 +371,7 @@ class MoveSource:
         with self._instances.transfers.outgoing(id) as scope, interruptible():
             await run_until(send, partial(self._node.log.wait_until, is_aborted))
         if scope.cancelled_caught:
-            raise NodeError("The container was force-stopped while its files were being transferred")
+            raise NodeError("The instance was force-stopped while its files were being transferred")
         if is_aborted():
             raise move_db.MoveAborted(handover.name)
 
@@ -409,7 +409,7 @@ class MoveSource:
     def _get_outgoing(self, id: str) -> Instance:
         instance = get_instance(self._node, id)
         if instance.phase != "moving" or instance.member != self._node.member:
-            raise NodeError(f"Container '{instance.name}' is not being moved from this member")
+            raise NodeError(f"Instance '{instance.name}' is not being moved from this member")
         return instance
 
     def _mounted(self, instance: Instance, snapshot: str) -> AbstractAsyncContextManager[Path]:

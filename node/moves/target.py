@@ -150,12 +150,12 @@ class MoveTarget:
             driver = self._storage.driver(part.pool)
             if await driver.has_volume(volume := Volume(part.kind, part.name)):
                 raise NodeError(
-                    f"Cannot move container {name}: {driver.location(volume)} exists already on the target. See "
+                    f"Cannot move instance {name}: {driver.location(volume)} exists already on the target. See "
                     '"lxd-node adopt" and "lxd-node forget"'
                 )
         taken = {(part.pool, part.name) for key, other in local_state.all(MOVES) if key != id for part in other.volumes}
         if any((part.pool, part.name) in taken for part in request.parts):
-            raise NodeError(f"Cannot move container {name}: another move uses the name of its volume. Try again later")
+            raise NodeError(f"Cannot move instance {name}: another move uses the name of its volume. Try again later")
         if not self._storage.shared.is_shared(pool):
             check_name_unused(local_state, id, pool, name)
         snapshots = self._root_volumes.snapshot_names(id)
@@ -350,7 +350,7 @@ class MoveTarget:
         """
         if self._recovery.first_pass_received.get(id) != request.operation:
             raise NodeError(
-                f"The target member restarted while container '{request.name}' was being moved. Retry the move"
+                f"The target member restarted while instance '{request.name}' was being moved. Retry the move"
             )
 
     def _new_volume_name(self, id: str, request: HandoverRequest) -> str:

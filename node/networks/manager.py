@@ -254,7 +254,7 @@ class Networks(ResourceReconciler[Network]):
                     address = host.ipv4 if allowed.ipv4 != host.ipv4 else host.ipv6
                     raise DriverError(
                         f'Failed start validation for device "{nic.device}": IP address "{address}" is leased to a '
-                        "container in another project. Choose another address"
+                        "instance in another project. Choose another address"
                     )
 
     def _displaced(self, bridge: Bridge, hosts: list[StaticLease]) -> set[str]:

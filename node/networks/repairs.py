@@ -212,9 +212,9 @@ class NetworkRepairer:
             try:
                 await trio.to_thread.run_sync(hotplug.rejoin, nic)
             except DriverError as error:
-                logger.warning("failed to reconnect container to its bridge", instance=name, error=str(error))
+                logger.warning("failed to reconnect instance to its bridge", instance=name, error=str(error))
             else:
-                logger.info("reconnected container to its bridge", instance=name, bridge=nic.link)
+                logger.info("reconnected instance to its bridge", instance=name, bridge=nic.link)
 
     async def _restore_device_rules(self, listing: firewall.Ruleset) -> None:
         """Recreate the nftables tables of devices after the ruleset was flushed."""

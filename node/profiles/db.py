@@ -111,7 +111,7 @@ def _check_bounds(tx: Tx, id: str, old: Profile, new: Profile) -> None:
     for _user, instance in instances_using(tx, id):
         size = bounds.measure(instance.config, instance.devices) + inherited(*instance.profiles)
         # The client may have no access to another project that inherits the profile.
-        name = f'Container "{instance.name}"' if instance.project == new.project else "A container of another project"
+        name = f'Instance "{instance.name}"' if instance.project == new.project else "An instance of another project"
         bounds.check(f"{name} with its profiles", size + growth, size)
 
 
@@ -164,6 +164,6 @@ def remove(tx: Tx, project: str, name: str) -> None:
         raise Forbidden('The "default" profile cannot be deleted')
     id, _profile = tx.get_by_name(PROFILES, name, project)
     if tx.users(PROFILES.reference(id)):
-        raise Invalid(with_remedy("Profile is currently in use", "Remove it from its containers first"))
+        raise Invalid(with_remedy("Profile is currently in use", "Remove it from its instances first"))
     tx.release_name(KIND, name, project)
     tx.delete(PROFILES, id)

@@ -12,6 +12,7 @@ from ipaddress import ip_network
 from typing import NamedTuple
 
 from lxdnode.drivers.config import split_list
+from lxdnode.drivers.instance_type import label
 from lxdnode.drivers.network import fan
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.http.destinations import DestinationFilter, Subnet
@@ -77,8 +78,9 @@ def check_transaction(tx: Tx) -> None:
                 id, instance, nic = gains[project, address]
                 if id != other_id and address.overlaps(held) and are_separated(tx.peek, project, other.project):
                     raise Forbidden(
-                        f'Invalid device "{nic}" on container "{instance.name}" of project "{project}": {address} '
-                        "already defined on another NIC, of a container in another project. Choose another address"
+                        f'Invalid device "{nic}" on {label(instance.type, instance.name)} of project "{project}": '
+                        f"{address} already defined on another NIC, of an instance in another project. "
+                        "Choose another address"
                     )
 
 

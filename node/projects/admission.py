@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 
 from lxdnode.drivers.devices.disk import is_root
-from lxdnode.drivers.instance_type import CONTAINER
+from lxdnode.drivers.instance_type import CONTAINER, label
 from lxdnode.node.errors import Forbidden, Invalid
 from lxdnode.node.images.records import IMAGES
 from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, Config, Devices, Expanded, apply_profiles, expand
@@ -148,12 +148,12 @@ class _Admission:
         old = expand(self._before, id) if previous and previous.project == project.name else None
         pool_id = self._before.find(POOLS.kind, record.pool) or ""
         self._restrict_volume(
-            project, f'container "{new.name}"', pool_id, old.record.volume if old else {}, record.volume
+            project, label(new.type, new.name), pool_id, old.record.volume if old else {}, record.volume
         )
         if old and _settings(old) == _settings(new) and old.record.pool == record.pool:
             return
-        restrictions.check_pool(project, f'container "{new.name}"', record.pool)
-        self._restrict_instance(project, f'container "{new.name}"', record.type, *_settings(new))
+        restrictions.check_pool(project, label(new.type, new.name), record.pool)
+        self._restrict_instance(project, label(new.type, new.name), record.type, *_settings(new))
         self._allocate_instance(project, id, limits.of_instance(old) if old else [], limits.of_instance(new))
 
     def _check_snapshot(self, instance: str, id: str) -> None:
@@ -230,9 +230,9 @@ class _Admission:
             self._restrict_profile(project, profile)
         for id, instance in view.in_project(INSTANCES, project.name):
             self._restrict_instance(
-                project, f'container "{instance.name}"', instance.type, *_settings(expand(view, id))
+                project, label(instance.type, instance.name), instance.type, *_settings(expand(view, id))
             )
-            restrictions.check_pool(project, f'container "{instance.name}"', instance.pool)
+            restrictions.check_pool(project, label(instance.type, instance.name), instance.pool)
         for pool, volume in custom_volumes(view, project.name):
             restrictions.check_pool(project, f'custom volume "{volume.name}"', pool.name)
             restrictions.check_volume_schedule(project, volume.name, volume.config)

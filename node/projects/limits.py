@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from lxdnode.drivers.config import format_size, parse_integer, parse_size
 from lxdnode.drivers.devices.disk import is_root
-from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE, label
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances.records import INSTANCES, Config, Expanded, expand
@@ -95,7 +95,7 @@ def format_amount(limit: str, amount: int) -> str:
 def of_instance(instance: Expanded) -> list[Allocation]:
     """Return what an instance allocates from each limit."""
     is_vm = instance.type == VIRTUAL_MACHINE
-    owner = f'{"virtual machine" if is_vm else "container"} "{instance.name}"'
+    owner = label(instance.type, instance.name)
     root = next(filter(is_root, instance.devices.values()), {})
     size = root.get("size", "")
     with suppress(ValueError):

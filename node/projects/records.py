@@ -148,7 +148,7 @@ def project_of_url(url: str) -> str:
 
 
 def instance_url(project: str, name: str) -> str:
-    """Return the URL of an instance or `CONTAINER/SNAPSHOT` for a `used_by` list."""
+    """Return the URL of an instance or `INSTANCE/SNAPSHOT` for a `used_by` list."""
     instance, _, snapshot = name.partition("/")
     path = f"/1.0/instances/{instance}"
     return with_project(path + (f"/snapshots/{quote(snapshot, safe='')}" if snapshot else ""), project)

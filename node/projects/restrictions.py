@@ -83,7 +83,7 @@ _ACTION_ERRORS = {
     SNAPSHOTS: 'Project "{}" doesn\'t allow for snapshot creation',
     TARGET: "This project doesn't allow cluster member targeting",
     # Restoring a checkpoint runs its contents with the privileges of the host's root user.
-    LOWLEVEL: 'Project "{}" doesn\'t allow receiving the runtime state of a container. Stop the container first',
+    LOWLEVEL: 'Project "{}" doesn\'t allow receiving the runtime state of an instance. Stop the instance first',
 }
 
 

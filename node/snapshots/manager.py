@@ -255,7 +255,7 @@ class Snapshots:
         if not is_true(owner.volume.get("zfs.remove_snapshots") or pool.config.get("volume.zfs.remove_snapshots")):
             raise NodeError(
                 "ZFS can only restore from the latest snapshot. Delete newer snapshots or copy the snapshot into a new "
-                f'container instead, or let a restore remove them: set "zfs.remove_snapshots" of volume {owner.name}'
+                f'instance instead, or let a restore remove them: set "zfs.remove_snapshots" of volume {owner.name}'
             )
         return newer
 
@@ -271,7 +271,7 @@ class Snapshots:
         def write(tx: Tx) -> None:
             # That report describes the previous files and their ID map.
             if self._reports.pending_report(instance):
-                raise Unavailable("an earlier start or stop of the container has not been recorded in the database yet")
+                raise Unavailable("an earlier start or stop of the instance has not been recorded in the database yet")
             instance_db.restore_snapshot(tx, instance, id, self._instances.host, stateful=stateful)
 
         request = f"restore snapshot {owner.qualified_name}/{snapshot.name}"
@@ -305,7 +305,7 @@ class Snapshots:
                         raise
                     name = self._reports.name(intent.container)
                     logger.error(
-                        "container may be partly restored: restore the snapshot again", instance=name, exc_info=error
+                        "instance may be partly restored: restore the snapshot again", instance=name, exc_info=error
                     )
                 await self._clear_intent(id)
         incomplete = snapshot_db.unfinished(self._node.store.view(), self._node.member)

@@ -103,7 +103,7 @@ class SnapshotVolumes:
         self.link(pool, right[0])
 
     def link(self, pool: str, instance: str) -> None:
-        """Create the symlink `snapshots/CONTAINER` if an instance has snapshots, and remove it otherwise.
+        """Create the symlink `snapshots/INSTANCE` if an instance has snapshots, and remove it otherwise.
 
         The symlink is in the state directory.
         """

@@ -358,7 +358,7 @@ class Storage(Pools):
         return self.driver(pool).path(Volume(Kind.CONTAINER, name))
 
     def mounted(self, pool: str, name: str) -> AbstractAsyncContextManager[Path]:
-        """Mount the volume of an instance or a `CONTAINER/SNAPSHOT` for the duration of a block, yielding its path."""
+        """Mount the volume of an instance or a `INSTANCE/SNAPSHOT` for the duration of a block, yielding its path."""
         return self.driver(pool).mounted(Volume(Kind.SNAPSHOT if "/" in name else Kind.CONTAINER, name))
 
     def root(self, pool: str, name: str) -> Path:

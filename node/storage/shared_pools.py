@@ -211,7 +211,7 @@ class SharedPools:
                         await driver.release(vol)
                 except DriverError as error:
                     raise NodeError(
-                        f'Storage volume "{volume.name}" is in use on another member: stop the containers that use it '
+                        f'Storage volume "{volume.name}" is in use on another member: stop the instances that use it '
                         f"there ({error})"
                     ) from error
 

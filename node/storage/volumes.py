@@ -422,7 +422,7 @@ class Volumes:
         owner = owner or self._node.member
         if owner not in holders:
             member_names = ", ".join(member.name for number in holders if (member := find_member(view, number)))
-            message = f"is on {member_names}: move the container there" if member_names else "does not exist"
+            message = f"is on {member_names}: move the instance there" if member_names else "does not exist"
             raise NotFound(f'Storage volume "{name}" of type "custom" {message}')
         volume = volumes_db.get(view, pool_id, holders[owner])
         volumes_db.check_attachable(volume, disk)

@@ -129,7 +129,7 @@ def locate_on_member(view: View, id: str, member: int) -> tuple[str, Volume]:
 
 
 def root_volumes(view: View, pool: str) -> Iterator[Volume]:
-    """Yield volume records for the instances and `CONTAINER/SNAPSHOT` snapshots in a pool, on all members."""
+    """Yield volume records for the instances and `INSTANCE/SNAPSHOT` snapshots in a pool, on all members."""
     for id, instance in view.all(INSTANCES):
         if instance.pool == pool:
             volume = Volume(name=instance.name, member=instance.member, kind="container", project=instance.project)
@@ -242,7 +242,7 @@ def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
     changed = {key for key in volume.config.keys() | new.keys() if volume.config.get(key) != new.get(key)}
     if volume.kind == "container" and "size" in changed:
         raise Invalid(
-            f'The [size] properties cannot be changed for "{driver}" storage volumes of containers: set the '
+            f'The [size] properties cannot be changed for "{driver}" storage volumes of instances: set the '
             f"size on the root disk device (lxc config device set {volume.name} root size=...)"
         )
     if volume.content_type == "iso" and "size" in changed:
@@ -400,7 +400,7 @@ def mark_deleting(tx: Tx, pool: tuple[str, Pool], id: str) -> None:
     volume = get(tx, pool_id, id)
     check_not_reserved(volume)
     if volume.kind == "custom" and used_by(tx, record.name, volume):
-        raise Invalid(with_remedy("The storage volume is still in use", "Detach it from its containers and profiles"))
+        raise Invalid(with_remedy("The storage volume is still in use", "Detach it from its instances and profiles"))
     tx.put(VOLUMES, id, msgspec.structs.replace(volume, phase="deleting"), pool_id)
 
 

@@ -23,7 +23,7 @@ _POLL_INTERVAL = 0.2
 """Seconds between checks whether the database has reached the watermark."""
 _TOO_OLD = (
     "This member's database is missing recent changes that it has already applied to the host. Its "
-    "containers are left unchanged until the cluster has quorum: start the other members, and free up space "
+    "instances are left unchanged until the cluster has quorum: start the other members, and free up space "
     "if the disk is full"
 )
 

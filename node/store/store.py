@@ -66,7 +66,7 @@ _CONFLICT_WHILE_IN_DOUBT = (
 )
 
 _LEAVE_HINT = (
-    'Its containers keep running. To keep them, run "lxd-node cluster leave", which converts it to a '
+    'Its instances keep running. To keep them, run "lxd-node cluster leave", which converts it to a '
     "standalone server with all its data"
 )
 SUPERSEDED = (

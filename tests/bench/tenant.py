@@ -20,7 +20,7 @@ from tests.harness.restricted import Client
 _NAME = "bench"
 _MAX_LATENCY = 1.0
 _PROBE_INTERVAL = 0.05
-_FAILED_RENEWAL = "protected containers are at risk"
+_FAILED_RENEWAL = "protected instances are at risk"
 
 
 def _probe(client: Client, member: Daemon, sent: list[str], done: threading.Event) -> list[tuple[float, str]]:

@@ -56,7 +56,7 @@ def test_failed_ephemeral_delete_does_not_crash_daemon(server: Daemon, fingerpri
     try:
         os.kill(server.get("/1.0/containers/brief/state")["pid"], signal.SIGKILL)
         within(10, "the container has stopped", lambda: server.get("/1.0/containers/brief")["status"] == "Stopped")
-        within(10, "the deletion has failed", lambda: "failed to delete ephemeral container" in server.output())
+        within(10, "the deletion has failed", lambda: "failed to delete ephemeral instance" in server.output())
         time.sleep(1)
         server.get("/1.0")
     finally:

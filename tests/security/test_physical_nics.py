@@ -201,7 +201,7 @@ def test_liblxc_configures_nic_at_every_start(guest: Guest, before: dict[str, An
     guest.power("start")
     first = _init(guest)
     guest.run("reboot -n -f")
-    within(20, "the start is complete", lambda: "container has rebooted" in guest.server.output())
+    within(20, "the start is complete", lambda: "instance has rebooted" in guest.server.output())
     within(20, "the container has rebooted", lambda: _init(guest) not in (0, -1, first))
     info = _inside(guest, "ip address show up dev phys0")
     assert all(message in info for message in ("192.0.2.7/24", "00:16:3e:00:00:99", "mtu 1400", "altname second0"))

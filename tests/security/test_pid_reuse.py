@@ -88,7 +88,7 @@ def test_update_from_before_reboot_does_not_affect_next_run(guest: Guest, outsid
         replaced = nic | {"security.mac_filtering": "true", "mtu": "1400"}  # The MTU cannot change in place.
         server.put("/1.0/profiles/changed", {"devices": {"eth0": replaced}})
         guest.run("reboot -n -f")
-        within(15, "the container has rebooted", lambda: "container has rebooted" in server.output())
+        within(15, "the container has rebooted", lambda: "instance has rebooted" in server.output())
         before = set(kept.iterdir()), (kept / "plugged").read_text()
     assert_responsive(guest)
     assert (set(kept.iterdir()), (kept / "plugged").read_text()) == before

@@ -24,7 +24,7 @@ def test_reboot_loop_is_rate_limited(guest: Guest) -> None:
     """Each start costs host CPU time and a database write. Regression: there were fifteen per second."""
 
     def reboots() -> int:
-        return guest.server.output().count("container has rebooted")
+        return guest.server.output().count("instance has rebooted")
 
     init = b"#!/bin/sh\nsleep 0.3\nexec reboot -n -f\n"
     guest.server.call("POST", f"{guest.url}/files?path=/sbin/init", init, {"X-LXD-mode": "0755"})

@@ -24,7 +24,7 @@ def reboot_until(guest: Guest, is_at_step: Callable[[], bool]) -> None:
     seen = None
     while not is_at_step():
         assert time.monotonic() < deadline, "no start was seen at the step"
-        if (reboots := guest.server.output().count("container has rebooted")) != seen:
+        if (reboots := guest.server.output().count("instance has rebooted")) != seen:
             seen = reboots
             assert guest.server.request("POST", f"{guest.url}/exec", {"command": ["reboot", "-n", "-f"]})[0] == 202
         time.sleep(0.001)

@@ -47,7 +47,7 @@ export function useParameter(name: string): [string, (value: string) => void] {
   return [parameters.get(name) ?? "", set];
 }
 
-/** Return the names of the members that can take containers, or none if the user cannot choose. */
+/** Return the names of the members that can take instances, or none if the user cannot choose. */
 export function useTargets(): string[] {
   const { isClustered, mayTarget } = useScope();
   const members = useApi<Member[]>(isClustered && mayTarget ? urls.members.expanded : null).data ?? [];

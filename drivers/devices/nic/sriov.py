@@ -160,7 +160,7 @@ def _restore(saved: SavedInterface) -> None:
     _wait(lambda: _find(saved.device, saved.port) in netlink.host_interfaces())
     interface = _find(saved.device, saved.port)
     if not interface:
-        raise DriverError(f"Interface {saved.name} has not returned from its container to the host")
+        raise DriverError(f"Interface {saved.name} has not returned from its instance to the host")
     if saved.function:
         apply(saved.function, VfSettings())  # Otherwise the adapter rejects the original address.
     _ip_link_set(interface, "down")

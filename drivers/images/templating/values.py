@@ -57,7 +57,7 @@ def at_line(line: int) -> Iterator[None]:
 def check_time(deadline: float) -> None:
     """Raise `TemplateError` if this thread's CPU time (`time.thread_time`) has passed `deadline`."""
     if time.thread_time() > deadline:
-        raise TemplateError("the container's templates exceeded the CPU time limit")
+        raise TemplateError("the instance's templates exceeded the CPU time limit")
 
 
 class Rendering:

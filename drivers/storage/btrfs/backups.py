@@ -148,5 +148,5 @@ def _check_subvolume_paths(listed: Sequence[Subvolume]) -> None:
     for candidate in listed:
         if candidate.path != "/" and not (candidate.snapshot in volumes and nesting.is_valid_path(candidate.path)):
             raise DriverError(
-                f"Invalid subvolume path {candidate.path[:100]!r}: it is outside the container and its snapshots"
+                f"Invalid subvolume path {candidate.path[:100]!r}: it is outside the instance and its snapshots"
             )

@@ -51,7 +51,7 @@ def _require_unused(group: VolumeGroup, name: str) -> None:
     """Raise `DriverError` if a logical volume is mounted in any mount namespace."""
     if filesystems.is_in_use(group.device(name)):
         raise DriverError(
-            f"Cannot recover the pool: {group.device(name)} is in use. Stop the server and the containers that "
+            f"Cannot recover the pool: {group.device(name)} is in use. Stop the server and the instances that "
             "use it, and unmount it"
         )
 

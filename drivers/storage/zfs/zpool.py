@@ -173,7 +173,7 @@ class ZfsBacking:
             if datasets.is_volume(str(source)):
                 raise DriverError(
                     f"Cannot recover the pool: {source} is in use, mounted at {point} (process {pid}). Stop the "
-                    "server and the containers that use it, and unmount it"
+                    "server and the instances that use it, and unmount it"
                 )
 
     async def take_over(self) -> None:

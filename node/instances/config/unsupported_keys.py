@@ -84,8 +84,8 @@ def check_restrictions(instance: Expanded) -> None:
     """Raise NodeError if an instance has an unsupported limit or security key that would be ignored."""
     if restrictions := [str(setting) for setting in find(instance.config, instance.devices) if setting.is_restriction]:
         raise NodeError(
-            f'Cannot start container "{instance.name}": lxd-node cannot enforce {", ".join(restrictions)}. '
-            "Unset the key in the container or its profile"
+            f'Cannot start instance "{instance.name}": lxd-node cannot enforce {", ".join(restrictions)}. '
+            "Unset the key in the instance or its profile"
         )
 
 
@@ -93,6 +93,6 @@ def check_none_added(old: Expanded, config: Mapping[str, str], devices: Devices)
     """Raise Invalid if an update would add an unsupported setting, which only an attached profile can do."""
     if added := sorted(set(find(config, devices)) - set(find(old.config, old.devices))):
         raise Invalid(
-            f'Cannot update container "{old.name}": a profile sets {", ".join(map(str, added))}, which lxd-node does '
+            f'Cannot update instance "{old.name}": a profile sets {", ".join(map(str, added))}, which lxd-node does '
             "not support. Unset the key in the profile"
         )

@@ -329,7 +329,7 @@ def check_inherited_root_disk(
     inherited = sum(map(is_root, apply_profiles(profiles, {}, new)[1].values()))
     if inherited != 1:
         problem = "none was found" if inherited == 0 else "conflicting devices were found"
-        raise Invalid(f"Update will cause the container to rely on a profile's root disk device but {problem}.")
+        raise Invalid(f"Update will cause the instance to rely on a profile's root disk device but {problem}.")
 
 
 def check_root_disk(old: Instance, devices: Mapping[str, Mapping[str, str]]) -> None:

@@ -122,16 +122,16 @@ class LeaseHolder:
                     await self._next_step()
             if self.is_handing_over(id):  # With a lease, this daemon knows every handover that it has confirmed.
                 self._refused.add(id)
-                raise NoLease(f'Cannot start container "{instance.name}": it is failing over. Try again afterwards')
+                raise NoLease(f'Cannot start instance "{instance.name}": it is failing over. Try again afterwards')
             file = self.fence.arm(id, self._cgroup_of(instance)) if self.is_held else None
             if not self.is_held:  # Checked again, because the fence may have passed just before the registration.
                 self._refused.add(id)
                 raise NoLease(
-                    f'Cannot start container "{instance.name}": it has failover enabled, and this member has no lease '
+                    f'Cannot start instance "{instance.name}": it has failover enabled, and this member has no lease '
                     f"({self.error or 'the cluster has not responded'})"
                 )
             if not is_arriving and not self._is_local(id):
-                raise NodeError(f'Container "{instance.name}" has failed over to another member. Repeat the command')
+                raise NodeError(f'Instance "{instance.name}" has failed over to another member. Repeat the command')
             yield file
         finally:
             self._starting.remove(id)
@@ -218,7 +218,7 @@ class LeaseHolder:
 
     def _set_error(self, error: str) -> None:
         if error and error != self.error:
-            logger.warning("protected containers are at risk", reason=error)
+            logger.warning("protected instances are at risk", reason=error)
         self.error = error
 
     async def _step(self) -> float:
@@ -315,14 +315,14 @@ class LeaseHolder:
             await self.fence.set_deadline(started + lease.duration)
         self._token = ""
         await self._node.watermark.advance()
-        await self._transact(write, "acquire the lease for protected containers")
+        await self._transact(write, "acquire the lease for protected instances")
         self._token = lease.token
         await self._renew(started)
         self.on_held()
 
     async def _release(self) -> None:
         self._token = ""
-        await self._transact(partial(_delete, member=self._node.member), "release the lease for protected containers")
+        await self._transact(partial(_delete, member=self._node.member), "release the lease for protected instances")
         self.fence.stop()
 
     async def _transact(self, func: Callable[[Tx], None], request: str) -> None:

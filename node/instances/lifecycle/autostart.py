@@ -87,7 +87,7 @@ class Autostart:
             if is_due and not self._node.shutdown.is_set():  # `stop_all` would miss this instance.
                 await self._instances.start(instance.id, stateful=now.status.stateful)
         except Exception as error:  # No failure may prevent the other instances or the daemon from starting.
-            logger.error("failed to autostart container", instance=instance.qualified_name, exc_info=error)
+            logger.error("failed to autostart instance", instance=instance.qualified_name, exc_info=error)
         self._queued.discard(instance.id)
         ended.set()
 
@@ -127,9 +127,7 @@ class Autostart:
         try:
             await self._stop(instance)
         except DriverError as error:  # Still stop the other instances.
-            logger.error(
-                "failed to stop container at host shutdown", instance=instance.qualified_name, error=str(error)
-            )
+            logger.error("failed to stop instance at host shutdown", instance=instance.qualified_name, error=str(error))
 
     async def _stop(self, instance: Expanded) -> None:
         lifecycle, locks = self._instances, self._node.locks
@@ -157,7 +155,7 @@ async def _shut_down(running: RunningInstance) -> None:
         await running.kill()
         await running.wait_stopped()
     except DriverError as error:
-        logger.error("failed to stop container at host shutdown", instance=running.name, error=str(error))
+        logger.error("failed to stop instance at host shutdown", instance=running.name, error=str(error))
 
 
 def shutdown_timeout(instance: Expanded) -> int:

@@ -191,7 +191,7 @@ def resolve_request(
     _check_stateful_copy(request)
     if request.source.type in ("image", "none") and restrictions.is_restricted(record := get_project(view, project)):
         # Only a copy or a migration has a reason to bring the volatile keys of another server.
-        restrictions.check_config(record, f'container "{request.name}"', volatile.split(request.config)[1])
+        restrictions.check_config(record, f'instance "{request.name}"', volatile.split(request.config)[1])
     if request.source.type in ("image", "none") and (given := request.config.get(volatile.UUID)):
         try:
             INSTANCE_KEYS.check(volatile.UUID, given)

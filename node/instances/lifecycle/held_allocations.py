@@ -54,7 +54,7 @@ class HeldAllocations:
             await self._node.ready.wait()
             await self.release(id)
         if held := self._held(id):
-            raise NodeError(f"the container's lower {', '.join(held)} is not in effect yet")
+            raise NodeError(f"the instance's lower {', '.join(held)} is not in effect yet")
 
     async def release(self, id: str) -> None:
         """Release what an instance is known not to use any more. The reconcilers retry the rest.
@@ -71,7 +71,7 @@ class HeldAllocations:
                     await self._node.store.transact(
                         lambda tx: _release(tx, instance, applied),
                         requestor=f"member:{self._node.member}",
-                        request=f"confirm lower limits of container {instance.qualified_name}",
+                        request=f"confirm lower limits of instance {instance.qualified_name}",
                     )
 
     async def _is_applied(self, instance: Expanded, limit: str) -> bool:

@@ -60,7 +60,7 @@ class Transfers:
         with _registered_scope(self._incoming, id) as scope:
             yield
         if scope.cancelled_caught:
-            raise NodeError("The container was deleted while its data was being received")
+            raise NodeError("The instance was deleted while its data was being received")
 
     @contextmanager
     def outgoing(self, id: str) -> Iterator[trio.CancelScope]:

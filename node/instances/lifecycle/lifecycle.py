@@ -14,7 +14,7 @@ import trio
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import RestoreRefused, with_remedy
-from lxdnode.drivers.instance_type import CONTAINER
+from lxdnode.drivers.instance_type import CONTAINER, lxd_message
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import NodeError, instance_busy
 from lxdnode.node.images.images import Images
@@ -104,12 +104,12 @@ class Lifecycle:
         Args:
             operation: ID of the operation that creates the instance.
         """
-        request = f"create container {qualify(wanted.project, wanted.name)}"
+        request = f"create instance {qualify(wanted.project, wanted.name)}"
         await self._node.wait_until_ready()
         reserve = partial(db.reserve, id=id, wanted=wanted, host=self.host, operation=operation)
         instance = await self._node.store.transact(reserve, requestor=requestor, request=request, waits=True, pure=True)
         async with self._node.locks.hold(id, Action.CREATE), Rollback() as undo:
-            undo.add(f"delete the record of container {wanted.name}", self.delete_records, id)
+            undo.add(f"delete the record of instance {wanted.name}", self.delete_records, id)
             async with self._maas.changing(None, self._get(id)):
                 snapshots = await self.root_volumes.create(self._get(id), origin)
                 undo.add("delete the intent record", self.root_volumes.clear_intent, id)
@@ -132,7 +132,7 @@ class Lifecycle:
                 )
         await self.root_volumes.clear_intent(id)
         if kept := [str(setting) for setting in unsupported_keys.find(instance.config, instance.devices)]:
-            logger.warning("container was created with unsupported keys", instance=instance.qualified_name, keys=kept)
+            logger.warning("instance was created with unsupported keys", instance=instance.qualified_name, keys=kept)
         if isinstance(origin, ImageSource):
             self.runner.start_task(self._record_use, origin.project, origin.fingerprint)
 
@@ -168,7 +168,7 @@ class Lifecycle:
             name, store = instance.qualified_name, self._node.store
             async with self.root_volumes.resizing(instance, change(instance)):
                 old, new = await store.transact(
-                    write, requestor=requestor, request=f"update container {name}", waits=True, pure=True
+                    write, requestor=requestor, request=f"update instance {name}", waits=True, pure=True
                 )
                 try:
                     await preflight.check_next_start(self._node, self.runner, id)
@@ -177,7 +177,7 @@ class Lifecycle:
                 except Exception:  # After any failure, the database must not keep configuration that was not applied.
                     restore = partial(db.roll_back_update, old=old, new=new, host=self.host)
                     await store.transact_until_committed(
-                        restore, requestor=requestor, request=f"roll back update of container {name}"
+                        restore, requestor=requestor, request=f"roll back update of instance {name}"
                     )
                     raise
         await self.held_allocations.release(id)
@@ -224,12 +224,12 @@ class Lifecycle:
     async def _delete(self, id: str, requestor: str, *, as_ephemeral: bool = False, to_trash: bool = False) -> None:
         def mark_deleting(tx: Tx) -> None:
             if as_ephemeral and not expand(tx, id).record.ephemeral:  # The caller read a stale record.
-                raise NodeError("The container has stopped but was not deleted: it is no longer ephemeral")
+                raise NodeError("The instance has stopped but was not deleted: it is no longer ephemeral")
             if to_trash:
                 db.add_to_trash(tx, id, requestor)
             db.mark_deleting(tx, id)
 
-        request = f"delete container {self._reports.name(id)}"
+        request = f"delete instance {self._reports.name(id)}"
         mark_deleting(Tx(self._node.log.state))  # Dry run, to fail before MAAS releases the addresses.
         async with self._maas.changing(self._get(id), None):
             await self._node.store.transact(mark_deleting, requestor=requestor, request=request, waits=True)
@@ -273,7 +273,8 @@ class Lifecycle:
             await self.runner.start(id)
             return
         if not self._reports.expand_with_pending(id).status.stateful:
-            raise NodeError(with_remedy("Container has no existing state to restore", "Start it with --stateless"))
+            message = lxd_message("Container has no existing state to restore", self._get(id).type)
+            raise NodeError(with_remedy(message, "Start it with --stateless"))
         self.runner.require_checkpoints(self._get(id).type, "Failed to restore container state.")
         await self.runner.start(id, event="", stateful=True)
 
@@ -410,18 +411,18 @@ class Lifecycle:
     async def freeze(self, id: str) -> None:
         """Freeze all processes of a running instance."""
         async with self.exclusive(id, Action.FREEZE):
-            live = self._require_running(id, "The container isn't running")
+            live = self._require_running(id, lxd_message("The container isn't running", self._get(id).type))
             if live.is_frozen:
-                raise NodeError("The container is already frozen")
+                raise NodeError(lxd_message("The container is already frozen", live.type))
             await live.running.freeze(True)
             await self._reports.report(id, FROZEN, "instance-paused")
 
     async def unfreeze(self, id: str) -> None:
         """Resume a frozen instance."""
         async with self.exclusive(id, Action.UNFREEZE):
-            live = self._require_running(id, "The container isn't running")
+            live = self._require_running(id, lxd_message("The container isn't running", self._get(id).type))
             if not live.is_frozen:
-                raise NodeError("The container is already running")
+                raise NodeError(lxd_message("The container is already running", live.type))
             await self._thaw(id, live)
 
     async def _thaw(self, id: str, live: InstanceHandle) -> None:
@@ -474,7 +475,7 @@ class Lifecycle:
                 if self.runner.live(id) is None and self._node.store.view().get(INSTANCES, id) is not None:
                     await self._delete_ephemeral(id)
         except Exception as error:  # No client waits for this, and the next daemon process retries.
-            logger.error("failed to delete ephemeral container", instance=self._reports.name(id), exc_info=error)
+            logger.error("failed to delete ephemeral instance", instance=self._reports.name(id), exc_info=error)
         done.set()
 
     async def stop_stateful(self, id: str, live: InstanceHandle, power: str = "") -> None:
@@ -525,11 +526,11 @@ class Lifecycle:
     async def _handle_exit(self, id: str, live: InstanceHandle) -> None:
         name, status = live.running.name, self._node.store.view().get(STATUS, id)
         if id in self._lease.fence.fenced():
-            logger.warning("container was fenced: this member's lease has expired, or it fails over", instance=name)
+            logger.warning("instance was fenced: this member's lease has expired, or it fails over", instance=name)
             await self._reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
             return
         if status and id in self._lease.listed() and (failure := await self.pool_failure(id)):
-            logger.warning("container has stopped after its pool failed", instance=name, reason=failure)
+            logger.warning("instance has stopped after its pool failed", instance=name, reason=failure)
             await self._reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
             return
         is_stopping = (status and status.stopped_for) or self._lease.is_handing_over(id)
@@ -541,26 +542,26 @@ class Lifecycle:
         if live.target == "reboot":
             try:
                 await self.runner.start(id, "instance-restarted", is_reboot=True)
-                logger.info("container has rebooted", instance=name)
+                logger.info("instance has rebooted", instance=name)
                 return
             except NoLease:
-                logger.warning("container has rebooted, and waits for this member's lease", instance=name)
+                logger.warning("instance has rebooted, and waits for this member's lease", instance=name)
                 await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
                 return
             except Exception as error:  # Never crash the daemon.
-                logger.error("failed to restart container after its reboot", instance=name, exc_info=error)
+                logger.error("failed to restart instance after its reboot", instance=name, exc_info=error)
         elif self._restarts.applies(id, live):
-            logger.warning("container stopped by itself, and will be restarted", instance=name)
+            logger.warning("instance stopped by itself, and will be restarted", instance=name)
             self._restarts.schedule(id)
             await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
             return
         else:
-            logger.info("container stopped by itself", instance=name)
+            logger.info("instance stopped by itself", instance=name)
         await self._reports.report(id, STOPPED, "instance-shutdown")
         try:
             await self._delete_ephemeral(id)
         except Exception as error:  # Never crash the daemon. The next daemon process retries.
-            logger.error("failed to delete ephemeral container", instance=name, exc_info=error)
+            logger.error("failed to delete ephemeral instance", instance=name, exc_info=error)
 
     async def _stop_crash_loop(self, id: str, timeout: int, force: bool) -> None:
         """Stop an instance that `boot.autorestart` is about to start, or is starting."""
@@ -611,7 +612,7 @@ class Lifecycle:
         pieces = list(batched_deletions(view, id, partial(db.delete_records, id=id)))
         if view.get(TRASH, id):  # A retry after a lost quorum may find the instance restored under the same ID.
             pieces = [partial(_unless_restored, id, view.get(INSTANCES, id), piece) for piece in pieces]
-        await self._node.delete_records_in_batches(pieces, f"delete record of container {self._reports.name(id)}")
+        await self._node.delete_records_in_batches(pieces, f"delete record of instance {self._reports.name(id)}")
 
     def _get(self, id: str) -> Expanded:
         return expand(self._node.store.view(), id)

@@ -29,7 +29,7 @@ from lxdnode.node.trio_util import Sliced
 
 logger = structlog.get_logger(__name__)
 _APPLY_PATH, _APPLY_TIMEOUT = "/internal/containers/settle", 5.0
-_NOT_APPLIED = "The following containers failed to update (profile change still saved):"
+_NOT_APPLIED = "The following instances failed to update (profile change still saved):"
 
 
 _MIXED = "mixed"

@@ -97,7 +97,7 @@ class InstanceReconciler:
         return is_elsewhere and id not in self._node.local_state.names(MOVES)
 
     async def _stop_and_release(self, pool: str, name: str) -> None:
-        logger.warning("stopping container that another member has taken over", instance=name)
+        logger.warning("stopping instance that another member has taken over", instance=name)
         await self._instances.runner.kill_by_name(name)
         left = Instance(name=name, member=self._node.member, pool=pool)
         await self._instances.root_volumes.release(left, self._storage.shared.snapshots(pool, name))

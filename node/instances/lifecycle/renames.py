@@ -63,7 +63,7 @@ class Renames:
         self, instance: Expanded, project: str, name: str, requestor: str, reconfigure: db.Reconfigure | None
     ) -> None:
         id, old, new, pool = instance.id, instance.qualified_name, qualify(project, name), instance.record.pool
-        write = partial(self._node.store.transact, requestor=requestor, request=f"rename container {old}")
+        write = partial(self._node.store.transact, requestor=requestor, request=f"rename instance {old}")
         await write(
             partial(name_reservations.reserve, id=id, name=new), undo=Rollback()
         )  # The client waits for the outcome.

@@ -185,7 +185,7 @@ class Undelete:
         async with node.locks.hold(id, Action.CREATE), Rollback() as undo:
             entry = trash.get(node.store.view(), request.project, id)[0]
             await self._storage.volumes.trash.check_exists(id, entry)
-            description = f"restore container {entry.name} from the trash"
+            description = f"restore instance {entry.name} from the trash"
             commit = partial(node.store.transact, requestor=request.requestor, request=description, pure=True)
             entry = await commit(partial(self._reserve, request=request, operation=operation), waits=True)
             instance = expand(node.store.view(), id)
@@ -199,7 +199,7 @@ class Undelete:
                 db.mark_created(tx, id)
                 trash.finish_restore(tx, id, instance.name)
 
-            undo.add("move the container back to the trash", roll_back)
+            undo.add("move the instance back to the trash", roll_back)
             async with self._maas.changing(None, instance):
                 self._storage.disk_limit(pool, request.project).check_pool()
                 check_name_unused(node.local_state, id, pool, name)

@@ -251,7 +251,7 @@ def resolve_target(view: View, node: Node, workload: Workload, target: str, excl
         return choose_member(view, node, workload, group=target.removeprefix(GROUP_PREFIX), exclude=exclude)
     number = check_target(view, workload.project, member_db.resolve_target(view, target))
     if reason := unsuitable(view, member_db.get_by_name(view, target), workload):
-        raise Invalid(f"Cannot move the container: {target} {reason}")
+        raise Invalid(f"Cannot move the instance: {target} {reason}")
     return number
 
 

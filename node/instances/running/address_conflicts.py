@@ -86,7 +86,7 @@ class AddressGuard:
 
         if await self._node.store.evaluate(allocate):
             await self._reports.transact(
-                f"allocate addresses for container {instance.qualified_name}", allocate, pure=True
+                f"allocate addresses for instance {instance.qualified_name}", allocate, pure=True
             )
         return expand(self._node.store.view(), id)
 
@@ -109,7 +109,7 @@ class AddressGuard:
                 return
             try:
                 announce = partial(_announce_start, id=instance.id, wanted=wanted, conflicts=conflicts)
-                await self._reports.transact(f"reserve the addresses of container {instance.qualified_name}", announce)
+                await self._reports.transact(f"reserve the addresses of instance {instance.qualified_name}", announce)
                 yield
             except Exception:
                 await self._reports.report_exited(instance.id)
@@ -171,10 +171,10 @@ def _check_no_overlap(wanted: Addresses, held: Addresses) -> None:
         if key in held:
             kind = "MAC" if key[1] == nic.hwaddr else "IP"
             project, name = split_qualified(held[key].instance)
-            holder = name if project == split_qualified(nic.instance)[0] else "a container in another project"
+            holder = name if project == split_qualified(nic.instance)[0] else "an instance in another project"
             raise DriverError(
                 f'Failed start validation for device "{nic.device}": {kind} address "{key[1]}" already defined on '
-                f"another NIC, of {holder}. Stop that container or change the address"
+                f"another NIC, of {holder}. Stop that instance or change the address"
             )
 
 

@@ -92,7 +92,7 @@ class AutoRestarts:
                     else:
                         await self.leave_stopped(id)
             except (NodeError, DriverError, OSError) as error:
-                logger.warning("failed to restart container", instance=self._reports.name(id), error=str(error))
+                logger.warning("failed to restart instance", instance=self._reports.name(id), error=str(error))
                 self.schedule(id)
             finally:
                 if self._waiting.get(id) == due:

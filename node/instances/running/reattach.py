@@ -59,7 +59,7 @@ class Reattacher:
             id = find_qualified(view, name)
             instance = None if id is None else view.get(INSTANCES, id)
             if id is None or instance is None or instance.member != self._node.member or instance.type != type:
-                message = "running container is not recorded on this member (see lxd-node adopt)"
+                message = "running instance is not recorded on this member (see lxd-node adopt)"
                 logger.warning(message, instance=name, pid=running.pid)
             else:
                 yield expand(view, id), running
@@ -73,7 +73,7 @@ class Reattacher:
                     await self.sync_state(expand(self._node.store.view(), id), live.running)
             except (DriverError, NodeError) as error:
                 logger.error(
-                    "failed to restore container state after daemon restart, it may remain frozen",
+                    "failed to restore instance state after daemon restart, it may remain frozen",
                     instance=live.running.name,
                     error=str(error),
                 )

@@ -116,9 +116,7 @@ class LiveUpdateQueue:
         except Exception as error:  # Even an internal error must not stop the updates of other instances.
             update.failure, cause = error, first_exception(error)
             trace = error if is_internal_error(cause) else None
-            logger.warning(
-                "failed to update running container", instance=id, error=error_message(cause), exc_info=trace
-            )
+            logger.warning("failed to update running instance", instance=id, error=error_message(cause), exc_info=trace)
         update.done.set()
 
 
@@ -197,7 +195,7 @@ class Runner:
         with trio.move_on_after(_DISCOVERY_TIMEOUT):
             await self.discovered.wait()
             return
-        raise Unavailable('This member is still starting and has not found its containers yet. Run "lxd-node doctor"')
+        raise Unavailable('This member is still starting and has not found its instances yet. Run "lxd-node doctor"')
 
     @property
     def host(self) -> instance_db.Host:
@@ -370,7 +368,7 @@ class Runner:
         tx = Tx(self._node.log.state)
         self._allocate(id, tx)
         if not tx.is_empty:
-            await self._reports.transact(f"start container {self._reports.name(id)}", partial(self._allocate, id))
+            await self._reports.transact(f"start instance {self._reports.name(id)}", partial(self._allocate, id))
 
     async def apply(self, id: str) -> None:
         """Apply the configured confinement, limits and devices to a running instance.
@@ -439,7 +437,7 @@ class Runner:
         is_incomplete = volatile.has_missing_keys(instance.status.volatile, instance.devices)
         if is_incomplete or ports.has_backlog(self._node.store.view()):
             await self._reports.transact(
-                f"attach devices to container {instance.qualified_name}",
+                f"attach devices to instance {instance.qualified_name}",
                 partial(self._allocate, id),
             )
         return await self.addresses.allocate(id, in_use=True)
@@ -467,7 +465,7 @@ class Runner:
         try:
             live.target = await live.running.wait_stopped()
         except DriverError as error:
-            logger.error("container did not stop cleanly", instance=live.running.name, error=str(error))
+            logger.error("instance did not stop cleanly", instance=live.running.name, error=str(error))
         await self.driver(live.type).post_stop(live)
         if self._live.get(id) is live:
             del self._live[id]
@@ -545,7 +543,7 @@ class Runner:
                 await live.abort()
             except DriverError as error:  # This must not prevent the daemon from starting.
                 logger.error(
-                    "failed to kill container after an interrupted start",
+                    "failed to kill instance after an interrupted start",
                     instance=instance.qualified_name,
                     error=str(error),
                 )

@@ -73,8 +73,8 @@ class StatusReport(msgspec.Struct, frozen=True):
         """
         is_unrequested = self.events[-1:] == ["instance-shutdown"] and not current_requestor.get()
         if self.events and self.events[-1] in _ACTION_BY_EVENT and not is_unrequested:
-            return f"{_ACTION_BY_EVENT[self.events[-1]]} container {name}"
-        return f"container {name} is {self.state.lower()}"
+            return f"{_ACTION_BY_EVENT[self.events[-1]]} instance {name}"
+        return f"instance {name} is {self.state.lower()}"
 
     def write(self, tx: Tx, id: str) -> None:
         """Write this report in a transaction.
@@ -150,9 +150,7 @@ class StatusWriter:
             try:
                 await self._commit(id, StatusReport(STOPPED))
             except NodeError as error:
-                logger.warning(
-                    "failed to record container state, will retry", instance=self.name(id), reason=str(error)
-                )
+                logger.warning("failed to record instance state, will retry", instance=self.name(id), reason=str(error))
                 await self.enqueue(id, StatusReport(STOPPED))
 
     def name(self, id: str) -> str:
@@ -218,7 +216,7 @@ class StatusWriter:
             await self._commit(id, report)
         except NodeError as error:
             logger.warning(
-                "failed to record container state, will retry",
+                "failed to record instance state, will retry",
                 instance=self.name(id),
                 state=report.state,
                 reason=str(error),
@@ -229,7 +227,7 @@ class StatusWriter:
         """Record the host interfaces of a running instance's NICs if they have changed. A failure is only logged."""
         if volatile.with_host_names(instance.status.volatile, names) == instance.status.volatile:
             return
-        request = f"record the host interfaces of container {instance.qualified_name}"
+        request = f"record the host interfaces of instance {instance.qualified_name}"
         try:
             await self.transact(request, lambda tx: instance_db.set_host_names(tx, instance.id, names))
         except NodeError as error:
@@ -245,7 +243,7 @@ class StatusWriter:
             await self._node.local_state.put(UNREPORTED, id, report)
         except OSError as error:
             logger.warning(
-                "failed to save pending container state to disk", instance=self.name(id), error=error.strerror
+                "failed to save pending instance state to disk", instance=self.name(id), error=error.strerror
             )
             if report.changed.get(_POWER, "RUNNING") != "RUNNING":
                 with suppress(OSError), trio.CancelScope(shield=True):
@@ -272,7 +270,7 @@ class StatusWriter:
         try:
             await self.transact(report.describe(self.name(id)), write)
         except NotFound:
-            logger.info("container was deleted before its state was recorded", instance=self.name(id))
+            logger.info("instance was deleted before its state was recorded", instance=self.name(id))
         await self._node.watermark.advance()
         await self._node.local_state.delete(UNREPORTED, id)
         with suppress(OSError):

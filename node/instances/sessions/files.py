@@ -98,7 +98,7 @@ async def serve_sftp(
     live = runner.live(id)
     with node.locks.session(id, {Effect.REPLACES_FILES} if live else {Effect.REPLACES_FILES, Effect.POWER}):
         if node.locks.session_count(id) > MAX_SFTP_SESSIONS:
-            raise Unavailable(f"The container already has {MAX_SFTP_SESSIONS} SFTP sessions. Close some of them")
+            raise Unavailable(f"The instance already has {MAX_SFTP_SESSIONS} SFTP sessions. Close some of them")
         if intents.readable(node, id).phase == "moving" or lease.is_handing_over(id):
             raise instance_busy("move")
         instance = expand(node.store.view(), id)
@@ -106,7 +106,7 @@ async def serve_sftp(
             async with runner.driver(instance.type).open_sftp(instance, live) as stream:
                 await run_until(partial(relay, stream), live.running.wait_exited if live else trio.sleep_forever)
         except (OSError, DriverError) as error:
-            raise NodeError(f"Cannot open an SFTP session to container {instance.name}: {error}") from None
+            raise NodeError(f"Cannot open an SFTP session to instance {instance.name}: {error}") from None
 
 
 def check_write_persists(node: Node, runner: Runner, lease: LeaseHolder, instance: Expanded) -> None:
@@ -123,10 +123,10 @@ def check_write_persists(node: Node, runner: Runner, lease: LeaseHolder, instanc
     """
     old, new, live = instance.record, node.store.view().get(INSTANCES, instance.id), runner.live(instance.id)
     if new is None or new.phase == "deleting":
-        raise NodeError(f"Cannot write to container {instance.name}: it has been deleted")
+        raise NodeError(f"Cannot write to instance {instance.name}: it has been deleted")
     has_stayed = (new.member, new.pool) == (old.member, old.pool)
     is_leaving = new.phase == "moving" or lease.is_handing_over(instance.id)
     if not has_stayed or (is_leaving and (live is None or live.is_frozen)):
         raise NodeError(
-            f"Cannot write to container {instance.name}: it is being moved. Retry after the move has finished"
+            f"Cannot write to instance {instance.name}: it is being moved. Retry after the move has finished"
         )

@@ -187,7 +187,7 @@ class InstanceSink:
         if self.is_live:
             incoming.mkdir(mode=0o700, parents=True)
             await sink.receive_files(incoming, f"{name} (processes)", CRIU_SOCKET)
-            await self._validate_checkpoint("the container", incoming / FINAL)
+            await self._validate_checkpoint("the instance", incoming / FINAL)
         if self._has_final_pass:  # The source was running: receive the final delta.
             await sink.receive_files(path, name, is_repeated=True)
             await self.validate(path, "")

@@ -42,7 +42,7 @@ class PublishSource:
     """The instance or snapshot to publish as an image.
 
     Attributes:
-        name: Instance name, or `CONTAINER/SNAPSHOT`.
+        name: Instance name, or `INSTANCE/SNAPSHOT`.
         properties: Image properties that replace those in the instance's metadata.yaml. None keeps them.
         compressor: Compression program, `none`, or "" for the server's default.
     """

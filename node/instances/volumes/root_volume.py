@@ -68,7 +68,7 @@ class RootVolumes:
         self._storage.disk_limit(record.pool, record.project).check_pool()
         if await driver.has_volume(volume):
             raise NodeError(
-                f"Cannot create container {instance.name}: an orphaned volume with that name exists. Move "
+                f"Cannot create instance {instance.name}: an orphaned volume with that name exists. Move "
                 f"{driver.location(volume)} away"
             )
         with interruptible():
@@ -171,7 +171,7 @@ class RootVolumes:
             yield
             return
         if self.has_pending_rename(instance.id):  # An instance has only one volume intent record.
-            raise NodeError("A previous rename was interrupted. Start or rename the container to roll it back")
+            raise NodeError("A previous rename was interrupted. Start or rename the instance to roll it back")
         await self._node.local_state.put(
             VOLUMES, instance.id, VolumeIntent("resize", instance.record.pool, instance.qualified_name)
         )
@@ -265,7 +265,7 @@ class RootVolumes:
         volume = Volume(Kind.CONTAINER, name)
         if await driver.has_volume(volume):
             raise NodeError(
-                f"Cannot move container {name}: an orphaned volume with that name exists. Move "
+                f"Cannot move instance {name}: an orphaned volume with that name exists. Move "
                 f"{driver.location(volume)} away"
             )
         for snapshot in snapshots:

@@ -154,7 +154,7 @@ def update(message: str, name: str = "bare", **body: object) -> list[ErrorCase]:
     return [ErrorCase("PUT", f"{C}/{name}", body, OP, message), ErrorCase("PATCH", f"{C}/{name}", body, 400, message)]
 
 
-RELY = "Update will cause the container to rely on a profile's root disk device but"
+RELY = "Update will cause the instance to rely on a profile's root disk device but"
 
 
 @error_cases(

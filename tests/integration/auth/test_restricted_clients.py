@@ -359,7 +359,7 @@ def test_errors_reveal_no_foreign_container_or_secret(
     address = cluster[1].get(f"/1.0/instances/{MARK}?project={FOREIGN}")["config"]["volatile.eth0.hwaddr"]
     create(cluster[1], "ours", "twin", cluster_fingerprint, "m1", config={"volatile.eth0.hwaddr": address})
     try:
-        with pytest.raises(ApiError, match="another NIC, of a container in another project"):
+        with pytest.raises(ApiError, match="another NIC, of an instance in another project"):
             tenant.call(cluster[2], "PUT", "/1.0/instances/twin/state?project=ours", {"action": "start"})
     finally:
         cluster[1].delete("/1.0/instances/twin?project=ours")

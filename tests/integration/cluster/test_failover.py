@@ -70,7 +70,7 @@ def test_failover_is_notified_once(cluster: Cluster, web: Daemon, tmp_path: Path
         shorten_lease(web, cluster[1])
         failover.power_off(cluster[1])
         try:
-            [item] = remote.wait("ops", "Container has failed over")
+            [item] = remote.wait("ops", "Instance has failed over")
         finally:
             failover.set_threshold(web, PATIENT)
             cluster[1].start().wait_ready()
@@ -195,9 +195,9 @@ def test_protection_is_refused_with_the_reason(cluster: Cluster, web: Daemon) ->
     web.lxc("storage", "volume", "create", "default", "data", "--target", "m1")
     disk = {"data": {"type": "disk", "pool": "default", "source": "data", "path": "/data"}}
     web.patch(URL, {"devices": disk})
-    with pytest.raises(ApiError, match=f'it fails over together with container "{NAME}"'):
+    with pytest.raises(ApiError, match=f'it fails over together with instance "{NAME}"'):
         web.post("/1.0/instances?target=m1", new | {"config": {}, "devices": disk})
-    with pytest.raises(ApiError, match=f'it fails over together with container "{NAME}"'):
+    with pytest.raises(ApiError, match=f'it fails over together with instance "{NAME}"'):
         web.post("/1.0/instances", {"name": "other", "source": {"type": "copy", "source": NAME}})
     check_unusable_standby(web)
     with pytest.raises(ApiError, match="must be 0, or at least 5 seconds"):

@@ -99,10 +99,10 @@ def test_history_shows_who_stopped_container(cluster: Cluster, cluster_fingerpri
         cluster[3].lxc("exec", "ended", "--", "poweroff", "-f", check=False)
         within(10, "the container has stopped", lambda: cluster[3].get(url)["status"] == "Stopped")
         rows = [(row["author"], row["request"]) for row in history(cluster[3], "--object", url, "--since", "0")]
-        assert ("unix:0", "start container ended") in rows and ("unix:0", "stop container ended") in rows
+        assert ("unix:0", "start instance ended") in rows and ("unix:0", "stop instance ended") in rows
         own = history(cluster[3], "--since", str(since))
-        assert ("member:1", "container ended is stopped") in [(row["author"], row["request"]) for row in own]
-        assert "container stopped by itself" in cluster[1].output()
+        assert ("member:1", "instance ended is stopped") in [(row["author"], row["request"]) for row in own]
+        assert "instance stopped by itself" in cluster[1].output()
     finally:
         cluster[1].lxc("delete", "--force", "ended")
 
@@ -253,8 +253,8 @@ def test_history_shows_who_deleted_object(cluster: Cluster, cluster_fingerprint:
     member.lxc("storage", "volume", "delete", "default", "gone")
     member.lxc("init", cluster_fingerprint, "gone", "--target", "m1")  # Another container with the same name.
     for url, request in (
-        ("/1.0/instances/gone", "delete container gone"),
-        ("/1.0/containers/gone", "delete container gone"),
+        ("/1.0/instances/gone", "delete instance gone"),
+        ("/1.0/containers/gone", "delete instance gone"),
         ("/1.0/instances/gone/snapshots/s1", "delete snapshot gone/s1"),
         ("/1.0/storage-pools/default/volumes/custom/gone", "delete volume gone"),
     ):

@@ -125,7 +125,7 @@ def test_container_created_during_join_is_kept(two: Cluster) -> None:
     joiner.post("/1.0/storage-pools", {"name": "own", "driver": "dir"})
     with _held(two, "caught-up") as join:
         joiner.post("/1.0/containers", {"name": "late", "source": {"type": "none"}, "devices": {"root": root}})
-    with pytest.raises(ApiError, match="still has containers: late"):
+    with pytest.raises(ApiError, match="still has instances: late"):
         join.result()
     assert joiner.get("/1.0/containers") == ["/1.0/containers/late"]
 

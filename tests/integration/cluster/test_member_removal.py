@@ -125,7 +125,7 @@ def test_member_removed_while_offline_keeps_its_data(three: Cluster) -> None:
     disks = three[3].directory / "disks"
     disks.rename(disks.with_name("away"))
     reported = three[1].command("cluster", "remove", "--force", "m3").stdout.decode()
-    assert "Dropped from the database (the data stays on disk):\n  container precious of m3\n" in reported
+    assert "Dropped from the database (the data stays on disk):\n  instance precious of m3\n" in reported
     three[3].start()
     within(20, "m3 logs the data it keeps", lambda: "storage pool fast, not mounted" in three[3].output())
     message = 'server was removed from its cluster but still holds data.* "lxd-node cluster leave", which converts it'

@@ -143,7 +143,7 @@ def test_server_with_containers_cannot_join(cluster: Cluster, directory: Path) -
         joiner.post("/1.0/storage-pools", POOL)
         root = {"root": {"type": "disk", "path": "/", "pool": "default"}}
         joiner.post("/1.0/containers", {"name": "mine", "devices": root, "source": {"type": "none"}})
-        with pytest.raises(ApiError, match="containers: mine"):
+        with pytest.raises(ApiError, match="instances: mine"):
             joiner.put(
                 "/1.0/cluster",
                 {

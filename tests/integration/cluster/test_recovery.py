@@ -94,7 +94,7 @@ def test_former_sole_voter_rejects_writes_after_recovery(directory: Path, tmp_pa
         old.kill()
         within(10, "quorum is lost", lambda: survivor.get("/internal/cluster/status")["missing"])
         output = survivor.command("cluster", "recover", stdin=b"n\n", check=False).stdout.decode()
-        assert "  container on-m1 of m1\n  volume default/on-m1 of m1\n" in output and "on-m2" not in output
+        assert "  instance on-m1 of m1\n  volume default/on-m1 of m1\n" in output and "on-m2" not in output
         assert "/1.0/containers/on-m1" in survivor.get("/1.0/containers")
         survivor.command("cluster", "recover", "--yes")
         assert survivor.get("/1.0/containers") == ["/1.0/containers/on-m2"]

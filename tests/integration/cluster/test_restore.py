@@ -239,7 +239,7 @@ def test_restore_on_former_member_lists_what_host_has(hosts: Cluster, tmp_path: 
         for name in ("raft", "notes"):
             shutil.rmtree(member.directory / name)
         member.start().wait_ready()
-    assert "container deleted of m2" in shell(member, tmp_path, "lxd-node cluster restore --yes cluster.db")
+    assert "instance deleted of m2" in shell(member, tmp_path, "lxd-node cluster restore --yes cluster.db")
     assert members(member) == {"m2": f"https://{member.address}"}
     assert states(member) == {"default/started": "Running", "default/stopped": "Stopped"}
     assert member.get("/1.0/instances/started/snapshots") == ["/1.0/instances/started/snapshots/kept"]

@@ -128,7 +128,7 @@ def test_volume_on_another_member_is_rejected_with_hint(make: ContainerFactory) 
     volumes = "/1.0/storage-pools/default/volumes/custom"
     box.api.post(f"{volumes}?target=m3", {"name": "far"})
     message = (
-        """^Device 'data' cannot be added: Storage volume "far" of type "custom" is on m3: move the container there$"""
+        """^Device 'data' cannot be added: Storage volume "far" of type "custom" is on m3: move the instance there$"""
     )
     with pytest.raises(ApiError, match=message):
         box.add_devices(data={"type": "disk", "pool": "default", "source": "far", "path": "/data"})

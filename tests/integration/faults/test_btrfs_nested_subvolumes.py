@@ -39,7 +39,7 @@ def test_crash_during_copy_leaks_no_subvolumes(server: Daemon, fingerprint: str,
     server.lxc("snapshot", "c1", "old")
     before = count()
     hold = Path(f"{server.directory}.hold")
-    hold.write_text("create container\ncreate container")  # A copy cannot commit, however late the kill is.
+    hold.write_text("create instance\ncreate instance")  # A copy cannot commit, however late the kill is.
     assert server.request(*REQUESTS[work])[0] == 202
     within(20, "some subvolumes are copied", lambda: count() > before + 5)
     server.kill()

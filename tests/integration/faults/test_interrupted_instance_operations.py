@@ -40,7 +40,7 @@ def interrupt_creation(server: Daemon, body: object, seen: Path) -> None:
     server.program = patched_daemon(faults.hold_transactions)
     restart(server)
     server.program = program
-    Path(f"{server.directory}.hold").write_text("create container\ncreate container")
+    Path(f"{server.directory}.hold").write_text("create instance\ncreate instance")
     assert server.request("POST", "/1.0/containers", body)[0] == 202
     within(10, f"{seen} exists", seen.exists)
     restart(server)
@@ -73,7 +73,7 @@ def test_failed_create_leaves_no_record_and_keeps_foreign_data(server: Daemon, b
     volume.parent.mkdir(exist_ok=True)
     volume.mkdir()  # Foreign data at the volume's path must not be deleted.
     (volume / "theirs").touch()
-    with pytest.raises(ApiError, match="^Cannot create container c1: an orphaned volume .* Move .*/c1 away$"):
+    with pytest.raises(ApiError, match="^Cannot create instance c1: an orphaned volume .* Move .*/c1 away$"):
         server.post("/1.0/containers", body)
     assert server.request("GET", "/1.0/containers/c1")[0] == 404
     assert (volume / "theirs").exists()

@@ -102,7 +102,7 @@ def _names(scene: Scene, url: str) -> list[str]:
     return [one.partition("?")[0].rpartition("/")[2] for one in scene.member.get(url)]
 
 
-_KINDS = {"container": "create container", "volume": "create volume", "snapshot": "snapshot", "backup": "create backup"}
+_KINDS = {"container": "create instance", "volume": "create volume", "snapshot": "snapshot", "backup": "create backup"}
 """The description of each kind's create transactions."""
 
 
@@ -173,5 +173,5 @@ def test_batched_record_deletion_completes_after_quorum_loss(scene: Scene) -> No
     member, path = scene.member, scene.create("many", source={"type": "none"})
     for number in range(201):
         member.post(f"{path}/snapshots", {"name": str(number)})
-    scene.cut_off(lambda: member.delete(path), "delete record of container many")
+    scene.cut_off(lambda: member.delete(path), "delete record of instance many")
     within(10, "the name is released", lambda: scene.create("many", source={"type": "none"}))

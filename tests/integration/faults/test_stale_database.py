@@ -218,7 +218,7 @@ def test_recovery_does_not_start_files_under_stale_namesake_record(directory: Pa
             member.delete(URL)
             create(member)
         member.start().wait_ready_without_quorum()
-        assert f"container c of {member.name}" in member.command("cluster", "recover", "--yes").stdout.decode()
+        assert f"instance c of {member.name}" in member.command("cluster", "recover", "--yes").stdout.decode()
         assert member.wait_ready().get("/1.0/containers") == []
         assert not runs(member) and (member.mounted / "storage-pools/default/containers/c/rootfs").is_dir()
         member.command("adopt", "--yes")

@@ -257,7 +257,7 @@ def test_command_during_long_operation(member: Daemon, driver: str, name: str, c
         check_containers(member)
         member.call(method, path, body)  # A record or a volume left behind would keep the name.
     elif name == "copy-to-member" and command in ("stop", "delete", "rename"):
-        assert "The container was force-stopped while its files were being transferred" in error
+        assert "The instance was force-stopped while its files were being transferred" in error
     else:
         assert error == ""
     check_containers(member, command if command in long.allowed else "")
@@ -302,7 +302,7 @@ def held_push(member: Daemon, command: str) -> Iterator[str]:
         connection.send(CONTENT[-1:])
         error = json.load(connection.getresponse()).get("error", "")
     if command == "delete":
-        assert error == "Cannot write to container c1: it has been deleted"
+        assert error == "Cannot write to instance c1: it has been deleted"
     else:
         assert error == ""
         is_complete = (

@@ -203,7 +203,7 @@ def test_invalid_profile_change_is_saved_and_lists_failed_containers(boxes: Any,
             with pytest.raises(ApiError) as caught:
                 cluster[3].put("/1.0/profiles/wrong", content)
             first, *lines = str(caught.value).splitlines()
-            assert first == "The following containers failed to update (profile change still saved):"
+            assert first == "The following instances failed to update (profile change still saved):"
             assert [line[: len(f" - {name}: {words}")] for line, name in zip(lines, sorted(names), strict=True)] == [
                 f" - {name}: {words}" for name in sorted(names)
             ]

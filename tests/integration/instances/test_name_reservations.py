@@ -95,7 +95,7 @@ def test_move_spares_volume_being_renamed_to_same_name(three: Cluster, held: Hel
 def test_name_is_reserved_cluster_wide_during_rename(three: Cluster, held: Held) -> None:
     """On Ceph all members share the volumes. A failed rename or a crash releases the name."""
     end = held("rename", "/1.0/containers/stays", {"name": "x"})
-    with pytest.raises(ApiError, match="another container is being renamed"):
+    with pytest.raises(ApiError, match="another instance is being renamed"):
         make(three[1], "x")
     three[2].kill()
     end()

@@ -58,7 +58,7 @@ def test_rollback_keeps_concurrent_stop_report(refusing: Daemon, image: bytes) -
     init = refusing.get(f"{path}/state")["pid"]
     assert init > 1
     os.kill(init, signal.SIGKILL)
-    within(10, "the stop report is queued", lambda: "failed to record container state" in refusing.output())
+    within(10, "the stop report is queued", lambda: "failed to record instance state" in refusing.output())
     with _refused_update(refusing, path):
         pass
     result = refusing.get(path)

@@ -242,7 +242,7 @@ def test_container_waiting_for_push_can_be_deleted(pair: tuple[Daemon, Daemon]) 
     assert other.get("/1.0/containers") == []
     assert (
         other.get(f"/1.0/operations/{operation}/wait")["err"]
-        == "The container was deleted while its data was being received"
+        == "The instance was deleted while its data was being received"
     )
 
 

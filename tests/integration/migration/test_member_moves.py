@@ -79,7 +79,7 @@ def test_move_keeps_config_files_and_snapshots(cluster: Cluster, name: str, new:
 def test_invalid_move_is_rejected(cluster: Cluster, name: str) -> None:
     cluster[1].post("/1.0/containers", {"name": f"{name}-new", "source": {"type": "none"}})
     for target, new, message in [
-        ("m2", name, f"Container {name} is on member m2 already"),
+        ("m2", name, f"Instance {name} is on member m2 already"),
         ("m9", name, 'Cluster member not found. Check the name "m9"'),
         ("m3", f"{name}-new", f'Name "{name}-new" already in use'),
         ("m3", "-x", 'Invalid instance name: Name must not start with "-" character'),

@@ -108,7 +108,7 @@ def test_invalid_pool_move_is_rejected(pools: Cluster, container: str) -> None:
     refused("an orphaned volume with that name exists")
     foreign.rmdir()
     pools[1].lxc("start", "c1")
-    refused("Container is running. Stop it first")
+    refused("Instance is running. Stop it first")
     assert _paths_of(pools[2], "c1") == _expected_paths("default", "c1")
 
 

@@ -80,9 +80,9 @@ def test_promtool_accepts_the_rules() -> None:
 @pytest.mark.parametrize(
     ("alert", "metric", "values"),
     [
-        ("LxdNodeContainerFailedOver", "lxd_node_failover_last_timestamp_seconds", "60x120"),
+        ("LxdNodeInstanceFailedOver", "lxd_node_failover_last_timestamp_seconds", "60x120"),
         ("LxdNodeReplicaOld", "lxd_node_failover_replica_late", "1x60 0x60"),
-        ("LxdNodeContainerDown", "lxd_node_failover_down", "1x60 0x60"),
+        ("LxdNodeInstanceDown", "lxd_node_failover_down", "1x60 0x60"),
         ("LxdNodeNotificationsFailing", "lxd_node_notification_channel_up", "0x60 1x60"),
         ("LxdNodeBackupFailing", "lxd_node_backup_failed", "1x60 0x60"),
         ("LxdNodeBackupOverdue", "lxd_node_backup_overdue", "1x60 0x60"),

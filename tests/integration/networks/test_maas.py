@@ -120,7 +120,7 @@ def test_maas_error_rolls_back_change(cluster: Cluster, known: FakeMaas) -> None
     known.fails = set()
     url = create(cluster[1], "half", "m2", {"eth0": first})
     before, info = known.devices, cluster[1].get(url)
-    with pytest.raises(ApiError, match="MAAS has no subnet 'absent', which interface eth1 of container half requires"):
+    with pytest.raises(ApiError, match="MAAS has no subnet 'absent', which interface eth1 of instance half requires"):
         cluster[1].patch(url, {"devices": {"eth1": nic(name="eth1", maas_subnet_ipv4="absent")}})
     with pytest.raises(ApiError, match="This MAC address is already in use"):
         create(cluster[1], "copy", "m1", {"eth0": {**first, "hwaddr": address(cluster[1], url)}})
@@ -162,7 +162,7 @@ def test_malformed_maas_response_does_not_crash_daemon(cluster: Cluster, known: 
     cluster[1].post(f"{url}/snapshots", {"name": "s"})
     known.body_override = '[{"more": ' + "[" * 100_000
     cluster[1].put(url, {"restore": "s"})
-    within(10, "the failure is logged", lambda: "failed to update container in MAAS" in cluster[2].output())
+    within(10, "the failure is logged", lambda: "failed to update instance in MAAS" in cluster[2].output())
     known.body_override = ""
     cluster[2].delete(url)
 

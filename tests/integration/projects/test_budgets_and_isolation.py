@@ -99,7 +99,7 @@ def test_dynamic_lease_of_another_project_cannot_be_taken(
         leases = within(60, "a lease", lambda: member.get("/1.0/networks/lxdbr0/leases?project=other"))
         nic = {"type": "nic", "network": "lxdbr0", "ipv4.address": leases[0]["address"]}
         create(member, "p", "c1", cluster_fingerprint, "m1", devices={"eth0": nic})
-        with pytest.raises(ApiError, match="leased to a container in another project"):
+        with pytest.raises(ApiError, match="leased to an instance in another project"):
             member.put("/1.0/instances/c1/state?project=p", {"action": "start"})
         hosts = cluster[1].directory / "networks/lxdbr0/dnsmasq.hosts"
         mac = member.get("/1.0/instances/c1?project=p")["config"]["volatile.eth0.hwaddr"]

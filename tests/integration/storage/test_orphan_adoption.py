@@ -80,7 +80,7 @@ def test_adopt_reports_name_conflict_with_existing_container(alone: Daemon, tmp_
     alone.lxc("storage", "create", "other", "dir")
     alone.lxc("init", alone.get("/1.0/images")[0].rpartition("/")[2], "twice", "--storage", "other")
     listed = out(alone, "adopt", "--dry-run")
-    assert "a container twice already exists on member" in listed and "lxc rename twice NEW" in listed
+    assert "an instance twice already exists on member" in listed and "lxc rename twice NEW" in listed
     alone.lxc("rename", "twice", "newer")
     assert "1 done" in out(alone, "adopt", "--yes")
     alone.lxc("start", "twice")
@@ -120,7 +120,7 @@ def test_forget_deletes_only_named_stopped_orphans(alone: Daemon, tmp_path: Path
     out(alone, "forget", "--yes", "other")
     assert not (pool / "containers/other").exists() and not (alone.directory / "containers/other").is_symlink()
     refused = alone.command("forget", "--yes", "new", check=False)
-    assert refused.returncode == 1 and "container is running" in refused.stderr.decode()
+    assert refused.returncode == 1 and "instance is running" in refused.stderr.decode()
     assert (pool / "containers/new/rootfs").exists()
     assert alone.command("forget", "--yes", "none", check=False).returncode == 1
 

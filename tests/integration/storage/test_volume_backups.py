@@ -120,7 +120,7 @@ def test_snapshots_follow_schedule_and_pattern_of_pool(cluster: Cluster) -> None
     client.lxc("project", "set", "default", "restricted=true", "restricted.devices.nic=allow")
     within(30, "the schedule is suspended", lambda: not (owner.directory / "notes" / CURSORS.directory / id).exists())
     client.lxc("project", "set", "default", "restricted=", "restricted.devices.nic=")
-    with pytest.raises(AssertionError, match="@startup applies only to containers"):
+    with pytest.raises(AssertionError, match="@startup applies only to instances"):
         volume(client, "set", "default", "timed", "snapshots.schedule=@startup")
 
 

@@ -287,7 +287,7 @@ def test_abandoned_move_can_be_superseded_by_takeover(world: ContainerDatabase) 
 def test_live_move_requires_same_name_and_idmap(world: ContainerDatabase) -> None:
     world.create("c1", config={"security.idmap.isolated": "true"})
     world.transact(lambda draft: instance_db.transition(draft, "c1", RUNNING))
-    with pytest.raises(NodeError, match="Container is running. Stop it first"):
+    with pytest.raises(NodeError, match="Instance is running. Stop it first"):
         world.transact(lambda draft: move_db.begin(draft, "c1", "c1", "op"))
     with pytest.raises(NodeError, match='source "c1" and target "c2" name be identical'):
         world.transact(lambda draft: move_db.begin(draft, "c1", "c2", "op", live=True))

@@ -152,7 +152,7 @@ async def test_freeze_time_limit_scales_with_transfer_size(
     large = (sink.state if socket == session.CRIU_SOCKET else sink.source) / "large"
     large.write_bytes(os.urandom(4_000_000))
     if is_too_slow:
-        with pytest.raises(NodeError, match=r"the container was frozen for \d s"):
+        with pytest.raises(NodeError, match=r"the instance was frozen for \d s"):
             await sink.migrate()
     else:
         async with trio.open_nursery() as nursery:

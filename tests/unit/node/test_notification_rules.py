@@ -13,7 +13,7 @@ from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State
 
 FULL = Problem(type="Low disk space", severity="moderate", check="disk-space", member=1)
-FAILOVER = Problem(type="Container has failed over", subject="web: 1", is_event=True, member=1)
+FAILOVER = Problem(type="Instance has failed over", subject="web: 1", is_event=True, member=1)
 MAIL = {"smtp.host": "mail.example.com", "email.from": "a@example.com", "email.to": "b@example.com"}
 
 
@@ -77,7 +77,7 @@ def test_problem_that_returns_while_its_end_is_being_sent_is_sent_again() -> Non
 def test_event_passes_the_severity_and_is_sent_once_wherever_it_is_found() -> None:
     ledger = Ledger()
     ledger.update(1, [FULL, FAILOVER], 1)
-    assert send(ledger, 1, {"severity": "high", "ignore": "container has failed over"}) == []
+    assert send(ledger, 1, {"severity": "high", "ignore": "instance has failed over"}) == []
     assert send(ledger, 1, {"severity": "high"}) == ["low"]
     ledger.update(1, [], 2)
     ledger.update(2, [Problem(type=FAILOVER.type, subject=FAILOVER.subject, is_event=True, member=2)], 3)

@@ -362,12 +362,12 @@ def test_address_is_not_shared_with_a_restricted_project(held: Any, wanted: Any,
     database = Database(RESTRICTED | {"restricted.devices.nic": "allow"})
     database.create("holder", project=owner, devices=held)
     database.create("plain", project=other)
-    with pytest.raises(Forbidden, match="a container in another project"):
+    with pytest.raises(Forbidden, match="an instance in another project"):
         database.create("new", project=other, devices=wanted)
-    with pytest.raises(Forbidden, match="a container in another project"):
+    with pytest.raises(Forbidden, match="an instance in another project"):
         database.transact(lambda tx: profile_db.replace(tx, other, "default", "", {}, ROOT | wanted))
     database.create("copy", project=owner, devices=wanted)
-    with pytest.raises(Forbidden, match="a container in another project"):
+    with pytest.raises(Forbidden, match="an instance in another project"):
         database.transact(lambda tx: instance_db.rename(tx, "copy", "copy", other))
 
 

@@ -80,7 +80,7 @@ def test_profile_cannot_take_a_container_over_a_bound() -> None:
     db = ContainerDatabase()
     db.create("c", devices=nics(200))
     set_default_nics(db, 55)
-    with pytest.raises(Invalid, match='Container "c" with its profiles would have 257 devices'):
+    with pytest.raises(Invalid, match='Instance "c" with its profiles would have 257 devices'):
         set_default_nics(db, 56)
 
 

@@ -122,8 +122,8 @@ async def check_not_registered(maas: Client, known: DeviceIdentifiers) -> None:
     """
     if device := await _find(maas, known):
         raise NodeError(
-            f"MAAS already has a device {device.hostname} with the same hardware address. If its container no "
-            "longer exists, delete the device in MAAS. Otherwise give the new container another name or "
+            f"MAAS already has a device {device.hostname} with the same hardware address. If its instance no "
+            "longer exists, delete the device in MAAS. Otherwise give the new instance another name or "
             "address"
         )
 
@@ -141,7 +141,7 @@ async def _subnets(maas: Client, wanted: DeviceSpec) -> Mapping[str, _Subnet]:
         for name in interface.subnets:
             if name not in subnets:
                 raise NodeError(
-                    f"MAAS has no subnet '{name}', which interface {interface.name} of container {wanted.name} requires"
+                    f"MAAS has no subnet '{name}', which interface {interface.name} of instance {wanted.name} requires"
                 )
     return subnets
 

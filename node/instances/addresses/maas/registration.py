@@ -149,7 +149,7 @@ class Registration:
                 await self._sync_from_database(id, identifiers)
             except NodeError as error:
                 pause = min(max(_MIN_RETRY_DELAY, 2 * pause), _MAX_RETRY_DELAY)
-                logger.warning("failed to update container in MAAS", instance=id, error=str(error), retry_in=pause)
+                logger.warning("failed to update instance in MAAS", instance=id, error=str(error), retry_in=pause)
             else:
                 pause = 0
                 if self._pending[id] is identifiers:
