@@ -8,7 +8,7 @@ import trio
 from lxdnode.node.application_updates.scheduler import UpdateScheduler
 from lxdnode.node.application_updates.updater import Updater
 from lxdnode.node.copies.refresh import Refreshes
-from lxdnode.node.copies.remote import Migrations
+from lxdnode.node.copies.remote import RemoteCopies
 from lxdnode.node.errors import NodeError
 from lxdnode.node.evacuation.manager import Evacuations
 from lxdnode.node.evacuation.steps import EvacuationSteps
@@ -92,7 +92,7 @@ class InstanceManager:
         self.evacuations = Evacuations(node, EvacuationSteps(node, self.lifecycle, self.move_source, self.reports))
         self.undelete = Undelete(node, storage, self.lifecycle, self._maas)
         self.refreshes = Refreshes(node, storage, self.lifecycle, self.reports)
-        self.migrations = Migrations(node, storage, self.lifecycle, self.refreshes, self.reports)
+        self.remote_copies = RemoteCopies(node, storage, self.lifecycle, self.refreshes, self.reports)
         health = HealthMonitor(node, self.runner)
         self.runner.on_configured = health.follow
         self.updater = Updater(

@@ -71,7 +71,7 @@ async def send_instance(
         allow_inconsistent: Do not freeze a running instance.
     """
     live = live and (target is None or CRIU_SOCKET in target.secrets)
-    send = request.services.instances.migrations.send
+    send = request.services.instances.remote_copies.send
 
     async def work(_operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
         await send(instance.id, snapshot, container_only, sockets, report, live, allow_inconsistent)
@@ -151,13 +151,13 @@ async def receive_instance(request: ApiRequest, source: Source, wanted: instance
     if live and wanted.type == VIRTUAL_MACHINE:
         raise Invalid(migration_manager.NO_LIVE_VM)
     if live:
-        request.services.instances.migrations.require_criu("destination")
+        request.services.instances.remote_copies.require_criu("destination")
     if source.type != "copy":  # Cluster members have the same pools.
         wanted = migration_manager.with_local_pool(request.node.store.view(), wanted)
     own = request.services.instances
     # Dry run: LXD reports these errors in the response.
     await request.node.store.dry_run_pure(lambda tx: instance_db.reserve(tx, new_id(), wanted, own.lifecycle.host, ""))
-    receive, requestor = own.migrations.receive, request.caller.author
+    receive, requestor = own.remote_copies.receive, request.caller.author
     is_admin = request.caller.is_admin
     reserved = trio.Event()
 
@@ -180,7 +180,7 @@ async def receive_instance(request: ApiRequest, source: Source, wanted: instance
 
 async def receive_refresh(request: ApiRequest, source: Source, id: str, name: str) -> Response:
     """Start the operation that refreshes an existing instance from a migration, and return its 202 response."""
-    refresh, requestor = request.services.instances.migrations.refresh, request.caller.author
+    refresh, requestor = request.services.instances.remote_copies.refresh, request.caller.author
     is_member = source.type == "copy"
     with_snapshots = not (source.container_only or source.instance_only or "/" in source.source)
 

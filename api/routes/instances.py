@@ -430,7 +430,7 @@ async def rename_or_move_instance(request: ApiRequest) -> Response:
         move = _plan_member_move(request, instance, body.name or instance.name, body.live)
         return start_operation(request, "Moving instance", instance.name, move, deferred_cancel=True)
     if body.migration:
-        live = request.services.instances.migrations.is_live(instance.id, body.live)
+        live = request.services.instances.remote_copies.is_live(instance.id, body.live)
         if live:  # It stops the source.
             request.require(Entitlement.EDIT, instance=instance.name)
         container_only = body.container_only or body.instance_only

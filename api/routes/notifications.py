@@ -96,7 +96,7 @@ async def test_notification_channel(request: ApiRequest) -> Response:
 
 @_route("PUT", REPORT_PATH, body=Observation)
 async def report_problems(request: ApiRequest) -> Response:
-    """Give the leader the result of the calling member's health checks. For cluster members only."""
+    """Give the leader the result of the calling member's diagnostic checks. For cluster members only."""
     if request.caller.member is None or not request.caller.is_daemon:
         raise Forbidden()
     request.services.notifier.receive(request.caller.member, await request.json(Observation))

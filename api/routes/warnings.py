@@ -30,7 +30,7 @@ class WarningPut(msgspec.Struct):
     "GET", "/1.0/warnings", permission=Permission.VIEW_WARNINGS, extension="warnings", query=("recursion", "filter")
 )
 async def list_warnings(request: ApiRequest) -> Response:
-    """Run the health checks on all reachable members and list their warnings. Supports `recursion` and `filter`."""
+    """Run the diagnostic checks on all reachable members and list their warnings. Supports `recursion` and `filter`."""
     service = request.services.warnings
     warnings = await (service.list_all() if request.caller.member is None else service.list_local())
     warnings = await apply_filter(request.query.get("filter", ""), ((one, one) for one in warnings))
@@ -82,7 +82,7 @@ async def run_health_checks(request: ApiRequest) -> Response:
 
 @blueprint.api_route("GET", "/internal/doctor", permission=Permission.ADMIN, target=True, response=Report)
 async def run_doctor(request: ApiRequest) -> Response:
-    """Run the health checks on a member and get the findings. Works without quorum."""
+    """Run the diagnostic checks on a member and get the findings. Works without quorum."""
     if (target := request.other_target(request.node.store.view())) is not None:
         return forward(request, target)
     return sync(await request.services.warnings.check())

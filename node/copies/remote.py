@@ -66,7 +66,7 @@ _NO_CRIU = (
 )
 
 
-class Migrations:
+class RemoteCopies:
     """Migrates instances between this member and other servers. Methods raise NodeError with LXD's messages."""
 
     def __init__(

@@ -1,1 +1,1 @@
-"""The health checks behind `lxd-node doctor` and the warnings API."""
+"""The diagnostic checks behind `lxd-node doctor` and the warnings API."""

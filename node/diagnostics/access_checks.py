@@ -1,4 +1,4 @@
-"""Health check of roles and groups."""
+"""Diagnostic check of roles and groups."""
 
 from collections.abc import Iterator
 

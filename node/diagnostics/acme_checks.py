@@ -1,4 +1,4 @@
-"""Health check of the certificate for `acme.domain`."""
+"""Diagnostic check of the certificate for `acme.domain`."""
 
 import time
 from collections.abc import Iterator

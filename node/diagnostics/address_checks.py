@@ -1,4 +1,4 @@
-"""Health checks of the external addresses of overlays."""
+"""Diagnostic checks of the external addresses of overlays."""
 
 from ipaddress import ip_address
 

@@ -1,4 +1,4 @@
-"""Health checks of off-site backups."""
+"""Diagnostic checks of off-site backups."""
 
 from collections import defaultdict
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""The table of health checks, and the function that runs them. Checks only read: they never repair anything."""
+"""The table of diagnostic checks, and the function that runs them. Checks only read: they never repair anything."""
 
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
@@ -106,7 +106,7 @@ async def run_checks(context: Context) -> Report:
             report.skipped[name] = str(skip)
         except Exception as error:  # The other checks matter most when something is badly broken.
             if is_internal_error(error):
-                logger.exception("health check failed", check=name)
+                logger.exception("diagnostic check failed", check=name)
             report.skipped[name] = error_message(error)
             message, remedy = f"The {name} check failed: {error_message(error)}", _FAILURE_REMEDIES.get(name, _RETRY)
             results[name] = [Finding("Health check failed", "moderate", message, remedy, name)]

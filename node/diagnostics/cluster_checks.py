@@ -1,4 +1,4 @@
-"""Health checks of the cluster's members, clocks, image copies and certificates, as this member sees them."""
+"""Diagnostic checks of the cluster's members, clocks, image copies and certificates, as this member sees them."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""Health checks of failover: the lease, the replicas, and work that keeps failing."""
+"""Diagnostic checks of failover: the lease, the replicas, and work that keeps failing."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

@@ -1,4 +1,4 @@
-"""The input and the results of health checks."""
+"""The input and the results of diagnostic checks."""
 
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Health checks of the kernel and of the software on this host. They all block."""
+"""Diagnostic checks of the kernel and of the software on this host. They all block."""
 
 import os
 import re

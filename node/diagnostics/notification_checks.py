@@ -1,4 +1,4 @@
-"""Health check of the notification channels."""
+"""Diagnostic check of the notification channels."""
 
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.notifications import channels

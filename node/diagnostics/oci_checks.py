@@ -1,4 +1,4 @@
-"""Health checks of the programs that download and run OCI images. They block."""
+"""Diagnostic checks of the programs that download and run OCI images. They block."""
 
 from collections.abc import Iterator
 

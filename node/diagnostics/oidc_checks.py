@@ -1,4 +1,4 @@
-"""Health check of single sign-on."""
+"""Diagnostic check of single sign-on."""
 
 from functools import partial
 

@@ -1,4 +1,4 @@
-"""Health checks of the overlay networks on this member, and of its tunnels to the others."""
+"""Diagnostic checks of the overlay networks on this member, and of its tunnels to the others."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Health check of the project limits that this member has to enforce."""
+"""Diagnostic check of the project limits that this member has to enforce."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""Health checks of this member's disks, storage pools and networks."""
+"""Diagnostic checks of this member's disks, storage pools and networks."""
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path

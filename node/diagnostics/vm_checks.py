@@ -1,4 +1,4 @@
-"""Health checks of what virtual machines need from this host. They block."""
+"""Diagnostic checks of what virtual machines need from this host. They block."""
 
 import shutil
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Keep the findings of the health checks as LXD warnings, which have a status and a history.
+"""Keep the findings of the diagnostic checks as LXD warnings, which have a status and a history.
 
 Each member stores its own warnings in a local file instead of the replicated database, because they matter most when
 that cannot be written: without quorum or on a full disk. A list is collected from all reachable members.
@@ -69,7 +69,7 @@ def _problem(finding: Finding, member: int) -> Problem:
 
 
 class Warnings:
-    """Runs the health checks in the daemon, and keeps this member's warnings."""
+    """Runs the diagnostic checks in the daemon, and keeps this member's warnings."""
 
     def __init__(self, daemon: RunningDaemon) -> None:
         self._daemon = daemon

@@ -1,4 +1,4 @@
-"""Describe how well an instance is protected, for the API, the metrics and the health checks."""
+"""Describe how well an instance is protected, for the API, the metrics and the diagnostic checks."""
 
 import re
 import time

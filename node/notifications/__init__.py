@@ -1,1 +1,1 @@
-"""Notifications: send the findings of the health checks and the loss of quorum to webhooks and by email."""
+"""Notifications: send the findings of the diagnostic checks and the loss of quorum to webhooks and by email."""

@@ -43,7 +43,7 @@ _REPORT_TIMEOUT = 15.0
 
 
 class Observation(msgspec.Struct):
-    """The result of a member's health checks.
+    """The result of a member's diagnostic checks.
 
     Attributes:
         skipped: The checks that have not given a complete result.
@@ -71,7 +71,7 @@ class Notifier:
         self._report = Wakeup()
 
     def tasks(self, raft: RaftNode, *events: str) -> tuple[Task, ...]:
-        """Return the background tasks. A change in one of the tables `events` has the health checks run."""
+        """Return the background tasks. A change in one of the tables `events` has the diagnostic checks run."""
         return (
             Task("notification-triggers", self._on_change, tables=[CHANNELS.name, RECOVERY.name, *events]),
             Task("notification-reports", self._send_report, wakeup=self._report),
@@ -81,7 +81,7 @@ class Notifier:
         )
 
     def observe(self, problems: Iterable[Problem], skipped: Iterable[str], began_at: float) -> None:
-        """Pass on the result of this member's health checks, which began at `began_at` on trio's clock."""
+        """Pass on the result of this member's diagnostic checks, which began at `began_at` on trio's clock."""
         if not channels.exist(self._node.store.view()):
             self._latest = None
             self._unreported.clear()

@@ -28,7 +28,7 @@ class Channel(Record, frozen=True):
 
 
 class Problem(Record, frozen=True):
-    """Database record of a finding of the health checks, keyed by `ledger.key_of`. Times are Unix times.
+    """Database record of a finding of the diagnostic checks, keyed by `ledger.key_of`. Times are Unix times.
 
     Attributes:
         member: The ID of the member that has found it, or 0 if it is cluster-wide.
