@@ -90,6 +90,19 @@ def test_image_creates_sparse_disks_here_and_on_another_server(
     lxc(api, f"image export blank {raw.parent}")
 
 
+def test_virtual_machine_is_not_called_a_container(api: Daemon) -> None:
+    for name, options in (("v", "--vm"), ("c", "")):
+        lxc(api, f"init --empty {name} {options} -c security.protection.delete=true")
+    errors = [refusal(api, "delete v"), refusal(api, "pause v"), refusal(api, "delete c")]
+    history = api.command("history").stdout.decode()
+    for name in "vc":
+        lxc(api, f"config unset {name} security.protection.delete")
+    assert "Instance is protected" in errors[0]
+    assert "The instance isn't running" in errors[1]
+    assert "Container is protected" in errors[2]  # LXD's text.
+    assert "create instance v" in history
+
+
 def test_instance_types_are_kept_apart(api: Daemon, raw: Path) -> None:
     import_image(api, converted(raw))
     lxc(api, "init --empty --vm v")
