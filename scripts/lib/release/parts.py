@@ -50,22 +50,32 @@ _NETWORKS = (
     "drivers/devices/nic",
     "drivers/devices/nftables.py",
     "node/networks",
-    "node/instances/addresses/maas",
+    "node/instances/addresses",
 )
-_MOVES = ("node/moves", "node/evacuation", "node/failover", "node/instances/fencing")
+_MOVES = (
+    "node/moves",
+    "node/evacuation",
+    "node/failover",
+    "node/instances/fencing",
+    "node/instances/failover_policy.py",
+)
+_LIFECYCLE = ("node/instances", "node/copies", "node/exports", "node/snapshots")
 _MIGRATION = ("node/migration_protocol", "node/copies", "node/instances/volumes/migration_sink.py")
 _STORAGE = (
     ":(glob)drivers/storage/*.py",
     "node/storage",
-    "node/instances/volumes/root_volume.py",
-    "node/instances/config/vm_disks.py",
     "node/copies/refresh.py",
+    "node/instances/config/vm_disks.py",
     "node/instances/volumes/quota_repair.py",
+    "node/instances/volumes/root_volume.py",
+    "node/instances/volumes/volume_layout.py",
 )
 """The code between the features and any storage driver."""
 _REPLICATION = (
     "node/moves/replicator.py",
+    "node/failover/planned_moves.py",
     "node/failover/replication.py",
+    "node/failover/standby.py",
     "node/failover/takeover.py",
 )
 """The code that uses the replicas of ZFS or the shared volumes of Ceph."""
@@ -249,15 +259,15 @@ PARTS = {
     ),
     "endurance": Part(
         "faults, chaos and changes of membership",
-        (*_CLUSTER, *_MOVES, *_STORAGE, "node/instances"),
+        (*_CLUSTER, *_MOVES, *_STORAGE, *_LIFECYCLE),
         _LONG,
         "integration/(faults|cluster)/",
     ),
-    "variations": Part("the other tests that are too long for CI", PRODUCT, _LONG),
+    "variations": Part("the other variations of tests in CI", PRODUCT, _LONG),
     # All lines would take more than a day. The steps are primes, so that they do not fall in with repeated code.
     "every-line": Part(
         "a sample of crashes before source lines, and power cuts",
-        (*_CLUSTER, *_MOVES, *_STORAGE, "node/instances", "tests/harness/crash"),
+        (*_CLUSTER, *_MOVES, *_STORAGE, *_LIFECYCLE, "tests/harness/crash"),
         commands=(
             "scripts/checks/every-line joins --step 23",
             "scripts/checks/every-line containers --step 149",
