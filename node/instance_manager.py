@@ -5,6 +5,7 @@ from functools import partial
 
 import trio
 
+from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.application_updates.scheduler import UpdateScheduler
 from lxdnode.node.application_updates.updater import Updater
 from lxdnode.node.copies.refresh import Refreshes
@@ -172,8 +173,11 @@ class InstanceManager:
 
     def check_removable(self, view: View, number: int) -> None:
         """Raise NodeError if a member that is about to be removed still has instances."""
-        if held := sorted(instance.qualified_name for _, instance in view.all(INSTANCES) if instance.member == number):
-            raise NodeError(f"node still has the following containers: {', '.join(held)}")
+        held = [instance for _, instance in view.all(INSTANCES) if instance.member == number]
+        if held:
+            noun = "containers" if all(instance.type == CONTAINER for instance in held) else "instances"
+            names = ", ".join(sorted(instance.qualified_name for instance in held))
+            raise NodeError(f"node still has the following {noun}: {names}")
 
     def remove_member(self, tx: Tx, number: int) -> None:
         """Delete the instance records of a forcibly removed member, whose data is lost with it."""

@@ -233,7 +233,7 @@ async def write_file(request: ApiRequest) -> Response:
             raise Invalid(f"Bad file type: {kind}")
     except (FileNotFoundError, NotADirectoryError):
         raise NotFound(
-            with_remedy("Not Found", f"Directory '{PurePosixPath('/', path).parent}' does not exist in the container")
+            with_remedy("Not Found", f"Directory '{PurePosixPath('/', path).parent}' does not exist in the instance")
         ) from None
     except IsADirectoryError:
         raise NodeError("Path already exists as a directory") from None

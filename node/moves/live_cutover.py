@@ -31,9 +31,9 @@ class CheckpointFailed(DriverError):
 
 
 def check_not_frozen(live: InstanceHandle) -> None:
-    """Raise NodeError if a container is frozen."""
+    """Raise NodeError if an instance is frozen."""
     if live.is_frozen:
-        raise NodeError("Container is frozen. Unfreeze or stop it first")
+        raise NodeError("Instance is frozen. Unfreeze or stop it first")
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
-"""Transfer an instance's files with rsync during a move between members.
+"""Transfer an instance's files with rsync during a move between members, on pools that cannot replicate.
 
 In a live move, the first passes run while the instance is running, and the final one while it is frozen.
 Incremental tar was rejected: it relies on timestamps and directory inode numbers, so it missed files renamed during the

@@ -240,7 +240,7 @@ class MoveSource:
     async def _send_processes(
         self, id: str, live: InstanceHandle, target: int, handover: HandoverRequest, *, may_fail: bool
     ) -> bool:
-        """Checkpoint an instance and complete its live move. With `may_fail`, return False if CRIU cannot dump it."""
+        """Checkpoint a container and complete its live move. With `may_fail`, return False if CRIU cannot dump it."""
         checkpoints = self._instances.runner.checkpoints(live.type)
         instance = expand(self._node.store.view(), id)
         predumps = list[int]()

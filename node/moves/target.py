@@ -206,7 +206,7 @@ class MoveTarget:
     async def _start_machine(self, id: str, machine: MachineDescription) -> None:
         """Start a virtual machine that waits for the disks and memory of a live move."""
         runner = self._instances.runner
-        self._live_migration(id)  # Raises for an instance.
+        self._live_migration(id)  # Raises for a container.
         await runner.start(id, event="", stateful=True, held=True, incoming=machine)
         if live := runner.live(id):
             live.busy = True  # If it exits, the instance has not stopped.

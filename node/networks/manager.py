@@ -253,7 +253,7 @@ class Networks(ResourceReconciler[Network]):
                 if allowed != host:
                     address = host.ipv4 if allowed.ipv4 != host.ipv4 else host.ipv6
                     raise DriverError(
-                        f'Failed start validation for device "{nic.device}": IP address "{address}" is leased to a '
+                        f'Failed start validation for device "{nic.device}": IP address "{address}" is leased to an '
                         "instance in another project. Choose another address"
                     )
 

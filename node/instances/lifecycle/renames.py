@@ -10,6 +10,7 @@ from functools import partial
 
 import msgspec
 
+from lxdnode.drivers.instance_type import lxd_message
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db, name_reservations
@@ -43,7 +44,7 @@ class Renames:
     ) -> None:
         """Rename a stopped instance, along with its volume and logs, and move it to `project` if one is given."""
         if self._runner.live(instance.id) is not None:  # Its start may not be recorded in the database yet.
-            raise NodeError(db.RENAME_RUNNING_ERROR)
+            raise NodeError(lxd_message(db.RENAME_RUNNING_ERROR, instance.type))
         await self._node.store.dry_run_pure(lambda tx: db.rename(tx, instance.id, new, project, reconfigure))
         for snapshot in list(self._node.store.view().raw_records(SNAPSHOTS.name, instance.id)):
             await self._root_volumes.recover_snapshot_rename(snapshot)  # Otherwise its volume would be left behind.

@@ -177,7 +177,7 @@ def test_invalid_file_requests_are_rejected(server: Daemon, container: str) -> N
     assert server.request("GET", f"/1.0/containers/{container}/files")[0] == 400
     headers: Any
     for path, headers, message in [
-        ("/no/such/file", {}, "^Not Found. Directory '/no/such' does not exist in the container$"),
+        ("/no/such/file", {}, "^Not Found. Directory '/no/such' does not exist in the instance$"),
         ("/etc", {}, "^Path already exists as a directory"),
         ("/root/x", {"type": "pipe"}, "^Bad file type: pipe$"),
     ]:
