@@ -35,7 +35,7 @@ class Node:
     Attributes:
         client_keypair: Key pair that this member presents as a TLS client.
         server_keypair: Key pair that it presents as a TLS server. In a cluster, this is the cluster's key pair.
-        health_checks: Call its `set` to have the health checks run at once, because a finding has begun or ended.
+        diagnostics_due: Call its `set` to have the diagnostic checks run at once, because a finding has begun or ended.
         ready: Set once instances may be created and changed.
         shutdown: Set when the host is shutting down.
         shutdown_forced: Set if the shutdown must not wait for running operations.
@@ -49,7 +49,7 @@ class Node:
     locks: Locks = field(default_factory=Locks)
     tasks: TaskRunner = field(default_factory=TaskRunner)
     deletion_retries: DeletionRetries = field(default_factory=DeletionRetries)
-    health_checks: Wakeup = field(default_factory=Wakeup)
+    diagnostics_due: Wakeup = field(default_factory=Wakeup)
     ready: trio.Event = field(default_factory=trio.Event)
     shutdown: trio.Event = field(default_factory=trio.Event)
     shutdown_forced: trio.Event = field(default_factory=trio.Event)

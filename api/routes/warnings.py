@@ -72,7 +72,7 @@ async def delete_warning(request: ApiRequest) -> Response:
 @blueprint.api_route(
     "GET", "/1.0/health-checks", permission=Permission.VIEW_WARNINGS, response=dict[str, Report | None]
 )
-async def run_health_checks(request: ApiRequest) -> Response:
+async def run_diagnostics(request: ApiRequest) -> Response:
     """Get the report of `lxd-node doctor` by member, with null for one that does not respond. Works without quorum."""
     node = request.node
     reports = await node.query_members("/internal/doctor")

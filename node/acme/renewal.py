@@ -81,7 +81,7 @@ class Acme:
         await run_until(partial(self._order, settings), wait_until_obsolete)
         if raft.is_leader and not settings.provider:  # A new leader needs the responders for its own order.
             await self._announce(OpenOrder())
-        self._node.health_checks.set()
+        self._node.diagnostics_due.set()
         return 0
 
     async def _order(self, settings: AcmeSettings) -> None:

@@ -63,6 +63,6 @@ def task(node: Node) -> Task:
         findings = await check_instances(Context(node.directory, node.store.view(), node.member))
         if findings != known:
             known[:] = findings
-            node.health_checks.set()
+            node.diagnostics_due.set()
 
     return Task("instance-warnings", compare, after=node.ready, tables=(HEALTH.name, UPDATES.name), pause=lambda: 2.0)

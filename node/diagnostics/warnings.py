@@ -87,8 +87,8 @@ class Warnings:
         await self.check()
 
     async def check_on_request(self) -> None:
-        """Run the checks whenever `Node.health_checks` is set, until cancelled."""
-        requests = self._node.health_checks
+        """Run the checks whenever `Node.diagnostics_due` is set, until cancelled."""
+        requests = self._node.diagnostics_due
         while True:
             await requests.event.wait()
             requests.event = trio.Event()

@@ -110,7 +110,7 @@ class Dispatcher:
         if (delivery := self.ledger.deliveries.get(id)) and delivery.error:
             self.ledger.deliveries[id] = Delivery(sent_at=delivery.sent_at)
             self._paces.pop(id, None)
-            self._node.health_checks.set()
+            self._node.diagnostics_due.set()
             self.wakeup.set()
 
     def _start_due(self, nursery: trio.Nursery) -> float:
@@ -164,7 +164,7 @@ class Dispatcher:
         pace.next_at = trio.current_time() + pause
         self.ledger.deliveries[id] = delivery
         if needs_check:
-            self._node.health_checks.set()
+            self._node.diagnostics_due.set()
 
     async def _keep_saved(self) -> None:
         last_error = ""

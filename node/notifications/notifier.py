@@ -109,7 +109,7 @@ class Notifier:
         if member != self._node.member:
             # Only the leader's own view of the cluster counts, or two members could undo each other's reports.
             if set(map(key_of, shared)) != ledger.open_keys(0):
-                self._node.health_checks.set()
+                self._node.diagnostics_due.set()
         elif self._latest_began_at >= self._settled_at():
             ledger.update(0, shared, now, observation.skipped)
             present = {0, *(one.number for one in members(self._node.store.view()))}
@@ -160,7 +160,7 @@ class Notifier:
 
     async def _on_change(self) -> None:
         if channels.exist(self._node.store.view()):
-            self._node.health_checks.set()
+            self._node.diagnostics_due.set()
         for dispatcher in self._dispatchers():
             dispatcher.wakeup.set()
 
@@ -200,7 +200,7 @@ class Notifier:
                 presence = (status.term, {number: age > threshold for number, age in raft.liveness().items()})
                 if presence != known_presence:
                     known_presence = presence
-                    node.health_checks.set()
+                    node.diagnostics_due.set()
             if status.has_quorum:
                 await raft.wait_for_peers()
             await trio.sleep(_POLL_INTERVAL)

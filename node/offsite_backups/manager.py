@@ -112,7 +112,7 @@ class Offsite:
             }
         if failing != self._failing:
             self._failing = failing
-            self._node.health_checks.set()
+            self._node.diagnostics_due.set()
 
     async def _clean_up(self) -> None:
         await self.tests.remove_leftovers()
