@@ -9,7 +9,7 @@ import pytest
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import rsync
-from lxdnode.drivers.storage.base import Driver, Volume
+from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.registry import find, replicas_of
 from lxdnode.drivers.storage.replicas import Replicas
@@ -93,6 +93,35 @@ async def test_replica_is_updated_incrementally_and_survives_a_broken_transfer(p
     async with there.mounted(SNAPSHOT) as snapshot:
         assert (snapshot / "note").read_text() == "snapshot"
     assert set(await there.list_local_volumes()) == {C1, SNAPSHOT}
+
+
+async def test_data_that_a_copy_shares_with_its_snapshots_is_sent_once(pools: list[Driver]) -> None:
+    here, there = pools
+    original, copy, second_copy = (
+        [Volume(Kind.SNAPSHOT, f"{name}/s0"), Volume(Kind.SNAPSHOT, f"{name}/s1"), Volume(Kind.CONTAINER, name)]
+        for name in ("c1", "c2", "c3")
+    )
+    path = await here.create_volume(C1)
+    large = os.urandom(LARGE)
+    (path / "large").write_bytes(large)
+    for snapshot in original[:-1]:
+        (path / "note").write_text(snapshot.name)
+        await here.copy_volume(C1, snapshot)
+    (path / "note").write_text("latest")
+    await here.copy_volumes(original, copy)
+    await here.copy_volumes(copy, second_copy)
+
+    sent = 0
+    parent = ""
+    for name, volume in zip("abc", second_copy, strict=True):
+        sent += await transfer(pools, volume, name, parent)
+        if volume.kind.is_snapshot and await replicas(here).can_be_parent(volume, second_copy[-1]):
+            parent = name
+    assert LARGE < sent < 1.5 * LARGE
+    for name, note in zip("abc", ("c1/s0", "c1/s1", "latest"), strict=True):
+        async with replicas(there).opened("in", name) as files:
+            assert (files / "note").read_text() == note
+            assert (files / "large").read_bytes() == large
 
 
 @pytest.mark.parametrize("pools", ["btrfs"], indirect=True)

@@ -66,11 +66,14 @@ class ZfsReplicas(Replicas):
     async def _source(self, copy: str) -> str:
         """Return the ZFS snapshot to send for a captured copy.
 
-        A snapshot volume is a clone that nothing descends from, so its origin is sent if that has the same files.
+        A snapshot volume is a clone that its volume does not descend from, so its origin is sent if that has the same
+        files. In a copy of an instance, that origin belongs to another snapshot volume, and so on.
         """
         kind = self._datasets.kind_of(copy)
         [origin] = await get(dataset_of(copy), "origin") if kind and kind.is_snapshot else [NONE]
-        return origin if origin != NONE and await self._datasets.is_same(copy, origin) else copy
+        if origin != NONE and await self._datasets.is_same(copy, origin):
+            return await self._source(origin)
+        return copy
 
     async def send(self, set_name: str, name: str, parent: str) -> AsyncGenerator[bytes, None]:
         copy = await self._snapshot(set_name, name)
