@@ -30,6 +30,17 @@ async def receive_instance(request: ApiRequest) -> Response:
     return empty()
 
 
+@blueprint.api_route(
+    "POST", "/internal/containers/<id>/check-move", permission=Permission.ADMIN, long_running=True, body=HandoverRequest
+)
+async def check_move(request: ApiRequest) -> Response:
+    """Check that this member can take an instance from the calling member, before its volumes are replicated."""
+    if request.caller.member is None:
+        raise Forbidden()
+    await request.services.instances.move_target.check(request.arguments["id"], await request.json(HandoverRequest))
+    return empty()
+
+
 @blueprint.api_route("GET", "/internal/containers/<id>/volume", permission=Permission.ADMIN)
 async def send_volume(request: ApiRequest) -> Response:
     """Stream the volume of an instance that is being moved, or that of its snapshot `snapshot`.

@@ -164,6 +164,8 @@ class MoveSource:
         )
         await self._node.local_state.put(MOVES, id, intent)
         await transact(self._node, requestor, partial(_begin, id=id, handover=handover))
+        if handover.is_replicated:  # Otherwise the target would refuse only after it has received all data.
+            await self._request(id, target, "check-move", handover)
 
     async def _send_pass(self, id: str, target: int, handover: HandoverRequest) -> None:
         """Bring the target's copy of all volumes up to date. Unless the pass is `ahead`, the target then commits."""
@@ -171,16 +173,16 @@ class MoveSource:
             ids = {id, *(part.id for part in handover.parts)}
             taken_at = await self._recovery.replicator.send(id, target, handover.operation, ids)
             handover = msgspec.structs.replace(handover, replica_taken_at=taken_at)
-        await self._request_receive(id, target, handover)
+        await self._request(id, target, "receive", handover)
 
-    async def _request_receive(self, id: str, target: int, handover: HandoverRequest) -> None:
-        """Ask the target member to receive an instance, and wait for its response.
+    async def _request(self, id: str, target: int, step: str, handover: HandoverRequest) -> None:
+        """Ask the target member to check or receive a move, and wait for its response.
 
         Raises:
             NodeError: The target failed or went offline. The wait ends then because the instance may be frozen.
         """
         peers = self._node.peers
-        path = f"/internal/containers/{id}/receive"
+        path = f"/internal/containers/{id}/{step}"
         request = partial(peers.request, target, "POST", path, handover)
         with self._instances.transfers.sender(id) as sender:
             try:

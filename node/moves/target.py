@@ -114,6 +114,17 @@ class MoveTarget:
             await self._take_shared(id, handover)
         await self._rename(id, name, requestor)
 
+    async def check(self, id: str, request: HandoverRequest) -> None:
+        """Raise the error with which `receive` would refuse a move, if it is known before any data has arrived."""
+        await self._node.wait_until_ready()
+        await self._node.store.catch_up()
+        request = msgspec.structs.replace(request, is_replicated=False)  # The replica does not exist yet.
+        async with self._node.locks.hold(id, Action.MOVE):
+            instance = self._moving(id, request)
+            if not self._storage.shared.is_shared(instance.record.pool):
+                await self._check_can_receive(instance, request)
+                await self._check_names_free(id, self._new_volume_name(id, request), request)
+
     async def receive(self, id: str, request: HandoverRequest) -> None:
         """Fetch an instance's data from the source member of a move, and take ownership of the instance."""
         await self._node.wait_until_ready()
@@ -144,6 +155,19 @@ class MoveTarget:
         self, id: str, side: Literal["receive", "take"], name: str, request: HandoverRequest
     ) -> None:
         """Record what a failed move must delete, after checking that no other data has the names of its volumes."""
+        await self._check_names_free(id, name, request)
+        intent = MoveIntent(
+            side,
+            get_instance(self._node, id).pool,
+            name,
+            self._root_volumes.snapshot_names(id),
+            operation=request.operation,
+            volumes=request.parts,
+            is_replicated=request.is_replicated,
+        )
+        await self._node.local_state.put(MOVES, id, intent)
+
+    async def _check_names_free(self, id: str, name: str, request: HandoverRequest) -> None:
         local_state = self._node.local_state
         pool = get_instance(self._node, id).pool
         for part in request.parts:
@@ -158,17 +182,6 @@ class MoveTarget:
             raise NodeError(f"Cannot move instance {name}: another move uses the name of its volume. Try again later")
         if not self._storage.shared.is_shared(pool):
             check_name_unused(local_state, id, pool, name)
-        snapshots = self._root_volumes.snapshot_names(id)
-        intent = MoveIntent(
-            side,
-            pool,
-            name,
-            snapshots,
-            operation=request.operation,
-            volumes=request.parts,
-            is_replicated=request.is_replicated,
-        )
-        await local_state.put(MOVES, id, intent)
 
     async def _take_shared(self, id: str, request: HandoverRequest) -> None:
         self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
@@ -183,11 +196,15 @@ class MoveTarget:
         if name != get_instance(self._node, id).name:
             await self._instances.rename(id, name, requestor)
 
+    def _moving(self, id: str, request: HandoverRequest) -> Expanded:
+        instance = expand(self._node.store.view(), id)
+        if instance.record.phase != "moving" or instance.record.operation != request.operation:
+            raise move_db.MoveAborted(instance.name)
+        return instance
+
     async def _receive(self, id: str, request: HandoverRequest) -> None:
         async with self._node.locks.hold(id, Action.MOVE), Rollback() as undo:
-            instance = expand(self._node.store.view(), id)
-            if instance.record.phase != "moving" or instance.record.operation != request.operation:
-                raise move_db.MoveAborted(instance.name)
+            instance = self._moving(id, request)
             undo.add("finalize the move", self._recovery.finalize_in_background, id)
             if request.machine is None:
                 await self._fetch_pass(instance, request)
@@ -233,7 +250,7 @@ class MoveTarget:
         intent = self._node.local_state.get(MOVES, id)
         is_first = intent is None or intent.operation != request.operation
         if is_first:
-            await self._prepare(instance, request, intent)
+            await self._prepare(instance, request)
         else:
             self._check_not_restarted(id, request)
             if request.ahead:  # A move that can no longer commit must not stop the instance.
@@ -243,12 +260,9 @@ class MoveTarget:
         await self._fetch_custom_volumes(id, request, is_first=is_first)
         self._recovery.first_pass_received[id] = request.operation
 
-    async def _prepare(self, instance: Expanded, request: HandoverRequest, earlier: MoveIntent | None) -> None:
+    async def _prepare(self, instance: Expanded, request: HandoverRequest) -> None:
         id = instance.id
-        if earlier is not None:  # Left by a move that failed.
-            await self._recovery.remove_local_data(id, earlier)
-            await self._recovery.clear_intent(id)
-        await self._check_can_receive(id, request, instance.record.pool, self._root_volumes.snapshot_names(id))
+        await self._check_can_receive(instance, request)
         await self._write_intent(id, "receive", self._new_volume_name(id, request), request)
         await self._root_volumes.remove_stale_logs(self._new_volume_name(id, request))
 
@@ -332,15 +346,22 @@ class MoveTarget:
             if request.live:
                 await runner.resume_after_move(id)
 
-    async def _check_can_receive(self, id: str, request: HandoverRequest, pool: str, snapshots: list[str]) -> None:
+    async def _check_can_receive(self, instance: Expanded, request: HandoverRequest) -> None:
+        """Delete what failed moves have left in the way, and raise NodeError if this move could not be committed."""
+        id = instance.id
+        pool = instance.record.pool
+        earlier = self._node.local_state.get(MOVES, id)
+        if earlier is not None:
+            await self._recovery.remove_local_data(id, earlier)
+            await self._recovery.clear_intent(id)
         with trio.move_on_after(_CLEANUP_TIMEOUT):  # A move of an instance with this name may just have been aborted.
             for other, left in list(self._node.local_state.all(MOVES)):
                 if (left.pool, left.name) == (pool, self._new_volume_name(id, request)) and other != id:
                     await self._recovery.try_finalize(other)
+        snapshots = self._root_volumes.snapshot_names(id)
         await self._root_volumes.check_no_orphans(pool, self._new_volume_name(id, request), snapshots)
         if request.live:
-            kind = expand(self._node.store.view(), id).type
-            self._instances.runner.require_checkpoints(kind, "Unable to perform container live migration.")
+            self._instances.runner.require_checkpoints(instance.type, "Unable to perform container live migration.")
         self._node.store.dry_run(lambda tx: self._complete(tx, id, request))
 
     def _check_not_restarted(self, id: str, request: HandoverRequest) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from lxdnode.drivers.storage.btrfs import subvolumes
 from tests.harness.btrfs_subvolumes import NESTED, create_nested_subvolumes, subvolume_layout
-from tests.harness.daemons import Cluster, within
+from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
@@ -132,6 +132,17 @@ def test_nested_subvolumes_move_incrementally(c1: MovingContainer) -> None:
         assert subvolume_layout(volume(target)) == subvolume_layout(volume(target, "snapshots/c1/s2")) == NESTED
         assert (volume(target) / "rootfs/a/mark").read_text() == str(source)
         assert (volume(target) / "rootfs/a/large").read_bytes() == large
+
+
+def test_move_is_refused_before_its_data_is_sent(c1: MovingContainer) -> None:
+    orphan = c1.cluster[3].mounted / "storage-pools/fast/containers/c1"
+    subvolumes.create(orphan)
+    before = c1.cluster.switch.bytes_transferred(3)
+    with pytest.raises(ApiError, match="an orphaned volume with that name exists"):
+        c1.cluster[1].post("/1.0/instances/c1?target=m3", {"name": "c1", "migration": True})
+    assert c1.cluster.switch.bytes_transferred(3) - before < LARGE
+    subvolumes.delete(orphan)
+    c1.move(3)
 
 
 def test_damaged_cached_parent_falls_back_to_full_transfer(c1: MovingContainer) -> None:
