@@ -25,6 +25,7 @@ from lxdnode.node.failover.records import REPLICAS, Copy, Replica, VolumeRef, ha
 from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.instances import failover_policy, intents
 from lxdnode.node.instances.config.instance_keys import FAILOVER_STANDBY, PLACEMENT_GROUP
+from lxdnode.node.instances.lifecycle.inflight import Sender
 from lxdnode.node.instances.placement import placement, placement_groups
 from lxdnode.node.instances.records import INSTANCES, Expanded, check_created, expand
 from lxdnode.node.instances.running.freeze import freezer_for
@@ -96,7 +97,7 @@ class Replication:
         self._storage = storage
         self._runner = runner
         self._limiter = trio.CapacityLimiter(_MAX_TRANSFERS)
-        self._offered: dict[str, ReplicaRequest] = {}
+        self._offered: dict[str, tuple[ReplicaRequest, Sender]] = {}
         self._running: dict[str, trio.CancelScope] = {}
 
     async def replicate(self, id: str) -> float:
@@ -153,7 +154,8 @@ class Replication:
         send = partial(peers.request, standby, "POST", f"/internal/containers/{id}/replica", request)
         role = "target member" if request.move else "the standby"
         lost = f"Lost contact with {role} {member_db.name_of(self._node.store.view(), standby)}"
-        self._offered[id] = request
+        sender = Sender()
+        self._offered[id] = (request, sender)
         try:
             response = await run_until(send, partial(peers.wait_offline, standby))
         except ConnectionBroken:
@@ -164,19 +166,22 @@ class Replication:
             del self._offered[id]
         if response is None:
             raise Unavailable(lost)
-        response.metadata()
+        await sender.check(response)
 
     async def stream(self, id: str, name: str) -> AsyncGenerator[bytes, None]:
         """Yield the stream of a copy that the standby has been asked to fetch."""
-        request = self._offered.get(id)
-        if request is None or name not in request.parents:
+        offer = self._offered.get(id)
+        if offer is None or name not in offer[0].parents:
             raise NodeError("This replication was aborted")
+        request, sender = offer
         pool = next(copy.volume.pool for copy in request.replica.copies if copy.name == name)
-        async with aclosing(replicas_in(self._storage, pool).send(SENT + id, name, request.parents[name])) as blocks:
-            async for block in blocks:
-                if self._offered.get(id) is not request:
-                    raise NodeError("This replication was aborted")
-                yield block
+        blocks = replicas_in(self._storage, pool).send(SENT + id, name, request.parents[name])
+        with sender.sending():
+            async with aclosing(blocks):
+                async for block in blocks:
+                    if self._offered.get(id) is not offer:
+                        raise NodeError("This replication was aborted")
+                    yield block
 
     async def cached(self) -> set[str]:
         """Return the IDs of the instances for which this member keeps parent copies."""

@@ -191,12 +191,7 @@ class MoveSource:
                 response = None
             if response is None:
                 raise self._lost_contact(target)
-            try:
-                response.metadata()
-            except NodeError as error:
-                if cause := await sender.failure():
-                    raise NodeError(f"On the source member: {cause}\nOn the target member: {error}") from None
-                raise
+            await sender.check(response)
 
     def _lost_contact(self, target: int) -> Unavailable:
         name = name_of(self._node.store.view(), target)

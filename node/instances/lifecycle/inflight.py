@@ -7,6 +7,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
+from lxdnode.node.http.connection import HttpResponse
 
 _SENDER_EXIT_TIMEOUT = 10.0
 """Seconds to wait for the sending process to exit after the receiver has failed."""
@@ -22,7 +23,7 @@ class Sender:
 
     @contextmanager
     def sending(self) -> Iterator[None]:
-        """Mark the `with` block as sending a move's data, and save its DriverError message for `failure`."""
+        """Mark the `with` block as sending a move's data, and save its DriverError message for `check`."""
         self._idle = idle = trio.Event()
         try:
             yield
@@ -32,11 +33,16 @@ class Sender:
         finally:
             idle.set()
 
-    async def failure(self) -> str:
-        """Wait until sending has stopped, and return its error message, or "" if there is none."""
-        with trio.move_on_after(_SENDER_EXIT_TIMEOUT):
-            await self._idle.wait()
-        return self._error
+    async def check(self, response: HttpResponse) -> None:
+        """Raise the error in the target's response, if any. A failure of this side comes first in its message."""
+        try:
+            response.metadata()
+        except NodeError as error:
+            with trio.move_on_after(_SENDER_EXIT_TIMEOUT):
+                await self._idle.wait()
+            if self._error:
+                raise NodeError(f"On the source member: {self._error}\nOn the target member: {error}") from None
+            raise
 
 
 class Transfers:

@@ -1,6 +1,7 @@
 """Incremental container moves between btrfs pools, and the replicas that they cache."""
 
 import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -142,6 +143,23 @@ def test_move_is_refused_before_its_data_is_sent(c1: MovingContainer) -> None:
         c1.cluster[1].post("/1.0/instances/c1?target=m3", {"name": "c1", "migration": True})
     assert c1.cluster.switch.bytes_transferred(3) - before < LARGE
     subvolumes.delete(orphan)
+    c1.move(3)
+
+
+def test_failed_send_names_the_source_member(c1: MovingContainer, directory: Path) -> None:
+    broken = directory / "broken/btrfs"
+    broken.parent.mkdir()
+    real = shutil.which("btrfs")
+    broken.write_text(f'#!/bin/sh\ncase " $* " in *" send "*) echo bad sector >&2; exit 1; esac\nexec {real} "$@"\n')
+    broken.chmod(0o755)
+    source = c1.cluster[2]
+    source.terminate()
+    source.extra["PATH"] = f"{broken.parent}:{os.environ['PATH']}"
+    source.start().wait_ready()
+    del source.extra["PATH"]
+    with pytest.raises(ApiError, match=r"(?s)On the source member: .*bad sector.*On the target member: "):
+        c1.cluster[1].post("/1.0/instances/c1?target=m3", {"name": "c1", "migration": True})
+    broken.write_text(f'#!/bin/sh\nexec {real} "$@"\n')
     c1.move(3)
 
 
