@@ -226,7 +226,7 @@ KEY_RULES = {
         """,
     ),
     **{f"limits.kernel.{name}": _KeyRule() for name in HARMLESS_RLIMITS},
-    # `backups/import_policy.py` explains the keys that LXD 5.0 does not count as low-level.
+    # `exports/import_policy.py` explains the keys that LXD 5.0 does not count as low-level.
     **_declare(
         _LOWLEVEL_RULE,
         """
