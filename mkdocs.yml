@@ -71,5 +71,6 @@ nav:
   - Developing:
       - architecture.md
       - overlay-design.md
+      - known-gaps.md
       - lab.md
       - release-check.md

@@ -1,8 +1,8 @@
 """Run external commands from trio, without a shell.
 
 A failure raises `DriverError` with the command's stderr. Commands left over from a killed daemon are killed by the next
-daemon, because they would keep writing to data that it is recovering. Commands that process container or image files
-must run in the sandbox.
+daemon, because they would keep writing to data that it is recovering. Rejected: PR_SET_PDEATHSIG, which fires when the
+forking thread exits. Commands that process container or image files must run in the sandbox.
 """
 
 import errno

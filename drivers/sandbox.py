@@ -3,6 +3,13 @@
 Use this for files from containers, images, backups and other servers. The command sees only the host's programs and the
 directories that it is given, so symlinks, `..` and swapped directories cannot lead elsewhere. It has no device access,
 no network access unless it is given `Network`, and only file-related privileges. For a single file, use `Root` instead.
+
+`--die-with-parent` is not used, because the parent is the starting thread and idle threads exit. Nor is `--as-pid-1`:
+process 1 ignores SIGXFSZ, and its exit kills the helper that is still relaying rsync's last bytes.
+
+/proc describes the host, mostly in files of size zero. tar and rsync treat those as empty, but cp reads them and so
+gets an empty /proc. Rejected: no /proc at all, which leaves read-only directories to rsync. Rejected: trusting a frozen
+container, because cgroup v2 reports it frozen while a rename in a child cgroup may still wait for a lock.
 """
 
 import ctypes

@@ -1,4 +1,8 @@
-"""Tune glibc's allocator to release freed memory, and Python's garbage collector to skip long-lived objects."""
+"""Tune glibc's allocator to release freed memory, and Python's garbage collector to skip long-lived objects.
+
+Free pages are released periodically. Rejected: a lower mmap threshold, with which every buffer of a transfer would
+cause page faults.
+"""
 
 import ctypes
 import gc

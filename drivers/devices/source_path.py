@@ -1,7 +1,7 @@
 """Safely resolve device source paths that lead into a storage pool.
 
-Symlinks in a pool are controlled by containers, images and backups, so they are never followed. All functions block and
-may raise `OSError`.
+Symlinks in a pool are controlled by containers, images and backups, so they are never followed. Rejected: judging
+symlinks by their owner, which is root on ID-mapped mounts. All functions block and may raise `OSError`.
 """
 
 import errno

@@ -1,6 +1,7 @@
 """Translate LXD's `limits.*` keys into cgroup v1 or v2 settings, and balance containers across CPUs.
 
-The functions only compute the settings. Callers write them.
+The functions only compute the settings. Callers write them. TCP buffers are unlimited on cgroup v1, because child
+cgroups do not inherit `memory.kmem.tcp.limit_in_bytes`.
 """
 
 import socket

@@ -1,4 +1,8 @@
-"""Start commands in running containers, send them signals and collect their exit status."""
+"""Start commands in running containers, send them signals and collect their exit status.
+
+A command is created directly in the container's cgroups, because migrating a process is slow and blocks all other
+migrations on the host. Cgroups that container root has created are avoided, since it could freeze the command there.
+"""
 
 import contextlib
 import os

@@ -1,4 +1,10 @@
-"""Attach to and resize a running container's console. Only one client can attach at a time."""
+"""Attach to and resize a running container's console. Only one client can attach at a time.
+
+Input is written to the monitor's PTY master, taken with pidfd_getfd(2), which `kernel.yama.ptrace_scope = 3` forbids.
+Sharing O_NONBLOCK is safe: the monitor is the only reader, and reads only after epoll reports data. Rejected: setting
+that flag and leaving input to liblxc, which drops what does not fit. Rejected: TIOCINQ, which counts only complete
+lines in canonical mode, a mode that container root controls.
+"""
 
 import os
 import re

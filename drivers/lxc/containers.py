@@ -2,6 +2,10 @@
 
 A running container is represented by its init, its liblxc monitor and its cgroups. Stopping, freezing and waiting use
 signals and cgroups directly instead of liblxc.
+
+Rejected: killing the monitor whenever init exits slowly, after which the next daemon would not find a container that is
+still running. Once init is reaped, the monitor's oldest child is a hook with the host's files and network, so nothing
+may enter or checkpoint the container. It does not count as stopped yet, because the hook needs its local state.
 """
 
 import contextlib

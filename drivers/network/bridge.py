@@ -1,6 +1,7 @@
 """Create, update and delete managed bridges, with their tunnels, addresses, routes and sysctls.
 
-The functions block on netlink for a few milliseconds, so call them from a worker thread.
+The functions block on netlink for a few milliseconds, so call them from a worker thread. LXD's dummy interface for
+holding the MTU is unnecessary, because the kernel keeps an explicitly set MTU.
 """
 
 import errno

@@ -2,6 +2,9 @@
 
 It replaces the `fan-map` patch that only Ubuntu kernels have. A forwarding entry per host would not scale, since an
 underlay can have 65,534 hosts.
+
+The tunnel receives everything on its UDP port, so a host has one fan and its other tunnels need other ports. Rejected:
+`fan.type=ipip`, which offers nothing over VXLAN.
 """
 
 import os

@@ -1,7 +1,8 @@
 """Manage Open vSwitch bridges and ports with `ovs-vsctl`.
 
 Without the kernel module, bridges use the userspace datapath. The functions block for a few milliseconds, and raise
-`DriverError` if a command fails.
+`DriverError` if a command fails. The daemon attaches containers itself, because liblxc would hang if the switch is not
+running.
 """
 
 import array

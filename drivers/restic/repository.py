@@ -2,6 +2,7 @@
 
 restic runs in the sandbox, because it reads and writes the files of containers. Commands that only read take no lock,
 so they also work on a full or read-only target. Every command has a deadline: newer versions retry for many minutes.
+`--ignore-inode` is not used: it misses a changed file whose size and modification time are the same.
 """
 
 import os

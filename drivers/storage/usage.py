@@ -1,4 +1,7 @@
-"""Fill levels of the resources that a storage pool can run out of, and the warnings for them."""
+"""Fill levels of the resources that a storage pool can run out of, and the warnings for them.
+
+A pool counts as full when writes fail, which can be long before `lxc storage info` shows it.
+"""
 
 import os
 from dataclasses import dataclass

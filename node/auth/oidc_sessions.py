@@ -2,6 +2,10 @@
 
 A login in progress has no state on the server, so any member can finish it and anonymous clients can fill nothing. The
 page keeps the PKCE verifier. The provider's tokens never reach the browser.
+
+The page asks for each renewal, and its secret decrypts the stored refresh token. Rejected: renewal by the leader, which
+needs usable refresh tokens in the database and keeps abandoned sessions alive. Rejected: opaque access tokens, because
+`userinfo` does not tell their audience.
 """
 
 import base64

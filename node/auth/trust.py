@@ -2,6 +2,9 @@
 
 For a Candid login, the client presents a macaroon issued by this server and discharged by the identity server. Only the
 identity server sees passwords.
+
+The secret that signs Candid logins is a record. It is deleted, which ends all logins, when the Candid settings change
+or a member is removed. Rejected: deriving it from the cluster key, which revives logins when a setting is changed back.
 """
 
 import datetime

@@ -1,6 +1,7 @@
 """Recover the configuration of an orphaned volume, from a previous database of this member or from its files.
 
-This module only reads.
+This module only reads. Once one previous database is marked as stale, all count as stale, including those of later
+recoveries and restores.
 """
 
 from collections.abc import Collection, Iterator, Sequence

@@ -1,4 +1,8 @@
-"""Remove a member, or a server whose join is incomplete, from the cluster. A failed removal is rolled back."""
+"""Remove a member, or a server whose join is incomplete, from the cluster. A failed removal is rolled back.
+
+If the member has too many records for one transaction, its access is revoked first and they are deleted in batches, by
+the leader if the remover dies. In the opposite order, it would stay trusted meanwhile.
+"""
 
 from collections.abc import Callable, Iterator
 from functools import partial

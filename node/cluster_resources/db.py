@@ -1,4 +1,8 @@
-"""Transaction functions for the phases and per-member state of networks and storage pools."""
+"""Transaction functions for the phases and per-member state of networks and storage pools.
+
+An update is stored with the previous configuration until all reachable members have applied it. Further updates are
+refused meanwhile, because they would build on it.
+"""
 
 import uuid
 from collections.abc import Callable, Collection, Mapping

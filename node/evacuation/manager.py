@@ -2,6 +2,10 @@
 
 An evacuation stores no plan. What remains to be done follows from the records of the instances: where they
 are, where they came from, and whether they are waiting to be started. Running it again therefore finishes it.
+
+That an instance must be started again is committed before its shutdown. Rejected: `volatile.last_state.power` alone,
+which a guest resets if it finishes its shutdown under the next daemon. Rejected: resuming at daemon start, which would
+move instances with nobody watching.
 """
 
 from collections.abc import Awaitable, Callable, Collection

@@ -1,6 +1,9 @@
 """The cluster's secret key for signing exported backups.
 
 A valid signature shows that this cluster wrote the backup, so its configuration needs no further trust.
+
+The HMAC covers the uncompressed tarball. Rejected: signing only the configuration, which would let an attacker put
+other files into a privileged container. Rejected: storing the digests of exports, which grow without bound.
 """
 
 import secrets

@@ -1,6 +1,6 @@
 """Minimal HTTP/1.1 client that sends one request over a trio stream, used between cluster members.
 
-It does not handle redirects, proxies or connection pooling.
+It does not handle redirects, proxies or connection pooling. Rejected: httpx, which needed more than twice the CPU time.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping

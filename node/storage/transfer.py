@@ -3,6 +3,9 @@
 There is one pass per snapshot, oldest first, and a last one for the volume. Each pass updates the same volume, which is
 then validated and cloned. Unchanged files are therefore sent once, and stored once if the pool can clone. Native send
 streams have the same effect between pools of one driver (`optimized_transfer.py`).
+
+Passes compare contents, because a changed file of a reproducible build can keep its size and time. tar and LXD cannot
+do that, so they fill a temporary volume, from which the changes are copied.
 """
 
 import uuid

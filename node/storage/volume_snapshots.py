@@ -2,6 +2,10 @@
 
 Every operation holds the volume's lock. A snapshot that is not in the `created` phase when the lock is acquired was
 therefore left by a failed operation.
+
+On the host, a snapshot is named by its record's ID. With LXD's `VOLUME/SNAP`, a rename would be one interruptible step
+per snapshot. A failed restore stays pending, because the volume may be partly changed, and no instance starts with it.
+Other snapshots can then be deleted to free space, or restored instead.
 """
 
 import time

@@ -1,4 +1,7 @@
-"""Commit markers: records that show whether a transaction committed, even after Raft has dropped its result."""
+"""Commit markers: records that show whether a transaction committed, even after Raft has dropped its result.
+
+Rejected: inspecting the records that the transaction wrote, which others may have changed since.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -2,6 +2,10 @@
 
 Each NIC has a state file in the container's device directory. Run as a program, this module is liblxc's `stop` hook and
 works without the daemon. All functions block.
+
+The daemon holds the container's network namespace open in case the monitor is killed. Rejected: pinning it with a
+mount, which would keep the NIC from the host until a daemon runs. A daemon that is killed while a virtual interface
+passes through the empty namespace loses that interface.
 """
 
 import os

@@ -2,6 +2,11 @@
 
 After creating each pair, and before any container code runs, liblxc runs a hook that waits for the daemon on two FIFOs.
 This module implements the daemon's side.
+
+Rejected: `tc` in the hook, which duplicates the filter code and slows a start by a tenth. Rejected: passing one end of
+our own pair as `phys`, for which liblxc moves whichever interface has that index to the host at a stop. Rejected:
+hotplugging after the start, when neither init nor addresses in `raw.lxc` would find the NICs. Rejected: one
+`start-host` hook for all pairs, because a `start` hook in `raw.lxc` runs container code before it.
 """
 
 import os

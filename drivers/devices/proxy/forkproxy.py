@@ -6,6 +6,9 @@ mount namespace it would load untrusted libraries and modules.
 
 Run it as a module, with the PID and start time of the container's init as arguments and a `Forward` as JSON on stdin.
 It replies with one JSON line. The relay runs until the container stops or the device is removed.
+
+Rejected: one process for all proxies, because each has its own namespace and user, and a container can block a lookup.
+Rejected: threads or splice(2), which count against limits per user that most proxies share as `nobody`.
 """
 
 import ctypes

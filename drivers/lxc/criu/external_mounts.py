@@ -1,6 +1,7 @@
 """Validate and adjust the external (host) mounts in a CRIU checkpoint.
 
 On restore, CRIU finds each external mount by its host path and follows symlinks, so only safe paths are accepted.
+CRIU's own detection is not used: it misclassifies the container's bind mounts and makes read-only ones writable.
 """
 
 import os

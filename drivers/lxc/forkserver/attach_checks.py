@@ -1,6 +1,7 @@
 """Check that an attached command has the namespaces and capability bounding set of its container's init.
 
-liblxc does not guarantee this. Keep imports minimal: the fork server loads this module.
+liblxc does not guarantee this. The command's parent compares the namespaces. The command itself would have to take the
+host's /proc into the container. Keep imports minimal: the fork server loads this module.
 """
 
 import ctypes

@@ -1,8 +1,9 @@
 """Keep the files in a `btrfs send` stream from inheriting the default ACL of the subvolume's top directory.
 
 A stream creates every file in the top directory, and then renames it. If that directory has a default ACL by then, all
-files get an ACL that their originals lack. The stream is corrected by its sender, so that any receiver benefits. The
-format is described in the btrfs documentation, "Send stream format".
+files get an ACL that their originals lack. The stream is corrected by its sender, so that any receiver benefits.
+Rejected: repairing the result, which is read-only and the parent of the next stream. The format is described in the
+btrfs documentation, "Send stream format".
 """
 
 import errno

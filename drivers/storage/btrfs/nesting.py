@@ -3,6 +3,9 @@
 The kernel omits nested subvolumes from snapshots and send streams, so each is handled separately. They are opened by
 ID. Paths are resolved only with `openat2`, and only in a copy that nobody else can reach yet. Calls may block on the
 disk.
+
+Nested subvolumes become directories if they exceed the limits below, if one is moved during the copy, or if the
+receiver cannot be told about them: a server that takes no list, or a backup in which their file names would collide.
 """
 
 import os

@@ -2,6 +2,9 @@
 
 A volume and its nested subvolumes share a level-1 qgroup. Quotas are enabled only when the first limit is set, because
 they slow down a file system with many snapshots.
+
+A subvolume that is created after `size` was set counts from the next restore or resize. Limits are inexact while the
+kernel rescans, as after each restore. Kernels such as 6.1 keep the qgroups of deleted subvolumes, and ours with them.
 """
 
 import errno

@@ -1,4 +1,8 @@
-"""Manage LVM volume groups and logical volumes with the LVM commands. Sizes are in bytes."""
+"""Manage LVM volume groups and logical volumes with the LVM commands. Sizes are in bytes.
+
+After a power loss, a snapshot that the kernel created but did not count is repaired by correcting the count. Rejected:
+deleting it by device ID, which destroys data if the guess is wrong.
+"""
 
 import json
 import re

@@ -2,6 +2,9 @@
 
 They hold one dataset at each of its snapshots: a full stream followed by incremental ones. This module validates
 the streams and converts that snapshot chain into this driver's clones.
+
+An export builds the chain with rsync, so a changed file is included in full. Rejected: our origin snapshots, which form
+no chain after a restore, copy or plain import.
 """
 
 import re

@@ -2,8 +2,9 @@
 
 A clone depends on a snapshot of its origin. So that copies outlive their source, deleting an origin first promotes one
 of its clones, and the snapshot is deleted with the last clone. A promoted clone is charged for the data, so if all
-clones have a quota, the origin is instead retired: hidden until they are gone. Dependent datasets are never destroyed,
-since they may be someone else's.
+clones have a quota, the origin is instead retired: hidden until they are gone. Rejected: raising the quota of a
+promoted clone, which its instance can then fill with other data. Dependent datasets are never destroyed, since they may
+be someone else's.
 """
 
 import os

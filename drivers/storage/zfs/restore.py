@@ -5,6 +5,9 @@ The first of three methods that loses nothing is used:
 1. `zfs rollback`, if the files are those of the dataset's newest ZFS snapshot.
 2. A clone replaces the dataset and takes over its older ZFS snapshots, if the dataset has only what this driver made.
 3. The files are copied into the dataset, which is rolled back if that fails.
+
+Rejected: moving the additions to a clone, which is impossible for newer snapshots. Rejected: refusing, which a tool's
+hourly snapshots would make the rule.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -2,6 +2,9 @@
 
 Snapshots are chosen so that data shared between volumes is sent once and stays shared. A leading JSON line lists each
 stream's dataset and its base stream. Both sides must trust each other.
+
+ZFS sends increments only from an ancestor, so the origin snapshots of clones are included. Of those that lead to the
+same volumes only the newest is sent, so the image stays behind.
 """
 
 import json

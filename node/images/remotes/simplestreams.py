@@ -1,6 +1,7 @@
 """Client for simplestreams image servers, with a cache of their product lists.
 
-Delta downloads are not supported, since they only save traffic.
+Delta downloads are not supported, since they only save traffic. Servers are contacted only over HTTPS. LXD tries HTTP
+first, which fails behind captive portals.
 """
 
 from collections.abc import Hashable, Iterator, Mapping, Sequence

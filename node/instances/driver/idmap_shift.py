@@ -1,7 +1,8 @@
 """Shift the UID/GID ownership of root and custom volumes to match the ID map of the container that uses them.
 
 The on-disk ID map is recorded in the database, so that files are never shifted twice. A shift that a daemon crash
-interrupted is always completed.
+interrupted is always completed. Files are shifted by way of the empty map, so the IDs on disk show how far an
+interrupted shift got.
 """
 
 import os

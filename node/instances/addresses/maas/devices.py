@@ -1,6 +1,7 @@
 """Synchronize one MAAS device with its instance.
 
-Each step inspects the current state in MAAS first, so an interrupted run can safely be repeated.
+Each step inspects the current state in MAAS first, so an interrupted run can safely be repeated. Rejected: storing MAAS
+IDs, which go stale when someone cleans up there.
 """
 
 import ipaddress
