@@ -213,8 +213,8 @@ async def test_scheduler_reads_only_changed_containers_and_those_with_dates(node
 
 async def test_project_usage_expands_one_of_alike_containers(node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     await put(node, INSTANCES, "c0", Instance(name="c0", member=1, profiles=["p"], config={"limits.memory": "5kB"}))
-    calls, of_container = count(), limits.of_instance
-    monkeypatch.setattr(limits, "of_container", lambda instance: (next(calls), of_container(instance))[1])
+    calls, of_instance = count(), limits.of_instance
+    monkeypatch.setattr(limits, "of_instance", lambda instance: (next(calls), of_instance(instance))[1])
     assert limits.usage(node.store.view(), "default")["limits.memory"] == (len(IDS) + 4) * 1000
     assert next(calls) == 2
 

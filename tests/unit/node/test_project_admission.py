@@ -402,7 +402,7 @@ async def test_addresses_that_lead_to_containers_are_refused_as_destinations() -
     database.create("blocker", project="p", devices=nic(ipv4_address="203.0.113.99"))
     destinations = addresses.destination_filter(database.view)
     for host in ("10.7.0.9", "::ffff:10.7.0.9", "fd07::9", "240.1.2.3", "203.0.113.1", "203.0.113.2", "203.0.113.9"):
-        with pytest.raises(Forbidden, match="containers"):
+        with pytest.raises(Forbidden, match="instances"):
             await destinations.check(host)
     assert await destinations.check("203.0.113.99") == ["203.0.113.99"]
 

@@ -15,10 +15,18 @@ TOP = Path(next(iter(lxdnode.__path__)))
 PACKAGES = (
     "drivers/images",
     "drivers/storage",
-    "node/instances",
+    "node/application_updates",
+    "node/copies",
+    "node/evacuation",
+    "node/exports",
+    "node/failover",
+    "node/healthchecks",
     "node/images",
-    "node/storage",
+    "node/instances",
     "node/migration_protocol",
+    "node/moves",
+    "node/snapshots",
+    "node/storage",
     "api",
 )
 _BY_PATH = re.compile(
