@@ -29,11 +29,15 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.namespaces import Host
 
 FILES = (
+    "node/exports/importer.py",
+    "node/exports/manager.py",
+    "node/instance_manager.py",
+    "node/snapshots/manager.py",
+    *(f"node/moves/{name}.py" for name in ("source", "target", "recovery")),
     *(f"node/instances/{name}.py" for name in (
-        "backups/manager", "backup_paths", "backups/importer", "manager", "root_volume", "lifecycle",
-        "volume_layout", "moves/source", "moves/target", "moves/recovery",
-        "running/runner", "driver/handle", "lxc/handle", "lxc/limits", "lxc/start_settings", "running/reattach",
-        "lxc/driver", "lxc/config", "lxc/devices", "lxc/checkpoints", "snapshots/manager", "undelete",
+        "volumes/backup_paths", "volumes/root_volume", "volumes/volume_layout", "lifecycle/lifecycle",
+        "lifecycle/undelete", "running/runner", "running/reattach", "driver/handle", "lxc/handle", "lxc/limits",
+        "lxc/start_settings", "lxc/driver", "lxc/config", "lxc/devices", "lxc/checkpoints",
     )),
     "node/images/files.py",
     "node/images/images.py",

@@ -29,7 +29,9 @@ from tests.harness.workloads.boot_log import BootLog
 C1 = "/1.0/containers/c1"
 FILES = (
     *COMMON,
-    *(f"node/instances/{name}.py" for name in ("moves/live_sync", "inflight", "evacuation/steps")),
+    "node/evacuation/steps.py",
+    "node/instances/lifecycle/inflight.py",
+    "node/moves/live_sync.py",
     *(f"node/failover/{name}.py" for name in ("planned_moves", "replication", "standby")),
     *(f"drivers/storage/btrfs/{name}.py" for name in ("replicas", "staging", "streams")),
     "drivers/storage/tar_transfer.py",

@@ -6,6 +6,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.harness.crash import fixture, membership, moves
+
 TESTS = Path(__file__).parents[2]
 
 
@@ -54,3 +56,9 @@ def test_own_cluster_is_shared_with_no_other_test(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "pytest", *options, str(sample)]
     done = subprocess.run(command, cwd=TESTS.parent, capture_output=True, text=True)
     assert done.returncode == 0 and "::test_own PASSED" in done.stdout, done.stdout
+
+
+def test_crash_sweeps_name_existing_files() -> None:
+    """A sweep would silently leave out a module that has moved."""
+    files = {*fixture.FILES, *membership.FILES, *moves.FILES}
+    assert sorted(file for file in files if not (TESTS.parent / file).exists()) == []
