@@ -289,10 +289,12 @@ class Replication:
 
     async def _set_standby(self, id: str, standby: int, move: str = "") -> None:
         node = self._node
+        member = member_db.name_of(node.store.view(), standby)
+        name = self._reports.name(id)
         await node.store.transact(
             partial(db.assign_standby, id=id, owner=node.member, standby=standby, move=move),
             requestor=f"member:{node.member}",
-            request=f"make {member_db.name_of(node.store.view(), standby)} the standby of {self._reports.name(id)}",
+            request=f"send instance {name} to {member}" if move else f"make {member} the standby of {name}",
         )
 
     def _choose_standby(self, view: View, instance: Expanded, current: int | None) -> int:
