@@ -220,7 +220,8 @@ class Operation:
 
     def _summary(self) -> dict[str, Any]:
         """Return the log fields for the operation: description, objects, requestor and duration."""
-        objects = [url for urls in (self.resources or {}).values() for url in urls]
+        urls = [url for group in (self.resources or {}).values() for url in group]
+        objects = [url.replace("/1.0/containers/", "/1.0/instances/") for url in urls]
         if fingerprint := (self.metadata or {}).get("fingerprint"):  # Set for a newly imported image.
             objects.append(f"/1.0/images/{fingerprint}")
         seconds = (datetime.now(UTC) - self.created_at).total_seconds()
