@@ -43,7 +43,7 @@ def test_lifecycle_through_instances_endpoint(cluster: Cluster, other: Daemon, c
     assert "/1.0/containers/i1" not in cluster[1].get("/1.0/containers")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_long_lists_are_complete(other: Daemon) -> None:
     names = [f"c{number:03}" for number in range(SLICE_SIZE + 5)]
     with temporary_project(other, "many"):

@@ -81,6 +81,7 @@ ROUTES = routes.declarations()
     [one for one in ROUTES if not (one.websocket or one.long_running or one.path in LEFT_OUT)],
     ids=lambda route: f"{route.method} {route.path}",
 )
+@pytest.mark.ci_cases(*(f"{one.method} {one.path}" for one in ROUTES if one.method in ("POST", "PUT")))
 def test_malformed_requests_leak_no_python_errors(odd: Daemon, route: Route) -> None:
     method = "GET" if route.method == "ANY" else route.method
     before = len(odd.output())

@@ -77,7 +77,7 @@ def test_launch_terminal_snapshot_and_restore(ui: Ui, cluster: Cluster) -> None:
     assert cluster[1].request("GET", "/1.0/instances/web/files?path=/note")[2] == b"before\n"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_profile_edit_survives_a_conflict_and_is_reverted(ui: Ui, cluster: Cluster) -> None:
     url = "/1.0/profiles/edited"
     ui.go("/profiles")

@@ -169,6 +169,7 @@ async def test_expensive_client_keys_are_rejected_unparsed(
         assert time.thread_time() - started < CPU_LIMIT
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("suite", [b"AES_128_GCM_SHA256", b"AES_256_GCM_SHA384", b"CHACHA20_POLY1305_SHA256"])
 @pytest.mark.parametrize("is_expensive", [False, True])
 async def test_chain_in_several_records_is_checked_with_each_tls13_suite(suite: bytes, is_expensive: bool) -> None:
@@ -187,6 +188,7 @@ async def test_chain_in_several_records_is_checked_with_each_tls13_suite(suite: 
             assert accepted.certificate == ATTACKER.der
 
 
+@pytest.mark.release
 @VERSIONS
 async def test_expensive_keys_from_member_address_do_not_block_event_loop(tmp_path: Path, version: int) -> None:
     keypair.load_or_generate(tmp_path, "server")
@@ -221,6 +223,7 @@ async def test_client_certificate_is_not_checked_against_issuer(version: int) ->
         assert accepted.certificate == first.public_bytes(Encoding.DER)
 
 
+@pytest.mark.release
 @VERSIONS
 @pytest.mark.parametrize("chain", [many_names, long_exponents])
 async def test_member_is_identified_by_leaf_certificate_only(

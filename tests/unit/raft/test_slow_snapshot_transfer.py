@@ -69,6 +69,7 @@ def _it_needs_no_other_though_newer_ones_are_written(off: Collection[str] = ()) 
     assert len(world.installed[late.number]) == 1, "a second snapshot was sent"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("rule", "schedule"),
     [
