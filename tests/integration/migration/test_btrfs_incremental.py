@@ -137,6 +137,7 @@ def test_nested_subvolumes_move_incrementally(c1: MovingContainer) -> None:
 
 def test_move_is_refused_before_its_data_is_sent(c1: MovingContainer) -> None:
     orphan = c1.cluster[3].mounted / "storage-pools/fast/containers/c1"
+    orphan.parent.mkdir(exist_ok=True)
     subvolumes.create(orphan)
     before = c1.cluster.switch.bytes_transferred(3)
     with pytest.raises(ApiError, match="an orphaned volume with that name exists"):
