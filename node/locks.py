@@ -1,7 +1,7 @@
 """In-process locks, and the actions for which instances and custom volumes are locked."""
 
-from collections.abc import AsyncIterator, Collection, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
@@ -74,6 +74,11 @@ class Action(Enum):
         return self.text
 
 
+def lock_order(instances: Iterable[str], volumes: Iterable[str]) -> list[str]:
+    """Return the IDs of instances and custom volumes in the order of their locks: instances first, each kind sorted."""
+    return [*sorted(set(instances)), *sorted(set(volumes))]
+
+
 @dataclass(eq=False)
 class _Session:
     id: str
@@ -98,20 +103,55 @@ class Locks:
     async def hold(self, id: str, action: Action) -> AsyncIterator[None]:
         """Lock an instance or volume for the duration of the block, after ending the sessions that conflict."""
         async with self.hold_named(id, action):
-            for session in [one for one in self._sessions if one.id == id and action.effect in one.conflicts]:
-                session.scope.cancel()
-                await session.ended.wait()
+            await self._end_sessions([id], action)
             yield
+
+    @asynccontextmanager
+    async def hold_together(
+        self, instances: Iterable[str], volumes: Iterable[str], action: Action
+    ) -> AsyncIterator[None]:
+        """Lock instances and custom volumes, given by ID, for the duration of the block.
+
+        The locks are taken in the order of `lock_order`, and all at once: while one is busy, no other is held.
+        So waiting for a long operation on a volume never blocks its instance, and no two callers can deadlock.
+        """
+        ids = lock_order(instances, volumes)
+        awaited: list[str] = []
+        while True:
+            async with AsyncExitStack() as held:
+                for id in awaited:  # It is kept, or two callers could pass a lock back and forth for ever.
+                    await held.enter_async_context(self.hold_briefly(id))
+                others = [id for id in ids if id not in awaited]
+                awaited = [id for id in others if id in self._locks][:1]
+                if awaited:
+                    continue
+                for id in others:
+                    held.enter_context(self._hold_free(id))
+                for id in ids:
+                    held.enter_context(self._shown_as_held(id, action))
+                await self._end_sessions(ids, action)
+                yield
+                return
+
+    async def _end_sessions(self, ids: Collection[str], action: Action) -> None:
+        for session in [one for one in self._sessions if one.id in ids and action.effect in one.conflicts]:
+            session.scope.cancel()
+            await session.ended.wait()
 
     @asynccontextmanager
     async def hold_named(self, name: str, purpose: Action | str) -> AsyncIterator[None]:
         """Hold any other lock, such as `cluster`, for the duration of the block. `held` reports its purpose."""
         async with self.hold_briefly(name):
-            self._holders[name] = purpose
-            try:
+            with self._shown_as_held(name, purpose):
                 yield
-            finally:
-                del self._holders[name]
+
+    @contextmanager
+    def _shown_as_held(self, name: str, purpose: Action | str) -> Iterator[None]:
+        self._holders[name] = purpose
+        try:
+            yield
+        finally:
+            del self._holders[name]
 
     @asynccontextmanager
     async def hold_briefly(self, id: str) -> AsyncIterator[None]:
@@ -121,8 +161,22 @@ class Locks:
             async with lock:
                 yield
         finally:
-            if not lock.locked() and not lock.statistics().tasks_waiting:
-                self._locks.pop(id, None)
+            self._drop_if_unused(id, lock)
+
+    @contextmanager
+    def _hold_free(self, id: str) -> Iterator[None]:
+        """Hold a lock that no task holds or awaits, without a checkpoint."""
+        lock = self._locks.setdefault(id, trio.Lock())
+        lock.acquire_nowait()
+        try:
+            yield
+        finally:
+            lock.release()
+            self._drop_if_unused(id, lock)
+
+    def _drop_if_unused(self, id: str, lock: trio.Lock) -> None:
+        if not lock.locked() and not lock.statistics().tasks_waiting and self._locks.get(id) is lock:
+            del self._locks[id]
 
     @contextmanager
     def session(self, id: str, conflicts: Collection[Effect]) -> Iterator[None]:

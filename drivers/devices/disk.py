@@ -46,6 +46,11 @@ def initial_volume_config(device: Device) -> dict[str, str]:
     return {name.removeprefix("initial."): device[name] for name in names if device[name]}
 
 
+def attaches_volume(device: Device) -> bool:
+    """Return whether a device is a disk that attaches a custom volume."""
+    return device.get("type") == "disk" and bool(device.get("pool") and device.get("source"))
+
+
 def volume_name(disk: Device) -> str:
     """Return the volume in the `source` of a disk with a pool, which has the form `[custom/]VOLUME[/SUBPATH]`."""
     return disk.get("source", "").removeprefix("custom/").partition("/")[0]

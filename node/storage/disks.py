@@ -1,0 +1,85 @@
+"""The one definition of an instance's data: which custom volume each of its disks refers to, and how.
+
+A disk device names a volume, but a name is unique only within a pool, a project and a member, and is reused after a
+deletion. Features therefore resolve a disk here, and compare volume IDs.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.devices.disk import attaches_volume, subpath, volume_name
+from lxdnode.drivers.storage import registry
+from lxdnode.node.instances.records import Expanded, expand
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.records import KIND, POOLS
+from lxdnode.node.store.tables import View
+
+
+@dataclass(frozen=True)
+class Disk:
+    """A disk device that attaches a custom volume, resolved for an instance on one member.
+
+    Attributes:
+        device: Name of the device.
+        name: Name of the volume, for messages.
+        volume: ID of the volume, or "" if the instance cannot reach one of that name.
+        member: ID of the member that holds the volume. In a shared pool, that can differ from the instance's.
+        path: Mount point in the guest, or "" for a block or ISO volume.
+        subpath: The directory or file within the volume that is mounted, or "" for all of it.
+        is_shared: Every member can reach the pool.
+    """
+
+    device: str
+    pool: str
+    name: str
+    volume: str
+    member: int
+    path: str
+    subpath: str
+    is_readonly: bool
+    is_shared: bool
+
+
+def resolve(view: View, project: str, member: int, devices: Mapping[str, Mapping[str, str]]) -> list[Disk]:
+    """Resolve the expanded `devices` that attach custom volumes, for an instance of a project on a member."""
+    return [
+        _resolve(view, project, member, name, device) for name, device in devices.items() if attaches_volume(device)
+    ]
+
+
+def _resolve(view: View, project: str, member: int, name: str, device: Mapping[str, str]) -> Disk:
+    pool = view.get(POOLS, view.find(KIND, device["pool"]) or "")
+    is_shared = pool is not None and registry.find(pool.driver).is_shared
+    ids = volumes_db.ids_for_disk(view, project, device)
+    holder = next(iter(ids), member) if is_shared else member
+    return Disk(
+        device=name,
+        pool=device["pool"],
+        name=volume_name(device),
+        volume=ids.get(holder, ""),
+        member=holder,
+        path=device.get("path", ""),
+        subpath=subpath(device),
+        is_readonly=is_true(device.get("readonly")),
+        is_shared=is_shared,
+    )
+
+
+def of_instance(view: View, instance: Expanded) -> list[Disk]:
+    """Resolve the disks of an instance where it is now, including those from profiles."""
+    return resolve(view, instance.project, instance.record.member, instance.devices)
+
+
+def volume_ids(view: View, instance: Expanded) -> list[str]:
+    """Return the sorted IDs of the existing custom volumes that an instance attaches, each once."""
+    return sorted({disk.volume for disk in of_instance(view, instance) if disk.volume})
+
+
+def users(view: View, volume: str) -> Iterator[Expanded]:
+    """Yield the instances that attach the custom volume with an ID, directly or through a profile."""
+    pool, record = volumes_db.locate(view, volume)
+    for id, _record in volumes_db.potential_users(view, pool, record):
+        instance = expand(view, id)
+        if volume in volume_ids(view, instance):
+            yield instance
