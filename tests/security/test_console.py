@@ -60,6 +60,7 @@ def test_full_console_does_not_block_after_client_disconnects(guest: Guest, moni
     assert lxc(guest, "exec", guest.name, "echo", "alive").stdout == b"alive\n"
 
 
+@pytest.mark.release
 def test_full_console_does_not_block_stop(guest: Guest, monitor: int) -> None:
     """Regression: a device update waited for the monitor, and `lxc stop --force` was rejected meanwhile."""
     with closing(flood(guest, monitor)):

@@ -110,6 +110,7 @@ def test_file_push_race_does_not_open_device(guest: Guest) -> None:
         assert opened.read() is None
 
 
+@pytest.mark.release
 def test_directory_listing_size_is_limited(guest: Guest) -> None:
     directory = guest.rootfs / "root/many"
     directory.mkdir()

@@ -230,6 +230,7 @@ def test_exhausted_keyring_quota(cluster: Cluster, tmp_path: Path) -> None:
         expect(cluster[1], "kernel-limits", "190 of the 200", "sysctl -w kernel.keys.maxkeys=760")
 
 
+@pytest.mark.release
 def test_offline_members_and_lost_quorum(cluster: Cluster) -> None:
     def offline() -> list[str]:
         warnings = cluster[1].get("/1.0/warnings?recursion=1&filter=status+eq+new")

@@ -9,6 +9,7 @@ from tests.harness.daemons import Cluster
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 def test_write_is_immediately_visible_to_writes_on_other_members(cluster: Cluster) -> None:
     leader = cluster.leader()
     followers = cycle(member for member in cluster.members if member is not leader)

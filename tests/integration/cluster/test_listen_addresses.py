@@ -76,6 +76,7 @@ def connections(member: Daemon) -> str:
     return run("nsenter", f"--net=/run/netns/{host_of(member).namespace}", "ss", "-tnH", "state", "established")
 
 
+@pytest.mark.release
 def test_members_use_cluster_address_and_clients_use_either(two: Cluster) -> None:
     join(two)
     for member in two.members:

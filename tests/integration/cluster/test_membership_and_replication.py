@@ -102,7 +102,7 @@ def test_member_is_renamed_through_another_member(cluster: Cluster) -> None:
     cluster[1].post("/1.0/cluster/members/zwei", {"server_name": "m2"})
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_join_with_wrong_password_changes_nothing_and_can_be_retried(cluster: Cluster, directory: Path) -> None:
     cluster.switch.up(4)
     joiner = Daemon(directory / "m4", cluster.switch.host(4), "m4").start().wait_ready()

@@ -135,6 +135,7 @@ def test_data_of_unfinished_move_from_lost_member_is_kept(directory: Path, tmp_p
         created.stop()
 
 
+@pytest.mark.release
 def test_recovery_is_rejected_with_quorum(five: Cluster) -> None:
     refused = five[2].command("cluster", "recover", "--yes", check=False)
     assert refused.returncode == 1

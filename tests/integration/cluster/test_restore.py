@@ -147,6 +147,7 @@ def test_manual_restores_cluster_on_empty_host(hosts: Cluster, tmp_path: Path) -
     new.lxc("delete", "--force", "db", "--project=shop")
 
 
+@pytest.mark.release
 def test_incomplete_backup_is_restored_on_initialized_host(hosts: Cluster, tmp_path: Path) -> None:
     """The source is standalone, and the new server has another driver for the pool and its own bridge."""
     old = hosts[1].start().wait_ready()

@@ -208,6 +208,7 @@ def test_older_release_joins_through_upgraded_member(directory: Path, coming: Pa
         created.stop()
 
 
+@pytest.mark.release
 def test_older_member_preserves_unknown_fields_and_tables(four: Cluster, coming: Path) -> None:
     change_to(coming, four[1])
     four[1].post("/1.0/profiles", {"name": "early", "config": {"user.a": "1"}})
@@ -274,6 +275,7 @@ time.time = lambda: now() + 60 * os.path.exists(__file__ + ".fast")
 """
 
 
+@pytest.mark.release
 def test_clock_skew_is_reported(four: Cluster, directory: Path) -> None:
     leader = four.leader()
     wrong = next(member for member in four.members[:3] if member is not leader)

@@ -54,7 +54,7 @@ def test_each_nic_type_works_by_hotplug_and_at_start(make: ContainerFactory, clu
         subprocess.run([*cluster[1].host.enter, "ip", "link", "del", "spare1"], check=False)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_physical_nic_is_restored_to_host(make: ContainerFactory, cluster: Cluster) -> None:
     def link(name: str) -> dict[str, Any]:
         links = {one["ifname"]: one for one in json.loads(run(*host.enter, "ip", "-j", "link"))}

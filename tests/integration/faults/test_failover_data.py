@@ -253,6 +253,7 @@ def test_restarted_daemon_answers_only_when_it_knows_the_state(cluster: Cluster,
     assert not service.missing_on("m1")
 
 
+@pytest.mark.release
 def test_drained_member_is_stopped_without_loss(cluster: Cluster, service: Service) -> None:
     """`systemctl stop lxd-node` takes these steps."""
     service.api.post(url("/snapshots"), {"name": "kept"})

@@ -24,6 +24,7 @@ def slowed(directory: Path) -> Iterator[Cluster]:
     yield from cluster_with_program(patched_daemon(faults.hold_after_rename), directory, "w")
 
 
+@pytest.mark.release
 def test_container_keeps_files_after_in_doubt_rename(cluster: Cluster, cluster_fingerprint: str) -> None:
     leader, others = leading(cluster)
     source = {"type": "image", "fingerprint": cluster_fingerprint}

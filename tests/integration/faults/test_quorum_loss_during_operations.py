@@ -40,6 +40,7 @@ def _changed_since_a_snapshot(scene: Scene, name: str) -> tuple[str, Callable[[]
     return path, lambda: (not file.exists(), "user.since" not in member.get(path)["config"])
 
 
+@pytest.mark.release
 def test_restore_completes_after_quorum_returns(scene: Scene) -> None:
     path, restored = _changed_since_a_snapshot(scene, "restored")
     scene.cut_off(partial(scene.member.put, path, {"restore": "before"}), "restore snapshot")

@@ -194,6 +194,7 @@ def test_container_that_is_no_longer_ephemeral_is_kept(three: Cluster, member: D
     assert member.get("/1.0/containers") == [URL]
 
 
+@pytest.mark.release
 def test_files_do_not_start_under_stale_namesake_record(three: Cluster, member: Daemon) -> None:
     """The earlier container of that name was privileged."""
     create(member, {"security.privileged": "true", "boot.autostart": "true"})

@@ -74,6 +74,7 @@ def source(server: Daemon, **more: str) -> dict[str, str]:
     return {"type": "image", "server": f"https://{server.address}", "certificate": certificate(server), **more}
 
 
+@pytest.mark.release
 def test_lxc_copies_private_and_public_images(other: Daemon, member: Daemon) -> None:
     private = upload(other, unique_image(1), "private", properties="note=x")
     public = upload(other, unique_image(2), "public", public="true")

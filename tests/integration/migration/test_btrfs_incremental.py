@@ -164,6 +164,7 @@ def test_failed_send_names_the_source_member(c1: MovingContainer, directory: Pat
     c1.move(3)
 
 
+@pytest.mark.release
 def test_damaged_cached_parent_falls_back_to_full_transfer(c1: MovingContainer) -> None:
     c1.move(3)
     [base] = c1.cached(2)
@@ -188,6 +189,7 @@ def test_move_cache_expires(c1: MovingContainer) -> None:
     c1.lxc("config", "unset", "cluster.move_cache_expiry")
 
 
+@pytest.mark.release
 def test_snapshots_share_extents_after_transfer_to_another_pool(c1: MovingContainer) -> None:
     def used() -> int:
         return int(c1.cluster[1].get("/1.0/storage-pools/other/resources?target=m2")["space"]["used"])

@@ -16,8 +16,8 @@ __all__ = ["counter", "pair"]
 pytestmark = [pytest.mark.slow, pytest.mark.lab, requires_criu]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("mode", ["pull", "push", "relay"])
-@pytest.mark.ci_cases("pull")
 def test_live_migration_resumes_processes(pair: tuple[Daemon, Daemon], counter: Counter, mode: str) -> None:
     reached = counter.count()
     pair[0].lxc("move", "this:c", "other:c", "--mode", mode, timeout=400)

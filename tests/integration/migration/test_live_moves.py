@@ -97,6 +97,7 @@ def test_live_move_keeps_processes_and_stateful_snapshots(cluster: Cluster, coun
     within(10, "the container is reachable from m1 again", lambda: count_via(cluster[1]) > 0)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("counter", [ON_BTRFS], ids=["btrfs"], indirect=True)
 def test_live_move_back_sends_only_changes(cluster: Cluster, counter: Counter) -> None:
     large = os.urandom(40 << 20)

@@ -113,6 +113,7 @@ def test_rules_and_dashboard_use_only_defined_metrics() -> None:
     assert used <= {metric.name for metric in METRICS}
 
 
+@pytest.mark.release
 @pytest.mark.cgroup("memory", "io", "pids")
 def test_every_dashboard_query_returns_data(make: ContainerFactory, prometheus: Prometheus, tmp_path: Path) -> None:
     with loop_device(tmp_path) as device:

@@ -125,6 +125,7 @@ def test_backup_without_its_manifest_is_never_listed(server: Daemon, vault: Path
     assert (list(vault.glob("snapshots/*")), mebibytes(vault)) == ([], 0)
 
 
+@pytest.mark.release
 def test_daemon_killed_while_pruning(server: Daemon, vault: Path) -> None:
     data = push_random(server, "db/kept")
     backup(server, "run", "db")

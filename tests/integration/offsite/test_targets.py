@@ -112,6 +112,7 @@ def assert_no_secret(cluster: Cluster, server: TargetServer, *texts: str) -> Non
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.ci_cases("installed-rest")
 def test_target_keeps_backups_and_shows_no_secret(
     kind: str, cluster: Cluster, api: Daemon, remote: Host, key_file: Path, tmp_path: Path
 ) -> None:

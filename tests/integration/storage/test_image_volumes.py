@@ -61,6 +61,7 @@ def test_concurrent_creates_unpack_image_once(pool: Daemon, large: str) -> None:
     within(5, "the image volume is deleted", lambda: _on_host(pool, "ls", "images") == "")
 
 
+@pytest.mark.release
 def test_half_unpacked_image_is_discarded_after_crash(pool: Daemon, large: str) -> None:
     kill_after_tar(pool, lambda: pool.request("POST", "/1.0/containers", _body("c1", large)))
     within(5, "the partial image volume is deleted", lambda: _on_host(pool, "find", ".", "-mindepth", "2") == "")

@@ -285,7 +285,7 @@ def _on(cluster: Cluster, pool: str, number: int) -> bool:
     return (cluster[number].directory / "storage-pools" / pool).exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_offline_member_catches_up_on_pools(cluster: Cluster) -> None:
     cluster[1].post(POOLS, {"name": "old", "driver": "dir"})
     cluster[3].kill()

@@ -157,6 +157,7 @@ async def test_unread_control_messages_close_the_websocket(members: list[ApiMemb
         await socket.get_message()
 
 
+@pytest.mark.release
 async def test_large_operations_do_not_break_the_exchange_between_members(members: list[ApiMember]) -> None:
     with members[1].parts.events.listen(frozenset({"operation"})) as listener:
         await members[1].parts.event_forwarder.wait_until_ready(1)

@@ -50,7 +50,7 @@ async def test_https_trusts_a_system_ca_without_key_usage(tmp_path: Path, monkey
             assert response.status == 204
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_venv_of_another_python_version_is_recreated(tmp_path: Path) -> None:
     """After a distribution upgrade, the venv's packages are in the directory of a Python that no longer exists."""
     shutil.copytree(SCRIPTS, tmp_path / "scripts")

@@ -104,6 +104,7 @@ def test_retry_is_answered_on_follower_with_hung_disk() -> None:
     assert world.commit(follower, change, seconds=1) == world.commit(follower, change, seconds=1)
 
 
+@pytest.mark.release
 def test_follower_commits_more_large_proposals_than_link_can_queue() -> None:
     """Regression: all were sent at once, ahead of the acknowledgements, and client retries sustained the congestion."""
     assert BandwidthLimitedSimulation(3).commits(80, 500_000, seconds=10)
