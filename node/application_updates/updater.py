@@ -25,7 +25,6 @@ from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_message, fi
 from lxdnode.node.healthchecks.monitor import HealthMonitor
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.instances import intents
-from lxdnode.node.instances.failover_policy import attached_volume, volume_disks, volume_users
 from lxdnode.node.instances.intents import IMAGE_UPDATES, UpdateIntent
 from lxdnode.node.instances.lifecycle import creation
 from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
@@ -40,6 +39,7 @@ from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, effective_project, get_project
 from lxdnode.node.snapshots.manager import Snapshots
 from lxdnode.node.state import Node
+from lxdnode.node.storage import disks
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import Tx, View
@@ -343,14 +343,14 @@ def _volumes_to_save(view: View, instance: Expanded, request: UpdateRequest) -> 
     if restrictions.is_restricted(project) and effective_project(view, project.name, VOLUMES_FEATURE) != project.name:
         raise Forbidden(f'Cannot roll back volumes in the restricted project "{project.name}": it has none of its own')
     volumes = set()
-    for name, disk in volume_disks(instance):
-        if not is_true(disk.get("readonly")) and (id := attached_volume(view, instance, disk)):
-            if any(user.id != instance.id for user in volume_users(view, id)):
+    for disk in disks.of_instance(view, instance):
+        if disk.volume and not disk.is_readonly:
+            if disks.other_users(view, instance, disk.volume):
                 raise Invalid(
-                    f'Cannot update "{instance.name}" with a rollback of its volumes: that of disk "{name}" is '
+                    f'Cannot update "{instance.name}" with a rollback of its volumes: that of disk "{disk.device}" is '
                     "also attached to another instance. Detach it there, or update without that option"
                 )
-            volumes.add(id)
+            volumes.add(disk.volume)
     return sorted(volumes)
 
 

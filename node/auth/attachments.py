@@ -4,6 +4,7 @@ This compares records instead of requests, so it covers copies, imports and rest
 """
 
 from lxdnode.drivers.cpu_work import origin
+from lxdnode.drivers.devices.disk import attaches_volume
 from lxdnode.drivers.oci.reference import REFERENCE_KEY
 from lxdnode.node.auth import trust
 from lxdnode.node.auth.grants import NO_ACCESS, Entitlement
@@ -66,7 +67,7 @@ def _volumes(record: Instance | Profile) -> set[tuple[str, str, str]]:
     return {
         (device["pool"], device["source"], device.get("readonly", ""))
         for device in record.devices.values()
-        if device.get("pool") and device.get("source")
+        if attaches_volume(device)
     }
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 import msgspec
 import trio
 
-from lxdnode.drivers.devices.disk import renamed_source, volume_name
+from lxdnode.drivers.devices.disk import attaches_volume, renamed_source, volume_name
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import DIRECTORIES, Kind, Volume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
@@ -308,7 +308,7 @@ def _as_separate_instance(saved: BackupInstance, name: str, expanded: Devices) -
     for key, device in expanded.items():
         if device.get("type") == "proxy" or (device.get("type") == "nic" and _HAS_IDENTITY & device.keys()):
             devices[key] = {"type": "none"}
-        elif device.get("pool") and device.get("source"):
+        elif attaches_volume(device):
             devices[key] = device | {"source": renamed_source(device, volume_name(device) + marker + time)}
     config |= {FAILOVER: "false", "boot.autostart": "false"}
     return msgspec.structs.replace(saved, config=config, devices=devices)

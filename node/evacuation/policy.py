@@ -12,10 +12,9 @@ from lxdnode.drivers.storage import registry
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.config import vm_state_policy
 from lxdnode.node.instances.records import FROZEN, Expanded
-from lxdnode.node.moves import volumes
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.records import find_bridge
-from lxdnode.node.storage import backup_db
+from lxdnode.node.storage import backup_db, disks
 from lxdnode.node.store.tables import View
 
 AUTO = "auto"
@@ -67,7 +66,7 @@ def needs_restart(view: View, instance: Expanded) -> bool:
     if is_application(instance.config) or any(map(is_tmpfs, instance.devices.values())):
         return True
     is_shared = registry.find(failover_policy.pool_driver(view, instance.record.pool)).is_shared
-    return is_shared or any(volumes.local_disks(view, instance)) or failover_policy.is_eligible(view, instance.id)
+    return is_shared or bool(disks.local(view, instance)) or failover_policy.is_eligible(view, instance.id)
 
 
 def live_obstacle(instance: Expanded) -> str:

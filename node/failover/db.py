@@ -37,7 +37,7 @@ from lxdnode.node.members.members import Members
 from lxdnode.node.members.records import Member
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.projects.records import split_qualified
-from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx, View
@@ -65,9 +65,7 @@ def volumes_of(view: View, instance: Expanded, *, incomplete: bool = False) -> I
         ),
         VolumeRef(instance.id, pool, Kind.CONTAINER, name),
     ]
-    attached = (
-        failover_policy.attached_volume(view, instance, disk) for _name, disk in failover_policy.volume_disks(instance)
-    )
+    attached = (disk.volume for disk in disks.of_instance(view, instance))
     for volume_id in dict.fromkeys(filter(None, attached)):
         pool, volume = volumes_db.locate(view, volume_id)
         of_volume = sorted(view.all(VOLUME_SNAPSHOTS, volume_id), key=lambda pair: pair[1].created_at)
@@ -128,9 +126,9 @@ def standby_obstacles(view: View, instance: Expanded, states: Members) -> dict[i
 
 def _name_conflict(view: View, instance: Expanded, member: int) -> str:
     """Describe the other data that a member has under the name of one of an instance's volumes, or return ""."""
-    for _name, disk in failover_policy.volume_disks(instance):
-        if failover_policy.is_replicated(view, disk["pool"]) and volumes_db.find(view, instance.project, disk, member):
-            return f'has its own volume "{disk["source"]}" in pool "{disk["pool"]}" (rename or delete it)'
+    for disk in disks.of_instance(view, instance):
+        if failover_policy.is_replicated(view, disk.pool) and member in disk.namesakes:
+            return f'has its own volume "{disk.name}" in pool "{disk.pool}" (rename or delete it)'
     is_left = any(left.name == instance.qualified_name for _key, left in view.all(DIVERGENCES, str(member)))
     return "has yet to return and set its old data of the instance aside" if is_left else ""
 

@@ -54,7 +54,7 @@ from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import limits, trash
 from lxdnode.node.projects.records import HELD_ALLOCATIONS, HeldAllocation, get_project, qualify, with_project
-from lxdnode.node.storage import backup_db
+from lxdnode.node.storage import backup_db, disks
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
@@ -502,13 +502,11 @@ def add_to_trash(tx: Tx, id: str, requestor: str) -> None:
 
 def _trash_contents(view: View, id: str) -> trash.Contents:
     instance = expand(view, id)
-    disks = failover_policy.volume_disks(instance)
-    volumes = {name: failover_policy.attached_volume(view, instance, disk) for name, disk in disks}
     return trash.Contents(
         instance=instance.record,
         status=instance.status,
         profiles=instance.profiles,
-        volumes={name: volume for name, volume in volumes.items() if volume},
+        volumes={disk.device: disk.volume for disk in disks.of_instance(view, instance) if disk.volume},
         overlay_addresses={device: port.addresses for device, port in ports_of(view, id).items()},
     )
 

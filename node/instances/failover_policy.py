@@ -1,9 +1,10 @@
 """Decide which instances are protected, and refuse protection for those that could not start on another member."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from ipaddress import ip_address
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.devices.disk import attaches_volume
 from lxdnode.drivers.devices.proxy import device as proxy
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
@@ -18,7 +19,7 @@ from lxdnode.node.networks.records import find_nic_network
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.settings.settings import value_of
-from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage import disks
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx, View
 
@@ -57,16 +58,9 @@ def is_replicated(view: View, pool: str) -> bool:
     return pool_driver(view, pool) in registry.REPLICATING
 
 
-def volume_disks(instance: Expanded) -> Iterator[tuple[str, Mapping[str, str]]]:
-    """Yield (name, device) for the disk devices that attach custom volumes."""
-    for name, device in instance.devices.items():
-        if device.get("type") == "disk" and device.get("pool") and device.get("source"):
-            yield name, device
-
-
 def pools_of(instance: Expanded) -> set[str]:
     """Return the names of the pools that have an instance's root disk and attached volumes."""
-    return {instance.record.pool, *(disk["pool"] for _name, disk in volume_disks(instance))}
+    return {instance.record.pool, *(disk["pool"] for disk in filter(attaches_volume, instance.devices.values()))}
 
 
 def failed_pool(instance: Expanded, members: Members, member: int) -> str:
@@ -158,27 +152,13 @@ def cluster_obstacle(view: View, instance: Expanded) -> str:
 
 def volume_obstacle(view: View, instance: Expanded) -> str:
     """Return which of an instance's custom volumes cannot come along and why, or "" if all can."""
-    for name, disk in volume_disks(instance):
-        if (id := attached_volume(view, instance, disk)) is None:
-            return f'the volume of its device "{name}" does not exist on its member'
-        if others := [other.name for other in volume_users(view, id) if other.id != instance.id]:
-            return f'its volume "{disk["source"]}" is also attached to {", ".join(others)}'
+    for disk in disks.of_instance(view, instance):
+        if not disk.volume:
+            return f'the volume of its device "{disk.device}" does not exist on its member'
+        others = [other.name for other in disks.other_users(view, instance, disk.volume)]
+        if others:
+            return f'its volume "{disk.name}" is also attached to {", ".join(others)}'
     return ""
-
-
-def attached_volume(view: View, instance: Expanded, disk: Mapping[str, str]) -> str | None:
-    """Return the ID of the custom volume that an instance's disk device refers to, or None."""
-    ids = volumes_db.ids_for_disk(view, instance.project, disk)
-    is_shared = bool(ids) and registry.find(pool_driver(view, disk["pool"])).is_shared
-    return next(iter(ids.values())) if is_shared else ids.get(instance.record.member)
-
-
-def volume_users(view: View, id: str) -> Iterator[Expanded]:
-    """Yield the instances to which a custom volume is attached, directly or through a profile."""
-    pool, volume = volumes_db.locate(view, id)
-    for user in (expand(view, user_id) for user_id, _record in volumes_db.potential_users(view, pool, volume)):
-        if any(attached_volume(view, user, disk) == id for _name, disk in volume_disks(user) if disk["pool"] == pool):
-            yield user
 
 
 def check(tx: Tx, id: str) -> None:
@@ -219,7 +199,7 @@ def check_transaction(tx: Tx) -> None:
         old, new = expand(tx.peek, id) if tx.peek.get(INSTANCES, id) else None, expand(view, id)
         if is_own and old and _relevant(old) != _relevant(new):
             check(tx, id)
-        elif old is None or dict(volume_disks(old)) != dict(volume_disks(new)):
+        elif old is None or _attachments(old) != _attachments(new):
             _check_volumes_unprotected(view, new)
 
 
@@ -227,7 +207,12 @@ def _may_have_volumes(view: View, instance: Instance) -> bool:
     profiles = (profile for id in instance.profiles if (profile := view.get(PROFILES, id)))
     device_sets = (instance.devices, *(profile.devices for profile in profiles))
     devices = (device for device_set in device_sets for device in device_set.values())
-    return any(device.get("pool") and device.get("source") for device in devices)
+    return any(map(attaches_volume, devices))
+
+
+def _attachments(instance: Expanded) -> object:
+    """Return the devices that attach volumes. Resolving them would cost every transaction a scan of the pool."""
+    return {name: device for name, device in instance.devices.items() if attaches_volume(device)}
 
 
 def _relevant(instance: Expanded) -> object:
@@ -237,11 +222,10 @@ def _relevant(instance: Expanded) -> object:
 
 def _check_volumes_unprotected(view: View, instance: Expanded) -> None:
     """Raise Invalid if an instance attaches a volume that would leave with another instance's failover."""
-    for _name, disk in volume_disks(instance):
-        id = attached_volume(view, instance, disk)
-        for user in volume_users(view, id) if id else ():
-            if user.id != instance.id and is_requested(view, user.record):
+    for disk in disks.of_instance(view, instance):
+        for user in disks.other_users(view, instance, disk.volume) if disk.volume else ():
+            if is_requested(view, user.record):
                 raise Invalid(
-                    f'Cannot attach volume "{disk["source"]}" to instance "{instance.name}": it fails over together '
+                    f'Cannot attach volume "{disk.name}" to instance "{instance.name}": it fails over together '
                     f'with instance "{user.name}". Detach it there, or unset {FAILOVER}'
                 )

@@ -16,12 +16,12 @@ import trio
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.operation_websockets import Socket, receive_into, send_from
-from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.driver.interface import MachineDescription
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.migration_protocol.dial import open_member_websocket
 from lxdnode.node.moves.volumes import Carried
+from lxdnode.node.storage import disks
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import unwrap_exception_groups
 
@@ -36,10 +36,7 @@ def mirrored_volumes(view: View, instance: Expanded, machine: MachineDescription
         NodeError: A disk does not move along, so that mirroring it would overwrite other data on the target.
     """
     moving = {group[-1].id for group in carried}
-    ids = {
-        name: failover_policy.attached_volume(view, instance, disk)
-        for name, disk in failover_policy.volume_disks(instance)
-    }
+    ids = {disk.device: disk.volume for disk in disks.of_instance(view, instance)}
     sizes = {}
     for name, size in machine.disks.items():
         if is_root(instance.devices.get(name, {})):

@@ -1,9 +1,7 @@
 """Decide which custom volumes move together with an instance (doc/backups-and-moves.md, "Attached volumes")."""
 
-from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
-from lxdnode.drivers.storage import registry
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import Invalid
 from lxdnode.node.failover.records import VolumeRef
@@ -11,7 +9,7 @@ from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.db import members, name_of
-from lxdnode.node.storage import snapshots_db, volumes_db
+from lxdnode.node.storage import disks, snapshots_db, volumes_db
 from lxdnode.node.storage.records import to_driver_volume
 from lxdnode.node.store.tables import View
 
@@ -20,17 +18,9 @@ Carried = list[list[VolumeRef]]
 """The custom volumes of a move. Each list has the snapshots, oldest first, and then their volume."""
 
 
-def local_disks(view: View, instance: Expanded) -> Iterator[tuple[str, Mapping[str, str], str]]:
-    """Yield (device name, device, volume ID) for the attached volumes that only the instance's member can reach."""
-    for name, disk in failover_policy.volume_disks(instance):
-        id = failover_policy.attached_volume(view, instance, disk)
-        if id and not registry.find(failover_policy.pool_driver(view, disk["pool"])).is_shared:
-            yield name, disk, id
-
-
 def workload(view: View, instance: Expanded) -> placement.Workload:
     """Return what an instance needs from the target of a move, apart from what `carried` checks."""
-    local = {name for name, _disk, _id in local_disks(view, instance)}
+    local = {disk.device for disk in disks.local(view, instance)}
     devices = {name: device for name, device in instance.devices.items() if name not in local}
     return replace(placement.Workload.of(instance), devices=devices)
 
@@ -46,12 +36,13 @@ def carried(view: View, instance: Expanded, target: int, *, needs_all: bool = Fa
     """
     needs_all = needs_all or failover_policy.is_requested(view, instance.record)
     groups = {}
-    for name, disk, id in local_disks(view, instance):
+    for disk in disks.local(view, instance):
+        id = disk.volume
         pool, volume = volumes_db.locate(view, id)
         label = f'volume "{volume.name}" of pool "{pool}"'
-        others = [user for user in failover_policy.volume_users(view, id) if user.id != instance.id]
-        if volumes_db.find(view, instance.project, disk, target):
-            if needs_all or (name in instance.record.devices and not others):
+        others = disks.other_users(view, instance, id)
+        if target in disk.namesakes:
+            if needs_all or (disk.device in instance.record.devices and not others):
                 raise Invalid(f"{name_of(view, target)} has its own {label}. Rename or delete one of the two")
             continue
         if others:
@@ -60,7 +51,7 @@ def carried(view: View, instance: Expanded, target: int, *, needs_all: bool = Fa
         volumes_db.check_not_reserved(volume)
         snapshots = (VolumeRef(one, pool, Kind.CUSTOM_SNAPSHOT, one) for one in snapshots_db.list_snapshots(view, id))
         groups[id] = [*snapshots, VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(volume).name)]
-    return [groups[id] for id in sorted(groups)]  # This is also the order of their locks.
+    return [groups[id] for id in sorted(groups)]
 
 
 def obstacles(view: View, instance: Expanded, *, needs_all: bool = False) -> dict[int, str]:

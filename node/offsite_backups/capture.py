@@ -30,13 +30,13 @@ from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.volume_layout import root_volume
 from lxdnode.node.locks import Action, Effect
-from lxdnode.node.offsite_backups.coverage import Subject, attached_volumes
+from lxdnode.node.offsite_backups.coverage import Subject
 from lxdnode.node.offsite_backups.manifest import INSTANCE_TREE, Manifest, SavedInstance, SavedVolume
 from lxdnode.node.offsite_backups.records import SCHEDULE
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import to_driver_volume
 from lxdnode.node.storage.transfer import scratch_volume, temporary_clone
@@ -135,8 +135,8 @@ class Capturer:
         check_created(instance.record)
         if instance.record.member != self._node.member:
             raise NotFound(f'Instance "{instance.name}" has moved to another member. Repeat the command')
-        disks = ({"pool": pool, "source": name} for pool, name in attached_volumes(instance.devices).values())
-        ids = dict.fromkeys(volumes_db.find(view, instance.project, disk, self._node.member) for disk in disks)
+        attached = disks.of_instance(view, instance)
+        ids = dict.fromkeys(disk.volume for disk in attached if disk.member == self._node.member)
         included = [id for id in ids if id and not is_never(volumes_db.locate(view, id)[1].config.get(SCHEDULE, ""))]
         return Manifest(instance=_saved_instance(view, instance), volumes=self._saved_volumes(view, included))
 

@@ -5,12 +5,14 @@ deletion. Features therefore resolve a disk here, and compare volume IDs.
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.disk import attaches_volume, subpath, volume_name
 from lxdnode.drivers.storage import registry
+from lxdnode.node.errors import NotFound
 from lxdnode.node.instances.records import Expanded, expand
+from lxdnode.node.members.db import name_of
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import KIND, POOLS
 from lxdnode.node.store.tables import View
@@ -28,6 +30,7 @@ class Disk:
         path: Mount point in the guest, or "" for a block or ISO volume.
         subpath: The directory or file within the volume that is mounted, or "" for all of it.
         is_shared: Every member can reach the pool.
+        namesakes: The IDs of all volumes that have this name in the pool and project, by member ID.
     """
 
     device: str
@@ -39,6 +42,7 @@ class Disk:
     subpath: str
     is_readonly: bool
     is_shared: bool
+    namesakes: Mapping[int, str] = field(default_factory=dict, compare=False)
 
 
 def resolve(view: View, project: str, member: int, devices: Mapping[str, Mapping[str, str]]) -> list[Disk]:
@@ -63,12 +67,18 @@ def _resolve(view: View, project: str, member: int, name: str, device: Mapping[s
         subpath=subpath(device),
         is_readonly=is_true(device.get("readonly")),
         is_shared=is_shared,
+        namesakes=ids,
     )
 
 
 def of_instance(view: View, instance: Expanded) -> list[Disk]:
     """Resolve the disks of an instance where it is now, including those from profiles."""
     return resolve(view, instance.project, instance.record.member, instance.devices)
+
+
+def local(view: View, instance: Expanded) -> list[Disk]:
+    """Return the disks of an instance whose volumes exist, and can be reached only from the instance's member."""
+    return [disk for disk in of_instance(view, instance) if disk.volume and not disk.is_shared]
 
 
 def volume_ids(view: View, instance: Expanded) -> list[str]:
@@ -83,3 +93,15 @@ def users(view: View, volume: str) -> Iterator[Expanded]:
         instance = expand(view, id)
         if volume in volume_ids(view, instance):
             yield instance
+
+
+def other_users(view: View, instance: Expanded, volume: str) -> list[Expanded]:
+    """Return the instances apart from `instance` that attach the custom volume with an ID."""
+    return [user for user in users(view, volume) if user.id != instance.id]
+
+
+def not_found(view: View, disk: Disk) -> NotFound:
+    """Return the error for a disk whose volume is not on the instance's member."""
+    members = ", ".join(name_of(view, number) for number in sorted(disk.namesakes))
+    reason = f"is on {members}: move the instance there" if members else "does not exist"
+    return NotFound(f'Storage volume "{disk.name}" of type "custom" {reason}')

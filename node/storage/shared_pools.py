@@ -24,7 +24,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.state import Node
-from lxdnode.node.storage import pools_db, recovery_files, volumes_db
+from lxdnode.node.storage import disks, pools_db, recovery_files, volumes_db
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import KIND, NOUN, POOLS, RECOVER, Pool, to_driver_volume
 from lxdnode.node.storage.volume_snapshots import check_no_pending_shift, is_being_restored
@@ -128,7 +128,7 @@ class SharedPools:
                 for volume in volumes_db.member_volumes(self._node.store.view(), pool.name, self._node.member):
                     nursery.start_soon(_make_ready, driver, volume, limiter)
 
-    async def acquire_custom_volumes(self, project: str, disks: Iterable[Mapping[str, str]]) -> None:
+    async def acquire_custom_volumes(self, project: str, devices: Mapping[str, Mapping[str, str]]) -> None:
         """Take over the shared custom volumes that disk devices in a project refer to.
 
         The current owner is asked to release them, unless it is offline.
@@ -137,16 +137,13 @@ class SharedPools:
             NodeError: The owner is still using a volume.
             DriverError: A volume cannot be activated here.
         """
-        for disk in disks:
-            if disk.get("type") == "disk" and disk.get("source") and disk.get("pool") and self.is_shared(disk["pool"]):
-                view = self._node.store.view()
-                pool_id, _pool = view.get_by_name(POOLS, disk["pool"])
-                by_member = volumes_db.ids_for_disk(view, project, disk)
-                for owner, id in by_member.items():
-                    if owner != self._node.member:
-                        await self._acquire(pool_id, owner, id)
-                    else:
-                        await self._reactivate(id)
+        member = self._node.member
+        attached = disks.resolve(self._node.store.view(), project, member, devices)
+        for disk in {disk.volume: disk for disk in attached if disk.volume and disk.is_shared}.values():
+            if disk.member == member:
+                await self._reactivate(disk.volume)
+            else:
+                await self._acquire(self._node.store.view().get_by_name(POOLS, disk.pool)[0], disk.member, disk.volume)
 
     async def _reactivate(self, id: str) -> None:
         """Reactivate a shared custom volume that this member released but still owns.

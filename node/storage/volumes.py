@@ -12,8 +12,7 @@ import msgspec
 import trio
 
 from lxdnode.drivers.config import parse_size
-from lxdnode.drivers.devices.disk import volume_name
-from lxdnode.drivers.images import disks
+from lxdnode.drivers.images.disks import ISO, DiskImage, convert
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil, initial_owner, keys
@@ -27,7 +26,7 @@ from lxdnode.node.operations.cancellation import interruptible, point_of_no_retu
 from lxdnode.node.projects import limits, restrictions, trash
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.state import Node
-from lxdnode.node.storage import name_reservations, volumes_db
+from lxdnode.node.storage import disks, name_reservations, volumes_db
 from lxdnode.node.storage.pools import Pools, apply_size, recover_volume_rename
 from lxdnode.node.storage.records import (
     POOLS,
@@ -100,9 +99,9 @@ class Volumes:
 
         await self.create_with(pool, volume, requestor, make)
 
-    async def import_disk(self, pool: str, volume: Volume, image: disks.DiskImage, requestor: str) -> None:
+    async def import_disk(self, pool: str, volume: Volume, image: DiskImage, requestor: str) -> None:
         """Create an ISO volume from an ISO image, or a block volume from a disk image, with that image's size."""
-        is_iso = image.format == disks.ISO
+        is_iso = image.format == ISO
         volume = msgspec.structs.replace(
             volume, content_type="iso" if is_iso else "block", config={"size": str(image.size)}
         )
@@ -113,7 +112,7 @@ class Volumes:
             async with Rollback() as undo:
                 undo.add(f"delete {target}", driver.delete_volume, target)
                 with interruptible():
-                    await (driver.copy_disk(target, image.path) if is_iso else disks.convert(image, path))
+                    await (driver.copy_disk(target, image.path) if is_iso else convert(image, path))
                 await fsutil.sync(path)
                 point_of_no_return()
 
@@ -406,7 +405,7 @@ class Volumes:
         member = find_member(self._node.store.view(), self._node.member)
         return member.incarnation if member else 0
 
-    def find_for_disk(self, project: str, disk: Mapping[str, str], owner: int = 0) -> tuple[Volume, Path]:
+    def find_for_disk(self, project: str, device: Mapping[str, str], owner: int = 0) -> tuple[Volume, Path]:
         """Return the record and path of the custom volume that a disk device in a project refers to.
 
         Args:
@@ -416,17 +415,15 @@ class Volumes:
             NotFound: This member has no such volume.
             Invalid: Its content type does not fit the device.
         """
-        view, pool, name = self._node.store.view(), disk["pool"], volume_name(disk)
-        pool_id, _record = view.get_by_name(POOLS, pool)
-        holders = volumes_db.ids_for_disk(view, project, disk)
+        view = self._node.store.view()
+        pool_id = view.get_by_name(POOLS, device["pool"])[0]
         owner = owner or self._node.member
-        if owner not in holders:
-            member_names = ", ".join(member.name for number in holders if (member := find_member(view, number)))
-            message = f"is on {member_names}: move the instance there" if member_names else "does not exist"
-            raise NotFound(f'Storage volume "{name}" of type "custom" {message}')
-        volume = volumes_db.get(view, pool_id, holders[owner])
-        volumes_db.check_attachable(volume, disk)
-        return volume, self._pools.driver(pool).path(to_driver_volume(volume))
+        [disk] = disks.resolve(view, project, owner, {"": device})
+        if not disk.volume or disk.member != owner:
+            raise disks.not_found(view, disk)
+        volume = volumes_db.get(view, pool_id, disk.volume)
+        volumes_db.check_attachable(volume, device)
+        return volume, self._pools.driver(disk.pool).path(to_driver_volume(volume))
 
     # Crash recovery
 

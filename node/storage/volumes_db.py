@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from lxdnode.drivers.config import InvalidKey, without_empty
-from lxdnode.drivers.devices.disk import renamed_source, volume_name
+from lxdnode.drivers.devices.disk import attaches_volume, renamed_source, volume_name
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.storage import block_volume_files, keys, registry
@@ -498,7 +498,7 @@ def potential_users(view: View, pool: str, volume: Volume) -> list[tuple[str, In
 
 
 def _uses(disk: Mapping[str, str], pool: str, volume: str) -> bool:
-    return disk.get("type") == "disk" and disk.get("pool") == pool and volume_name(disk) == volume
+    return attaches_volume(disk) and disk["pool"] == pool and volume_name(disk) == volume
 
 
 def _renamed(

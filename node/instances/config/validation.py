@@ -10,7 +10,7 @@ from typing import Any
 
 from lxdnode.drivers.config import hostname, is_false, is_true
 from lxdnode.drivers.devices.device import Device
-from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.devices.disk import attaches_volume, is_root
 from lxdnode.drivers.devices.nic import guest_addresses
 from lxdnode.drivers.devices.nic.keys import expand_network, network_type_error, static_address_error
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, missing_address_error, with_implied
@@ -84,8 +84,8 @@ def validate_and_expand(
                     check_not_nat_target(expanded_devices, name)
         if device["type"] == "disk" and device.get("pool"):
             _check_pool(view, name, device, is_new)
-            if device.get("source"):
-                volumes_db.check_disk(view, project, device)
+        if attaches_volume(device):
+            volumes_db.check_disk(view, project, device)
     return expanded, expanded_devices | {name: dict(device) for name, device in devices.items()}
 
 

@@ -6,7 +6,7 @@ interrupted shift got.
 """
 
 import os
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -29,12 +29,14 @@ from lxdnode.node.local_state import StateKind, log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volume_snapshots, volumes_db
+from lxdnode.node.storage import disks, volume_snapshots, volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import Volume, to_driver_volume
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import Tx
+
+_Devices = Mapping[str, Mapping[str, str]]
 
 
 class Shifter:
@@ -180,8 +182,8 @@ class VolumeShifter:
         self._live.append(live)
 
     @asynccontextmanager
-    async def shifted_for(self, instance: str, disks: Iterable[Mapping[str, str]], idmap: IdMap) -> AsyncIterator[None]:
-        """Shift the custom volumes among `disks` to a container's ID map, and mark them as in use during the block.
+    async def shifted_for(self, instance: str, devices: _Devices, idmap: IdMap) -> AsyncIterator[None]:
+        """Shift the custom volumes among `devices` to a container's ID map, and mark them as in use during the block.
 
         The container must be running with the volumes by the end of the block.
 
@@ -189,7 +191,7 @@ class VolumeShifter:
             DriverError: Another container is using one of the volumes with a different ID map.
         """
         async with AsyncExitStack() as stack:
-            for id in sorted(self._volumes(expand(self._node.store.view(), instance).project, disks)):
+            for id in sorted(self._volumes(expand(self._node.store.view(), instance).project, devices)):
                 async with self._node.locks.hold_named(f"owners:{id}", "use"):
                     volume, path = self._find(id)
                     volumes_db.check_not_reserved(volume)
@@ -217,16 +219,16 @@ class VolumeShifter:
         }
         names = {instance_id: record.qualified_name for instance_id, record in starting.items() if record}
         for live in (live for handles in self._live for live in handles.values()):
-            disks = (device.entry for device in live.attached_devices.values())
-            if id in self._volumes(split_qualified(live.running.name)[0], disks):
+            devices = {name: device.entry for name, device in live.attached_devices.items()}
+            if id in self._volumes(split_qualified(live.running.name)[0], devices):
                 names[live.id] = live.running.name
         return names
 
-    def _volumes(self, project: str, disks: Iterable[Mapping[str, str]]) -> set[str]:
-        """Return the IDs of this member's custom volumes that disk devices in a project refer to."""
-        view, member = self._node.store.view(), self._node.member
-        named = [disk for disk in disks if disk.get("type") == "disk" and disk.get("pool") and disk.get("source")]
-        return {id for disk in named if (id := volumes_db.find(view, project, disk, member)) is not None}
+    def _volumes(self, project: str, devices: _Devices) -> set[str]:
+        """Return the IDs of this member's custom volumes that devices in a project attach."""
+        member = self._node.member
+        attached = disks.resolve(self._node.store.view(), project, member, devices)
+        return {disk.volume for disk in attached if disk.volume and disk.member == member}
 
     def _find(self, id: str) -> tuple[Volume, Path]:
         """Return the record and path of a custom volume on this member.

@@ -137,7 +137,7 @@ class DeviceManager:
                     # Use the current ID map. An update may have changed the one for the next start.
                     with as_device_error(name):
                         idmap = await run_blocking(pid, idmap_of, live.running.init) if context.path else ()
-                    async with self._shifter.shifted_for(instance.id, [context.entry], idmap):
+                    async with self._shifter.shifted_for(instance.id, {name: context.entry}, idmap):
                         await self._attach(instance, live, context)
                 elif dict(context.entry) != live.attached_devices[name].entry:
                     await self._update_in_place(live, context)

@@ -128,7 +128,7 @@ class LxcDriver:
             await compute(start_settings.apply_templates, await spec.before_boot(), rootfs, disk_map, queue=queue)
         cpus = self._limits.balance({id: instance.config.get("limits.cpu", "")})
         async with (
-            self._volume_shifter.shifted_for(id, instance.devices.values(), instance.idmap),
+            self._volume_shifter.shifted_for(id, instance.devices, instance.idmap),
             application.starting(instance, self._paths(instance.qualified_name), rootfs, idmap.decode(disk_map)) as app,
             Rollback() as undo,
         ):

@@ -5,7 +5,7 @@ waits for another member.
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 import trio
@@ -13,7 +13,6 @@ import trio
 from lxdnode.drivers.config import is_true, parse_integer, parse_size
 from lxdnode.drivers.images.architectures import runnable_on
 from lxdnode.drivers.instance_type import CONTAINER
-from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, not_found
 from lxdnode.node.instances.config.instance_keys import DEFAULT_VM_MEMORY
 from lxdnode.node.instances.placement import placement_groups
@@ -36,8 +35,7 @@ from lxdnode.node.projects import restrictions
 from lxdnode.node.settings.keys import VM_EMULATION
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import POOLS
+from lxdnode.node.storage import disks
 from lxdnode.node.store.tables import View
 from lxdnode.raft.node import RaftNode
 
@@ -306,14 +304,11 @@ def unsuitable(view: View, member: Member, workload: Workload) -> str:
         return f"is {member.architecture} and cannot run the architecture {workload.architecture}"
     if workload.type != CONTAINER and (reason := lacks_hypervisor(view, member.number, member.hypervisor)):
         return reason
-    for disk, holders in _attached_volumes(view, workload):
-        if (
-            member.number not in holders
-            and not registry.find(view.get_by_name(POOLS, disk["pool"])[1].driver).is_shared
-        ):
-            names = ", ".join(member_db.name_of(view, number) for number in sorted(holders))
+    for disk in disks.resolve(view, workload.project, member.number, workload.devices):
+        if disk.namesakes and not disk.volume:
+            names = ", ".join(member_db.name_of(view, number) for number in sorted(disk.namesakes))
             return (
-                f'does not have the attached volume "{disk["source"]}" of pool "{disk["pool"]}", which is on {names} '
+                f'does not have the attached volume "{disk.name}" of pool "{disk.pool}", which is on {names} '
                 "(detach it, or copy it first)"
             )
     return ""
@@ -359,7 +354,8 @@ def _least_loaded(
             if number in uncommitted:
                 uncommitted[number] -= count * _limit_bytes(limit, memory[number])
 
-    volumes = Counter(number for _disk, holders in _attached_volumes(view, workload) for number in holders)
+    attached = disks.resolve(view, workload.project, node.member, workload.devices)
+    volumes = Counter(number for disk in attached for number in disk.namesakes)
 
     def rank(number: int) -> tuple[int, ...]:
         own = memory.get(number)
@@ -369,14 +365,6 @@ def _least_loaded(
         return -volumes[number], bool(_lacks_memory(workload, own)), is_low, -room, counts[number], number
 
     return min(candidates, key=rank)
-
-
-def _attached_volumes(view: View, workload: Workload) -> Iterator[tuple[Mapping[str, str], Collection[int]]]:
-    """Yield each disk device with an existing custom volume, and the IDs of the members that have the volume."""
-    for device in workload.devices.values():
-        is_volume = device.get("type") == "disk" and device.get("pool") and device.get("source")
-        if is_volume and (holders := volumes_db.ids_for_disk(view, workload.project, device)):
-            yield device, holders
 
 
 def _limit_bytes(limit: str, memory: Memory) -> int:

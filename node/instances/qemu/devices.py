@@ -13,7 +13,7 @@ from lxdnode.drivers.config import parse_integer
 from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices import cleanup, vm_disk
 from lxdnode.drivers.devices.device import Device, DeviceContext, Part
-from lxdnode.drivers.devices.disk import GENERATED_SOURCES, is_root, is_share
+from lxdnode.drivers.devices.disk import GENERATED_SOURCES, attaches_volume, is_root, is_share
 from lxdnode.drivers.devices.nic import hotplug, tap
 from lxdnode.drivers.devices.registry import DEVICE_TYPES, with_nat_targets
 from lxdnode.drivers.errors import DriverError, InvalidSetting
@@ -84,7 +84,7 @@ class VmDevices:
         path: Path | None = None
         if is_root(entry):
             path = self._storage.instance_path(instance.record.pool, instance.qualified_name) / FILE
-        elif entry["type"] == "disk" and entry.get("pool"):
+        elif attaches_volume(entry):
             volume, path = self._storage.volumes.find_for_disk(instance.project, entry, instance.record.member)
             path = path / FILE if volume.is_block else path
         return replace(device_context(self._node, instance, name, entry), path=path)
@@ -94,7 +94,7 @@ class VmDevices:
         entry = context.entry
         _record(live, context.name, {}, [])
         # The guest sees the owners in a shared volume as a privileged container would.
-        async with self._shifter.shifted_for(instance.id, [entry], ()):
+        async with self._shifter.shifted_for(instance.id, {context.name: entry}, ()):
             with as_device_error(context.name):
                 if entry["type"] == "nic":
                     await _attach_nic(live, context, boot_index)

@@ -355,7 +355,7 @@ class Runner:
         """Prepare the host for an instance start. None of this needs a rollback if the start fails."""
         self._maas.schedule_sync(instance)  # Do not wait for MAAS: it may be running in one of the instances.
         await self._storage.make_ready(instance.record.pool, instance.qualified_name)
-        await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
+        await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices)
         await self._networks.prepare_nics(instance)
         await trio.to_thread.run_sync(self.paths(instance.qualified_name).create_directories)
 
@@ -424,7 +424,7 @@ class Runner:
         live.restrict_devices(expand(self._node.store.view(), id).devices)
         await self.driver(live.type).update(instance, live)
         self.on_configured(live)
-        await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices.values())
+        await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices)
         with self.addresses.changing(instance, live):
             await self._networks.prepare_nics(instance)  # Before a new NIC asks for its address.
             await self.driver(live.type).update_devices(instance, live)

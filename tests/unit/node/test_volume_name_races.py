@@ -269,7 +269,7 @@ async def take_over(member: Volumes, name: str) -> None:
     node.members = SimpleNamespace(reachable=set)
     disk = {"type": "disk", "pool": "p", "source": name}
     await within(30, lambda: bool(volumes_db.ids_for_disk(node.store.view(), "default", disk)))
-    await SharedPools(node, member._pools).acquire_custom_volumes("default", [disk])
+    await SharedPools(node, member._pools).acquire_custom_volumes("default", {"data": disk})
 
 
 @pytest.mark.parametrize("to_member", [False, True])
