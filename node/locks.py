@@ -1,7 +1,7 @@
 """In-process locks, and the actions for which instances and custom volumes are locked."""
 
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
@@ -61,6 +61,7 @@ class Action(Enum):
     UPDATE_IMAGE = "image update", Effect.REPLACES_FILES, _LONG
     RESTORE = "restore", Effect.REPLACES_FILES, _LONG
     SHIFT_OWNERS = "shift owners", Effect.REPLACES_FILES, _LONG
+    RECOVER = "crash recovery", Effect.REPLACES_FILES, _LONG
     RENAME = "rename", Effect.REPLACES_FILES, _SHORT
     DELETE = "delete", Effect.REPLACES_FILES, _SHORT
     CLEAN_UP = "clean up", Effect.REPLACES_FILES, _SHORT
@@ -87,24 +88,33 @@ class _Session:
     ended: trio.Event = field(default_factory=trio.Event)
 
 
+@dataclass(eq=False)
+class _Waiter:
+    """A task that waits until all of the locks `ids` are free."""
+
+    ids: list[str]
+    task: trio.lowlevel.Task
+    granted: trio.Event = field(default_factory=trio.Event)
+
+
 class Locks:
     """In-process locks that serialize changes to an object on this host.
 
-    There is one lock per object ID. It is created on first use and dropped when no task holds or awaits it.
+    There is one lock per object ID. A released lock passes to the task that has waited longest, among those whose
+    other locks are free too. A task may take a lock again that it holds, so that a step can run alone or as a part of
+    larger work. Rejected: a `trio.Lock` per object. Three tasks that each want the same two pass them around for ever.
     """
 
     def __init__(self) -> None:
-        self._locks: dict[str, trio.Lock] = {}
+        self._owners: dict[str, trio.lowlevel.Task] = {}
+        self._waiters: dict[str, list[_Waiter]] = {}
         self._holders: dict[str, Action | str] = {}
         self._pins: list[tuple[str, Action]] = []
         self._sessions: list[_Session] = []
 
-    @asynccontextmanager
-    async def hold(self, id: str, action: Action) -> AsyncIterator[None]:
+    def hold(self, id: str, action: Action) -> AbstractAsyncContextManager[None]:
         """Lock an instance or volume for the duration of the block, after ending the sessions that conflict."""
-        async with self.hold_named(id, action):
-            await self._end_sessions([id], action)
-            yield
+        return self.hold_together([id], (), action)
 
     @asynccontextmanager
     async def hold_together(
@@ -116,67 +126,80 @@ class Locks:
         So waiting for a long operation on a volume never blocks its instance, and no two callers can deadlock.
         """
         ids = lock_order(instances, volumes)
-        awaited: list[str] = []
-        while True:
-            async with AsyncExitStack() as held:
-                for id in awaited:  # It is kept, or two callers could pass a lock back and forth for ever.
-                    await held.enter_async_context(self.hold_briefly(id))
-                others = [id for id in ids if id not in awaited]
-                awaited = [id for id in others if id in self._locks][:1]
-                if awaited:
-                    continue
-                for id in others:
-                    held.enter_context(self._hold_free(id))
-                for id in ids:
-                    held.enter_context(self._shown_as_held(id, action))
-                await self._end_sessions(ids, action)
+        async with self._acquired(ids):
+            with self._shown_as_held(ids, action):
+                for session in [one for one in self._sessions if one.id in ids and action.effect in one.conflicts]:
+                    session.scope.cancel()
+                    await session.ended.wait()
                 yield
-                return
-
-    async def _end_sessions(self, ids: Collection[str], action: Action) -> None:
-        for session in [one for one in self._sessions if one.id in ids and action.effect in one.conflicts]:
-            session.scope.cancel()
-            await session.ended.wait()
 
     @asynccontextmanager
     async def hold_named(self, name: str, purpose: Action | str) -> AsyncIterator[None]:
         """Hold any other lock, such as `cluster`, for the duration of the block. `held` reports its purpose."""
-        async with self.hold_briefly(name):
-            with self._shown_as_held(name, purpose):
+        async with self._acquired([name]):
+            with self._shown_as_held([name], purpose):
                 yield
 
+    def hold_briefly(self, id: str) -> AbstractAsyncContextManager[None]:
+        """Hold an object's lock without appearing as its holder, so that operations wait instead of failing as busy."""
+        return self._acquired([id])
+
     @contextmanager
-    def _shown_as_held(self, name: str, purpose: Action | str) -> Iterator[None]:
-        self._holders[name] = purpose
+    def _shown_as_held(self, ids: list[str], purpose: Action | str) -> Iterator[None]:
+        outer = {id: self._holders[id] for id in ids if id in self._holders}
+        self._holders.update(dict.fromkeys(ids, purpose))
         try:
             yield
         finally:
-            del self._holders[name]
+            for id in ids:
+                self._holders.pop(id, None)
+            self._holders.update(outer)
 
     @asynccontextmanager
-    async def hold_briefly(self, id: str) -> AsyncIterator[None]:
-        """Hold an object's lock without appearing as its holder, so that operations wait instead of failing as busy."""
-        lock = self._locks.setdefault(id, trio.Lock())
+    async def _acquired(self, ids: list[str]) -> AsyncIterator[None]:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        task = trio.lowlevel.current_task()
+        waiter = _Waiter([id for id in dict.fromkeys(ids) if self._owners.get(id) is not task], task)
+        for id in waiter.ids:
+            self._waiters.setdefault(id, []).append(waiter)
         try:
-            async with lock:
-                yield
-        finally:
-            self._drop_if_unused(id, lock)
-
-    @contextmanager
-    def _hold_free(self, id: str) -> Iterator[None]:
-        """Hold a lock that no task holds or awaits, without a checkpoint."""
-        lock = self._locks.setdefault(id, trio.Lock())
-        lock.acquire_nowait()
-        try:
+            if self._grant(waiter):
+                await trio.lowlevel.cancel_shielded_checkpoint()
+            else:
+                await waiter.granted.wait()
             yield
         finally:
-            lock.release()
-            self._drop_if_unused(id, lock)
+            if waiter.granted.is_set():
+                self._release(waiter.ids)
+            else:
+                self._dequeue(waiter)
 
-    def _drop_if_unused(self, id: str, lock: trio.Lock) -> None:
-        if not lock.locked() and not lock.statistics().tasks_waiting and self._locks.get(id) is lock:
-            del self._locks[id]
+    def _grant(self, waiter: _Waiter) -> bool:
+        """Give a waiter its locks if all are free, and return whether they were."""
+        if any(id in self._owners for id in waiter.ids):
+            return False
+        self._owners.update(dict.fromkeys(waiter.ids, waiter.task))
+        self._dequeue(waiter)
+        waiter.granted.set()
+        return True
+
+    def _dequeue(self, waiter: _Waiter) -> None:
+        for id in waiter.ids:
+            self._waiters[id].remove(waiter)
+            if not self._waiters[id]:
+                del self._waiters[id]
+
+    def _release(self, ids: list[str]) -> None:
+        for id in ids:
+            del self._owners[id]
+        for id in ids:
+            for waiter in self._waiters.get(id, ()):
+                if id in self._owners or self._grant(waiter):
+                    break
+
+    def is_awaited(self, id: str) -> bool:
+        """Return whether a task is waiting for a lock, alone or together with others."""
+        return id in self._waiters
 
     @contextmanager
     def session(self, id: str, conflicts: Collection[Effect]) -> Iterator[None]:
@@ -232,3 +255,7 @@ class Locks:
         """Return the action that holds an object's lock, or None."""
         holder = self._holders.get(id)
         return holder if isinstance(holder, Action) else None
+
+    def other_holder(self, id: str) -> Action | None:
+        """Return the action for which a task other than the current one holds an object's lock, or None."""
+        return None if self._owners.get(id) is trio.lowlevel.current_task() else self.holder(id)

@@ -1,8 +1,8 @@
 """Replace the image of an application container, and return to the old one unless the new one proves healthy.
 
-An update holds the container's lock from its stop to the verdict. After a crash, the next daemon process continues
-from the phase in the intent record. Rejected: always rolling back then. The new version may have been serving for as
-long as the daemon was down, and may have converted its data.
+An update holds the locks of the container, and of the volumes that a rollback restores, from its stop to the verdict.
+After a crash, the next daemon process continues from the phase in the intent record. Rejected: always rolling back
+then. The new version may have been serving for as long as the daemon was down, and may have converted its data.
 """
 
 import time
@@ -130,11 +130,14 @@ class Updater:
                 await self.record(id, request.requestor)
             return ""
         await self.storage.image_content(origin.fingerprint)  # Fetch it from another member before the downtime.
-        async with self.lifecycle.exclusive(id, Action.UPDATE_IMAGE):
+        volumes = _volumes_to_save(self.node.store.view(), self._get(id), request)
+        async with self.lifecycle.exclusive(id, Action.UPDATE_IMAGE, volumes):
             intents.readable(self.node, id)
             self.check(id, request)
             if _version(self._get(id).config) != _version(before.config):
                 raise NodeError(f'Cannot update "{before.name}": its image has changed meanwhile. Try again')
+            if volumes != _volumes_to_save(self.node.store.view(), self._get(id), request):
+                raise NodeError(f'Cannot update "{before.name}": its volumes have changed meanwhile. Try again')
             await self._check_data(id, origin, request)
             self.node.store.check_quorum()
             intent = UpdateIntent(
@@ -143,7 +146,7 @@ class Updater:
                 fingerprint=origin.fingerprint,
                 digest=origin.config.get(DIGEST, ""),
                 runs=self.lifecycle.runner.live(id) is not None,
-                volumes=_volumes_to_save(self.node.store.view(), self._get(id), request),
+                volumes=volumes,
             )
             await self._conclude(id, await self._install(id, intent, origin, request), request)
         return intent.snapshot
@@ -313,7 +316,7 @@ class Updater:
                 await self.node.local_state.delete(IMAGE_UPDATES, id)
 
     async def _resume(self, id: str, intent: UpdateIntent, task_status: trio.TaskStatus[None]) -> None:
-        async with self.node.locks.hold(id, Action.UPDATE_IMAGE):
+        async with self.node.locks.hold_together([id], intent.volumes, Action.UPDATE_IMAGE):
             task_status.started()
             await self.node.ready.wait()
             with log_recovery_errors(instance=self.reports.name(id)), suppress(UpdateFailed):

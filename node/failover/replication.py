@@ -9,7 +9,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Set
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext
+from contextlib import aclosing, asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 
@@ -232,13 +232,19 @@ class Replication:
     @asynccontextmanager
     async def _locked(self, id: str) -> AsyncIterator[None]:
         """Lock an instance and its replicated volumes."""
-        node = self._node
-        async with node.locks.hold(id, Action.SCHEDULED), AsyncExitStack() as stack:
-            check_created(intents.readable(node, id))
-            for *_snapshots, volume in db.replicated_volumes(node.store.view(), expand(node.store.view(), id)):
-                if volume.kind is Kind.CUSTOM:
-                    await stack.enter_async_context(self._storage.volumes.snapshots.locked(volume.id, Action.REPLICATE))
-            yield
+        while True:
+            volumes = self._custom_volumes(id)
+            async with self._node.locks.hold_together([id], volumes, Action.SCHEDULED):
+                check_created(intents.readable(self._node, id))
+                if volumes == self._custom_volumes(id):  # Otherwise its disks have changed during the wait.
+                    await self._storage.volumes.snapshots.prepare_locked(volumes, Action.REPLICATE)
+                    yield
+                    return
+
+    def _custom_volumes(self, id: str) -> list[str]:
+        view = self._node.store.view()
+        groups = db.replicated_volumes(view, expand(view, id))
+        return [group[-1].id for group in groups if group[-1].kind is Kind.CUSTOM]
 
     async def _capture(self, id: str, previous: Replica, only: Collection[str] | None = None) -> ReplicaRequest:
         """Capture a locked instance's volumes at one instant, and the snapshots that the replica `previous` lacks.

@@ -38,6 +38,13 @@ class MoveAborted(NodeError):
         super().__init__(f"The move of instance '{name}' was aborted")
 
 
+class VolumesChanged(NodeError):
+    """A moving instance attaches other volumes than those that its move has locked."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f'The volumes of instance "{name}" have changed during its move. Retry the move')
+
+
 def begin(
     tx: Tx,
     id: str,
@@ -134,7 +141,7 @@ def carry_volumes(tx: Tx, id: str, target: int, received: volumes.Carried) -> No
     instance = expand(tx, id)
     # Not read through the transaction, which would conflict with every change of any instance.
     if volumes.carried(tx.peek, instance, target) != received:
-        raise NodeError(f'The volumes of instance "{instance.name}" have changed during its move. Retry the move')
+        raise VolumesChanged(instance.name)
     for *_snapshots, volume in received:
         volumes_db.change_member(tx, tx.get_by_name(POOLS, volume.pool)[0], volume.id, target)
 

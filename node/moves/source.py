@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing
+from contextlib import AbstractAsyncContextManager, aclosing
 from functools import partial
 from pathlib import Path
 
@@ -77,7 +77,8 @@ class MoveSource:
                 failure.
         """
         await self._node.wait_until_ready()
-        async with self._instances.exclusive(id, Action.MOVE), AsyncExitStack() as locks:
+        locked = [group[-1].id for group in self._carried(id, target)]
+        async with self._instances.exclusive(id, Action.MOVE, locked):
             check_no_pending_shift(self._node.local_state, id)
             live = self._instances.runner.live(id)
             if live is not None and not (live_migration or stop):
@@ -94,7 +95,7 @@ class MoveSource:
                 live=is_live,
                 requestor=lifecycle_events.requestor_of(requestor),
                 restarts=live is not None and stop is not None,
-                volumes=await self._lock_volumes(id, target, locks, is_live=is_live and not migration),
+                volumes=await self._prepare_volumes(id, target, locked, is_live=is_live and not migration),
             )
             self._node.store.dry_run(partial(_begin, id=id, handover=handover))
             handover.incremental = not await self._needs_tar(id, is_running=live is not None)
@@ -113,22 +114,20 @@ class MoveSource:
             else:
                 await self._recovery.finalize_or_defer(id)
 
-    async def _lock_volumes(self, id: str, target: int, locks: AsyncExitStack, *, is_live: bool) -> volumes.Carried:
-        """Lock the custom volumes that move with an instance, so that their snapshots do not change, and list them."""
+    def _carried(self, id: str, target: int) -> volumes.Carried:
+        view = self._node.store.view()
+        return volumes.carried(view, expand(view, id), target)
 
-        def carried() -> volumes.Carried:
-            return volumes.carried(self._node.store.view(), expand(self._node.store.view(), id), target)
-
-        ids = [group[-1].id for group in carried()]
-        if ids and is_live:
+    async def _prepare_volumes(self, id: str, target: int, locked: list[str], *, is_live: bool) -> volumes.Carried:
+        """List the custom volumes that move with an instance. Their snapshots cannot change, as they are locked."""
+        if locked and is_live:
             raise NodeError(volumes.LIVE_ERROR)
-        for volume in ids:
-            with interruptible():  # A backup can hold the lock for long.
-                async with self._node.locks.hold_briefly(volume):
-                    pass
-            await locks.enter_async_context(self._storage.volumes.snapshots.locked(volume, Action.MOVE))
+        for volume in locked:
             await self._storage.volumes.snapshots.delete_incomplete(volume)
-        return [group for group in carried() if group[-1].id in ids]  # The target rejects an incomplete list.
+        carried = self._carried(id, target)
+        if [group[-1].id for group in carried] != locked:
+            raise move_db.VolumesChanged(get_instance(self._node, id).name)
+        return carried
 
     def _uses_replica(self, id: str, handover: HandoverRequest) -> bool:
         """Return whether a move has volumes on btrfs or ZFS, which are replicated."""

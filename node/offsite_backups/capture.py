@@ -108,15 +108,15 @@ class Capturer:
     async def _capture_locked(
         self, stack: AsyncExitStack, subject: Subject, parts: Sequence[_Part], copies: dict[str, _Copy | None]
     ) -> Captured:
-        async with AsyncExitStack() as held:
+        instances = [part.id for part in parts if part.tree == INSTANCE_TREE]
+        volumes = [part.id for part in parts if part.tree != INSTANCE_TREE]
+        async with self._node.locks.hold_together(instances, volumes, Action.SCHEDULED):
             live = None
             if subject.kind == "instance":
-                await held.enter_async_context(self._node.locks.hold(subject.id, Action.SCHEDULED))
                 intents.readable(self._node, subject.id)
                 volatile.check_restored(expand(self._node.store.view(), subject.id), "back up")
                 live = self._runner.live(subject.id)
-            for id in sorted(part.id for part in parts if part.tree != INSTANCE_TREE):
-                await held.enter_async_context(self._storage.volumes.snapshots.locked(id, Action.SCHEDULED))
+            await self._storage.volumes.snapshots.prepare_locked(volumes, Action.SCHEDULED)
             captured = Captured(self._describe(subject), was_running=live is not None)
             if [part.id for part in self._parts(captured.manifest, subject)] != [part.id for part in parts]:
                 raise NodeError(f"The backup of {subject.label} was interrupted by a change of its disks")

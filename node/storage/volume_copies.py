@@ -144,10 +144,12 @@ class VolumeCopies:
         old = self.volume_to_refresh(target)
         if old == source.id:
             raise Invalid(f"Volume '{target.volume.name}' cannot be refreshed from itself: restore a snapshot of it")
+        ids = [source.id, old] if old else [source.id]
+        await self._node.wait_until_ready()
         async with AsyncExitStack() as stack:
-            for id in sorted(filter(None, (source.id, old))):  # Lock in a fixed order, or two refreshes could deadlock.
-                with interruptible():
-                    await stack.enter_async_context(self._snapshots.locked(id, Action.COPY))
+            with interruptible():
+                await stack.enter_async_context(self._node.locks.hold_together((), ids, Action.COPY))
+                await self._snapshots.prepare_locked(ids, Action.COPY)
             content = self._content(source, target, old)
             target = self.configured(target, source)
             await (self.refresh(old, target, content) if old else self.create(target, content))

@@ -10,7 +10,7 @@ Other snapshots can then be deleted to free space, or restored instead.
 
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from functools import partial
@@ -128,13 +128,18 @@ class VolumeSnapshots:
         """
         await self._node.wait_until_ready()
         async with self._node.locks.hold(id, action):
+            await self.prepare_locked([id], action, consistent=consistent)
+            yield self._find(id)
+
+    async def prepare_locked(self, ids: Iterable[str], action: Action, *, consistent: bool = True) -> None:
+        """Do what `locked` does before its block, for volumes that the caller has locked with `Locks.hold_together`."""
+        for id in ids:
             volumes_db.check_not_reserved(self._find(id)[1])
             if action is not Action.REPLICATE and is_volume_handed_over(self._node.store.view(), id):
                 raise NodeError(f'Storage volume "{self._find(id)[1].name}" is failing over. Try again afterwards')
             if consistent:
                 await self._finish_restore(id, self._requestor)
                 check_no_pending_shift(self._node.local_state, id, self._find(id)[1])
-            yield self._find(id)
 
     def _find(self, id: str) -> tuple[Driver, Volume]:
         pool, volume = volumes_db.locate_on_member(self._node.store.view(), id, self._node.member)
@@ -288,7 +293,7 @@ class VolumeSnapshots:
         Locked volumes are skipped until the next call.
         """
         for id in sorted({*self._node.local_state.names(_RESTORES), *self._volumes_needing_cleanup()}):
-            if self._node.locks.holder(id):
+            if self._node.locks.other_holder(id):
                 continue
             with log_recovery_errors(volume=id):
                 await self.clean_up(id)

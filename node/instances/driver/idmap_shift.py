@@ -255,7 +255,7 @@ class VolumeShifter:
             return
         self._check_unused(instance, id, volume)
         # A copy relies on the recorded ID map and may take a long time.
-        if work := self._node.locks.holder(id):
+        if work := self._node.locks.other_holder(id):
             raise DriverError(
                 f'Storage volume "{volume.name}" is busy ({work}): try again when that operation has finished'
             )

@@ -4,8 +4,8 @@ This module serializes the operations on each instance and rolls them back on fa
 runner, volumes to `RootVolumes`, and database writes to transaction functions.
 """
 
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -29,7 +29,17 @@ from lxdnode.node.instances.intents import check_no_pending_intent, current
 from lxdnode.node.instances.lifecycle.held_allocations import HeldAllocations
 from lxdnode.node.instances.lifecycle.inflight import Transfers
 from lxdnode.node.instances.lifecycle.renames import Renames
-from lxdnode.node.instances.records import FROZEN, INSTANCES, RUNNING, STATUS, STOPPED, Expanded, Instance, expand
+from lxdnode.node.instances.records import (
+    FROZEN,
+    INSTANCES,
+    RUNNING,
+    STATUS,
+    STOPPED,
+    Expanded,
+    Instance,
+    check_created,
+    expand,
+)
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.autorestart import AutoRestarts
 from lxdnode.node.instances.running.runner import NewDrivers, Runner
@@ -41,7 +51,7 @@ from lxdnode.node.instances.volumes.volume_layout import layout_of, root_size
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.networks.manager import Networks
-from lxdnode.node.operations.cancellation import point_of_no_return
+from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.projects.trash import TRASH
 from lxdnode.node.state import Node
@@ -624,8 +634,13 @@ class Lifecycle:
         return live
 
     @asynccontextmanager
-    async def exclusive(self, id: str, action: Action) -> AsyncIterator[None]:
-        """Lock an instance for the block. Fails instead of queueing if another operation holds the lock."""
+    async def exclusive(self, id: str, action: Action, volumes: Collection[str] = ()) -> AsyncIterator[None]:
+        """Lock an instance for the block. Fails instead of queueing if another operation holds the lock.
+
+        Args:
+            volumes: IDs of custom volumes to lock with it, as by `VolumeSnapshots.locked`. They are waited for, while
+                the instance remains free.
+        """
         with trio.move_on_after(_SCHEDULED_WAIT_TIMEOUT):
             # No client has asked for a scheduled snapshot or for the cleanup after an exit or a transfer, so none
             # expects "busy". `lxc move` deletes the instance as soon as the other server has it.
@@ -639,15 +654,25 @@ class Lifecycle:
                     pass
         if (holder := self._node.locks.holder(id)) is not None:
             raise instance_busy(holder.text)
+        self._check_available(id, action)
+        async with AsyncExitStack() as stack:
+            with interruptible() if volumes else nullcontext():  # A backup can hold a volume's lock for long.
+                await stack.enter_async_context(self._node.locks.hold_together([id], volumes, action))
+            if volumes:  # Other operations on the instance may have come first.
+                check_created(current(self._node, id))
+                self._check_available(id, action)
+                await self._storage.volumes.snapshots.prepare_locked(volumes, action)
+            await self.renames.retry_rollback(id)
+            yield
+
+    def _check_available(self, id: str, action: Action) -> None:
+        """Raise NodeError if work that does not hold an instance's lock rules an action out."""
         if action.effect not in (Effect.POWER, Effect.FREEZER):
             self.check_not_pinned(id)
         if self._get(id).record.phase == "moving":
             raise instance_busy("move")
         if action not in (Action.START, Action.STOP):
             self.check_not_failing_over(id)
-        async with self._node.locks.hold(id, action):
-            await self.renames.retry_rollback(id)
-            yield
 
     def _looks_finished(self, id: str, action: Action | None) -> bool:
         """Return whether clients already see the state that a start or stop leads to, and may act on it."""

@@ -205,7 +205,7 @@ async def test_waiting_reconciler_does_not_repeat_deletion_after_partition(place
             "test", "delete", lambda draft: volumes_db.mark_deleting(draft, draft.get_by_name(POOLS, "p"), id)
         )
         waiting.start_soon(reconcile)
-        await within(5, lambda: locks._locks[id].statistics().tasks_waiting > 0)
+        await within(5, lambda: locks.is_awaited(id))
         place.images.clear()
         place.cluster.cut(late._node.member)
         await other._transact("test", "forget", lambda draft: volumes_db.delete_records(draft, "id", id))

@@ -1,0 +1,135 @@
+"""Locking instances together with their volumes: the order, the waiting and the fairness."""
+
+import random
+from collections import Counter
+from collections.abc import Sequence
+
+import pytest
+import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
+
+from lxdnode.node.locks import Action, Effect, Locks, lock_order
+
+
+async def begin(nursery: trio.Nursery, locks: Locks, ids: Sequence[str], action: Action) -> trio.CancelScope:
+    """Have another task wait for the locks `ids`, and hold them until the returned scope is cancelled."""
+
+    async def hold() -> None:
+        with scope:
+            async with locks.hold_together(ids[:1], ids[1:], action):
+                await trio.sleep_forever()
+
+    scope = trio.CancelScope()
+    nursery.start_soon(hold)
+    await wait_all_tasks_blocked()
+    return scope
+
+
+async def end(scope: trio.CancelScope) -> None:
+    scope.cancel()
+    await wait_all_tasks_blocked()
+
+
+@pytest.mark.parametrize(
+    ("instances", "volumes", "order"),
+    [
+        ([], [], []),
+        (["z"], ["b", "a"], ["z", "a", "b"]),
+        (["y", "x", "y"], ["shared", "own", "shared"], ["x", "y", "own", "shared"]),
+    ],
+)
+async def test_instances_are_locked_before_volumes_and_each_once(
+    instances: list[str], volumes: list[str], order: list[str]
+) -> None:
+    locks = Locks()
+    assert lock_order(instances, volumes) == order
+    async with locks.hold_together(instances, volumes, Action.MOVE):
+        assert list(locks.held.items()) == [(id, Action.MOVE) for id in order]
+    assert locks.held == {}
+
+
+@pytest.mark.parametrize("busy", ["web", "data", "logs"])
+async def test_nothing_is_held_while_one_lock_is_busy(nursery: trio.Nursery, busy: str) -> None:
+    locks = Locks()
+    ids = ["web", "data", "logs"]
+    backup = await begin(nursery, locks, [busy], Action.BACKUP)
+    await begin(nursery, locks, ids, Action.MOVE)
+    for id in set(ids) - {busy}:
+        async with locks.hold(id, Action.UPDATE):
+            assert locks.held == {busy: Action.BACKUP, id: Action.UPDATE}
+    await end(backup)
+    assert locks.held == dict.fromkeys(ids, Action.MOVE)
+
+
+async def test_waiter_for_several_locks_keeps_its_place_in_each_queue(nursery: trio.Nursery) -> None:
+    locks = Locks()
+    stop = await begin(nursery, locks, ["web"], Action.STOP)
+    backup = await begin(nursery, locks, ["data"], Action.BACKUP)
+    move = await begin(nursery, locks, ["web", "data"], Action.MOVE)
+    await begin(nursery, locks, ["data"], Action.SNAPSHOT)
+    await end(stop)
+    await end(backup)
+    assert locks.held == {"web": Action.MOVE, "data": Action.MOVE}
+    await end(move)
+    assert locks.held == {"data": Action.SNAPSHOT}
+
+
+@pytest.mark.parametrize("is_granted", [False, True])
+async def test_cancelled_waiter_leaves_nothing_behind(nursery: trio.Nursery, is_granted: bool) -> None:
+    locks = Locks()
+    async with locks.hold("data", Action.BACKUP):
+        move = await begin(nursery, locks, ["web", "data"], Action.MOVE)
+        await begin(nursery, locks, ["data"], Action.SNAPSHOT)
+        move.cancel()
+        if not is_granted:
+            await wait_all_tasks_blocked()
+    await wait_all_tasks_blocked()
+    assert locks.held == {"data": Action.SNAPSHOT}
+    assert not locks.is_awaited("web") and not locks.is_awaited("data")
+
+
+async def test_step_takes_the_lock_that_its_task_holds(nursery: trio.Nursery) -> None:
+    locks = Locks()
+    async with locks.hold_together(["web"], ["data"], Action.UPDATE_IMAGE):
+        await begin(nursery, locks, ["data"], Action.DELETE)
+        async with locks.hold("data", Action.SNAPSHOT):
+            assert (locks.holder("data"), locks.other_holder("data")) == (Action.SNAPSHOT, None)
+        await wait_all_tasks_blocked()
+        assert locks.holder("data") is Action.UPDATE_IMAGE
+    await wait_all_tasks_blocked()
+    assert locks.other_holder("data") is Action.DELETE
+
+
+@pytest.mark.parametrize(("action", "sessions"), [(Action.SCHEDULED, 1), (Action.RESTORE, 0)])
+async def test_only_conflicting_actions_end_a_session(nursery: trio.Nursery, action: Action, sessions: int) -> None:
+    async def read() -> None:
+        with locks.session("data", [Effect.REPLACES_FILES]):
+            await trio.sleep_forever()
+
+    locks = Locks()
+    nursery.start_soon(read)
+    await wait_all_tasks_blocked()
+    async with locks.hold_together(["web"], ["data"], action):
+        assert locks.session_count("data") == sessions
+
+
+@pytest.mark.parametrize("seed", range(10))
+async def test_overlapping_callers_exclude_each_other_and_all_finish(autojump_clock: MockClock, seed: int) -> None:
+    async def work() -> None:
+        for _ in range(20):
+            instances = dice.sample("abc", dice.randint(0, 2))
+            volumes = dice.sample("xyz", dice.randint(0, 3))
+            async with locks.hold_together(instances, volumes, Action.MOVE):
+                users.update(instances + volumes)
+                assert max(users.values(), default=1) <= 1
+                await trio.sleep(dice.choice((0, 1)))
+                users.subtract(instances + volumes)
+
+    dice = random.Random(seed)
+    locks = Locks()
+    users = Counter[str]()
+    with trio.fail_after(8 * 20 + 1):
+        async with trio.open_nursery() as nursery:
+            for _ in range(8):
+                nursery.start_soon(work)
+    assert locks.held == {}
