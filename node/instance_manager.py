@@ -29,7 +29,7 @@ from lxdnode.node.instances.intents import (
     departures,
     drop_orphaned_intents,
     drop_taken_over_intents,
-    instances_with_intents,
+    instances_awaiting_recovery,
 )
 from lxdnode.node.instances.lifecycle.autostart import Autostart
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
@@ -41,6 +41,7 @@ from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.instances.running.runner import NewDrivers, Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.locks import Action
 from lxdnode.node.moves.source import MoveSource
 from lxdnode.node.moves.target import MoveTarget
 from lxdnode.node.networks.manager import Networks
@@ -49,6 +50,7 @@ from lxdnode.node.snapshots.manager import Snapshots
 from lxdnode.node.snapshots.scheduler import Scheduler
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.volumes import volumes_with_intents
 from lxdnode.node.store.tables import Tx, View
 
 
@@ -115,9 +117,12 @@ class InstanceManager:
             serve_guest: Handler for devlxd connections.
         """
         takeover, began_alone = self.runner.reattacher, not recorded.is_set()
+        # Before anything can start. A start has intent records of its own, and may wait for the end of the recovery.
+        self._node.unrecovered = instances_awaiting_recovery(self._node)
+        volumes = volumes_with_intents(self._node.local_state)
         async with trio.open_nursery() as nursery:
             await nursery.start(self.runner.run, serve_guest)
-            held = None if recorded.is_set() else instances_with_intents(self._node.local_state)
+            held = None if recorded.is_set() else set(self._node.unrecovered)
             if held is not None:
                 self.boot.may_start.set()
                 if not self._node.log.is_removed:  # The instances of a removed member may be running elsewhere by now.
@@ -126,7 +131,7 @@ class InstanceManager:
             if began_alone:
                 await takeover.report_stopped()
             leaving = departures(self._node.local_state)  # Recovery deletes their records.
-            await self._recover(nursery)
+            await self._recover(nursery, volumes)
             interrupted = self.evacuations.interrupted_moves(leaving)  # Before new moves can begin.
             task_status.started()
             self.boot.may_start.set()
@@ -137,7 +142,11 @@ class InstanceManager:
             for id in interrupted:
                 self.runner.start_task(self.evacuations.finish_move, id)
 
-    async def _recover(self, nursery: trio.Nursery) -> None:
+    async def _recover(self, nursery: trio.Nursery, volumes: set[str]) -> None:
+        """Run the steps of crash recovery, each with the locks of what the previous daemon process left unfinished.
+
+        Requests wait until the daemon is ready. The locks also keep out what the daemon does by itself.
+        """
         await drop_taken_over_intents(self._node.local_state, self._node.store.view(), self._node.member)
         steps: tuple[Callable[[], Awaitable[None]], ...] = (
             self._storage.recover,
@@ -150,11 +159,16 @@ class InstanceManager:
             partial(self._move_recovery.recover, nursery),
             self._recover_volumes,
             self.lifecycle.renames.recover,
-            partial(self.updater.recover, nursery),
         )
         for finish in steps:
             with log_recovery_errors():  # The intent records may be unreadable.
-                await finish()
+                # A guest could delay the daemon for ever, by ignoring a stop that has its lock.
+                stopped = self._node.unrecovered.difference(self.runner.all())
+                async with self._node.locks.hold_together(stopped, volumes, Action.RECOVER):
+                    await finish()
+        with log_recovery_errors():
+            await self.updater.recover(nursery)  # Its tasks take the locks, and keep them beyond the recovery.
+        self._node.unrecovered.clear()
 
     async def _recover_volumes(self) -> None:
         for id in await self.lifecycle.root_volumes.recover():

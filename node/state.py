@@ -36,6 +36,7 @@ class Node:
         client_keypair: Key pair that this member presents as a TLS client.
         server_keypair: Key pair that it presents as a TLS server. In a cluster, this is the cluster's key pair.
         diagnostics_due: Call its `set` to have the diagnostic checks run at once, because a finding has begun or ended.
+        unrecovered: IDs of the instances for which, or for whose volumes, crash recovery has yet to do work.
         ready: Set once instances may be created and changed.
         shutdown: Set when the host is shutting down.
         shutdown_forced: Set if the shutdown must not wait for running operations.
@@ -50,6 +51,7 @@ class Node:
     tasks: TaskRunner = field(default_factory=TaskRunner)
     deletion_retries: DeletionRetries = field(default_factory=DeletionRetries)
     diagnostics_due: Wakeup = field(default_factory=Wakeup)
+    unrecovered: set[str] = field(default_factory=set)
     ready: trio.Event = field(default_factory=trio.Event)
     shutdown: trio.Event = field(default_factory=trio.Event)
     shutdown_forced: trio.Event = field(default_factory=trio.Event)

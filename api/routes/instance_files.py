@@ -22,7 +22,7 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import Upgrade, empty, raw, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instances import find_local_instance
+from lxdnode.api.routes.instances import find_instance_with_files
 from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.linux import capabilities
@@ -59,7 +59,7 @@ T = TypeVar("T")
 @blueprint.api_route("HEAD", "/1.0/instances/<name>/files", permission=Permission.FILES, extension="instance_file_head")
 async def stat_file(request: ApiRequest) -> Response:
     """Get the type, owner, mode, size and modification time of a file in an instance, as response headers."""
-    instance = await find_local_instance(request)
+    instance = await find_instance_with_files(request)
     path = _path(request)
     try:
         if remote := _guest_file(request, instance):
@@ -74,7 +74,7 @@ async def stat_file(request: ApiRequest) -> Response:
 @blueprint.api_route("GET", "/1.0/instances/<name>/files", permission=Permission.FILES)
 async def read_file(request: ApiRequest) -> Response:
     """Get a file's contents, a symlink's target or a directory's entries from an instance."""
-    instance = await find_local_instance(request)
+    instance = await find_instance_with_files(request)
     path = _path(request)
     runner = request.services.instances.runner
     is_limited = has_memory_limit(live := runner.live(instance.id))
@@ -211,7 +211,7 @@ async def write_file(request: ApiRequest) -> Response:
     The requested owner and mode apply only to a new file or directory, except for those of `uid,gid,mode` that the
     header X-LXD-modify-perm lists. Under /1.0/containers they always apply.
     """
-    instance = await find_local_instance(request)
+    instance = await find_instance_with_files(request)
     path, attributes = _path(request), _attributes(request)
     kind, write = request.headers.get("x-lxd-type", "") or "file", request.headers.get("x-lxd-write", "") or "overwrite"
     if write not in ("overwrite", "append"):
@@ -330,7 +330,7 @@ def _write_all(descriptor: int, data: bytes) -> None:
 @blueprint.api_route("DELETE", "/1.0/instances/<name>/files", permission=Permission.FILES, extension="file_delete")
 async def delete_file(request: ApiRequest) -> Response:
     """Delete a file, symlink or empty directory in an instance."""
-    instance = await find_local_instance(request)
+    instance = await find_instance_with_files(request)
     path = _path(request)
     check_write_persists(request.node, request.services.instances.runner, request.services.instances.lease, instance)
     try:
@@ -349,7 +349,7 @@ async def open_sftp(request: ApiRequest) -> Response:
     """Switch the connection to SFTP, for access to an instance's files. The request needs `Upgrade: sftp`."""
     if not request.wants_sftp:
         raise Invalid("Missing or invalid upgrade header")
-    instance = await find_local_instance(request)
+    instance = await find_instance_with_files(request)
     manager = request.services.instances
     serve = partial(serve_sftp, request.node, manager.runner, manager.lease, instance.id)
     return Upgrade(audit.logged_session(request, "sftp", serve))

@@ -12,7 +12,7 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, etag_of, raw, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.api.routes.instances import find_local_instance
+from lxdnode.api.routes.instances import find_instance_with_files
 from lxdnode.api.types.metadata import MetadataPut
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import with_remedy
@@ -32,14 +32,14 @@ _TEMPLATES = f"{_PATH}/templates"
 @blueprint.api_route("GET", _PATH, permission=Permission.FILES, extension=_EXTENSION, response=Metadata)
 async def show_metadata(request: ApiRequest) -> Response:
     """Get an instance's metadata.yaml and its ETag. All fields are empty if the instance has no such file."""
-    current = await _read(request, await find_local_instance(request))
+    current = await _read(request, await find_instance_with_files(request))
     return sync(current, etag=etag_of(current))
 
 
 @blueprint.api_route("PUT", _PATH, permission=Permission.FILES, extension=_EXTENSION, body=MetadataPut)
 async def replace_metadata(request: ApiRequest) -> Response:
     """Replace an instance's metadata.yaml."""
-    instance = await find_local_instance(request)
+    instance = await find_instance_with_files(request)
     if request.headers.get("if-match"):  # Otherwise a file that cannot be parsed could not be replaced.
         request.check_etag(etag_of(await _read(request, instance)))
     body = await request.json(MetadataPut)
@@ -49,7 +49,7 @@ async def replace_metadata(request: ApiRequest) -> Response:
 @blueprint.api_route("PATCH", _PATH, permission=Permission.FILES, extension=_EXTENSION, body=MetadataPut)
 async def patch_metadata(request: ApiRequest) -> Response:
     """Update an instance's metadata.yaml, merging properties and templates by key. Omitted fields are unchanged."""
-    instance = await find_local_instance(request)
+    instance = await find_instance_with_files(request)
     body, current = await request.json(MetadataPut), await _read(request, instance)
     request.check_etag(etag_of(current))
     return await _write_metadata(request, instance, body.apply_to(current))
@@ -70,7 +70,7 @@ async def _write_metadata(request: ApiRequest, instance: Expanded, new: Metadata
 @blueprint.api_route("GET", _TEMPLATES, permission=Permission.FILES, extension=_EXTENSION, response=list[str])
 async def read_templates(request: ApiRequest) -> Response:
     """List an instance's template files, or with `path`, get the contents of one."""
-    instance = await find_local_instance(request)
+    instance = await find_instance_with_files(request)
     volume = _volume(request, instance)
     name = request.query.get("path", "")
     if not name:
@@ -96,7 +96,7 @@ async def replace_template(request: ApiRequest) -> Response:
 @blueprint.api_route("DELETE", _TEMPLATES, permission=Permission.FILES, extension=_EXTENSION)
 async def delete_template(request: ApiRequest) -> Response:
     """Delete an instance's template file."""
-    instance = await find_local_instance(request)
+    instance = await find_instance_with_files(request)
     volume = _volume(request, instance)
     name = _name(request)
     if name not in await trio.to_thread.run_sync(metadata.list_templates, volume):
@@ -106,7 +106,7 @@ async def delete_template(request: ApiRequest) -> Response:
 
 
 async def _write(request: ApiRequest, *, new: bool) -> Response:
-    instance = await find_local_instance(request)
+    instance = await find_instance_with_files(request)
     volume = _volume(request, instance)
     name = _name(request)
     metadata.check_template(name)

@@ -41,6 +41,7 @@ from lxdnode.node.images.records import is_remote
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import name_reservations, snapshot_db, states
 from lxdnode.node.instances.config import validation, volatile
+from lxdnode.node.instances.intents import wait_for_recovery
 from lxdnode.node.instances.lifecycle import creation
 from lxdnode.node.instances.lifecycle.overrides import MoveOverrides
 from lxdnode.node.instances.placement import placement
@@ -637,6 +638,15 @@ async def apply_profile(request: ApiRequest) -> Response:
     await request.view()
     await request.services.instances.profile_changes.apply(body.profile, check=True)
     return empty()
+
+
+async def find_instance_with_files(request: ApiRequest) -> Expanded:
+    """Like `find_local_instance`, but first wait until crash recovery has finished with a stopped instance's files."""
+    instance = await find_local_instance(request)
+    if instance.id not in request.node.unrecovered or request.services.instances.runner.live(instance.id):
+        return instance
+    await wait_for_recovery(request.node, instance.id)
+    return await find_local_instance(request)
 
 
 async def find_local_instance(request: ApiRequest) -> Expanded:

@@ -6,17 +6,20 @@ work. Instance names in these records are qualified names.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal
 
 import msgspec
 
-from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.failover.records import VolumeRef
 from lxdnode.node.instances.records import INSTANCES, Instance, expand
 from lxdnode.node.local_state import LocalState, N, StateKind, log_recovery_errors
 from lxdnode.node.state import Node
+from lxdnode.node.storage import disks
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
+from lxdnode.node.storage.volumes import volumes_with_intents
 from lxdnode.node.store.tables import View
 
 
@@ -247,13 +250,30 @@ def readable(node: Node, id: str) -> Instance:
     return current(node, id)
 
 
-def check_no_pending_intent(local_state: LocalState, id: str) -> None:
-    """Raise Unavailable if an instance has an interrupted operation, whose recovery requires quorum."""
-    if id in instances_with_intents(local_state):
+def instances_awaiting_recovery(node: Node) -> set[str]:
+    """Return the IDs of the instances that have intent records, or that attach a volume that has any."""
+    ids = instances_with_intents(node.local_state)
+    for volume in volumes_with_intents(node.local_state):
+        with suppress(NotFound):
+            ids.update(user.id for user in disks.users(node.store.view(), volume))
+    return ids
+
+
+async def wait_for_recovery(node: Node, id: str) -> None:
+    """Wait for crash recovery if it has work to do on an instance or its volumes. Others need no quorum.
+
+    Raises:
+        Unavailable: It has, and there is no quorum.
+    """
+    if id not in node.unrecovered:
+        return
+    try:
+        await node.wait_until_ready()
+    except Unavailable:
         raise Unavailable(
             "An operation on this instance was interrupted when the daemon stopped. Recovering it requires "
             "cluster quorum. Start the other members before starting the instance"
-        )
+        ) from None
 
 
 def has_replicated_move(local_state: LocalState, id: str) -> bool:

@@ -190,6 +190,7 @@ class SharedPools:
         Raises:
             NodeError: The volume is in use, or is being moved.
         """
+        await self._node.wait_until_ready()
         if self._node.locks.holder(id) is Action.MOVE_TO_POOL:
             name = volumes_db.locate(self._node.store.view(), id)[1].name
             raise NodeError(f'Storage volume "{name}" is being moved: try again when the move has finished')

@@ -77,6 +77,7 @@ class RestoreIntent(msgspec.Struct):
 SHIFTS = StateKind("volumes", ShiftIntent)
 _RESTORES = StateKind("volume-restores", RestoreIntent)
 """Kinds of intent records, keyed by volume ID: for a UID/GID shift, and for a restore."""
+FILE_INTENTS = (SHIFTS, _RESTORES)
 
 
 def is_being_restored(local_state: LocalState, id: str) -> bool:
@@ -86,12 +87,12 @@ def is_being_restored(local_state: LocalState, id: str) -> bool:
 
 def has_intents(local_state: LocalState, id: str) -> bool:
     """Return whether there is unfinished work on the files of a volume."""
-    return any(id in local_state.names(kind) for kind in (SHIFTS, _RESTORES))
+    return any(id in local_state.names(kind) for kind in FILE_INTENTS)
 
 
 async def drop_intents(local_state: LocalState, id: str) -> None:
     """Forget the unfinished work on a volume that another member has taken over."""
-    for kind in (SHIFTS, _RESTORES):
+    for kind in FILE_INTENTS:
         await local_state.delete(kind, id, durably=True)
 
 

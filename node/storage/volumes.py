@@ -19,7 +19,7 @@ from lxdnode.drivers.storage import fsutil, initial_owner, keys
 from lxdnode.drivers.storage.base import Driver, ImageContent, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
-from lxdnode.node.local_state import StateKind, log_recovery_errors
+from lxdnode.node.local_state import LocalState, StateKind, log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import find_member
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
@@ -40,7 +40,7 @@ from lxdnode.node.storage.records import (
     volume_prefix,
 )
 from lxdnode.node.storage.trash_volumes import TrashVolumes
-from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
+from lxdnode.node.storage.volume_snapshots import FILE_INTENTS, VolumeSnapshots
 from lxdnode.node.store.tables import Tx
 
 T = TypeVar("T")
@@ -59,6 +59,11 @@ class _UpdateIntent(msgspec.Struct):
 _RENAMES = StateKind("renames", _RenameIntent)
 _CHANGES = StateKind("volume-changes", _UpdateIntent)
 """Kinds of intent records, keyed by volume ID."""
+
+
+def volumes_with_intents(local_state: LocalState) -> set[str]:
+    """Return the IDs of the custom volumes that have intent records of any kind."""
+    return {id for kind in (_RENAMES, _CHANGES, *FILE_INTENTS) for id in local_state.names(kind)}
 
 
 class Volumes:
@@ -220,6 +225,7 @@ class Volumes:
         def replace(tx: Tx) -> None:
             volumes_db.replace(tx, tx.get_by_name(POOLS, pool), id, *content(volumes_db.get(tx, pool_id, id)))
 
+        await self._node.wait_until_ready()
         async with self._node.locks.hold(id, Action.CHANGE), Rollback() as undo:
             volume = volumes_db.get(self._node.store.view(), pool_id, id)
             if not driver.is_shared:  # It may have left with its instance.
@@ -312,8 +318,11 @@ class Volumes:
             to_trash: Keep a custom volume in the trash, if its project has a retention period.
         """
         self._pools.driver(pool)  # Fail before the volume is marked if its pool is unavailable.
+        record = volumes_db.locate(self._node.store.view(), id)[1]
+        if record.kind == "custom":
+            await self._node.wait_until_ready()
         if to_trash:
-            await self.trash.wait_for_deletions(volumes_db.locate(self._node.store.view(), id)[1].project)
+            await self.trash.wait_for_deletions(record.project)
         request = f"delete volume {self._name(self._node.store.view().get_by_name(POOLS, pool)[0], id)}"
         async with self._node.locks.hold(id, Action.DELETE):
 

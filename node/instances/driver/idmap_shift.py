@@ -6,7 +6,7 @@ interrupted shift got.
 """
 
 import os
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -54,6 +54,10 @@ class Shifter:
     def unfinished_ids(self) -> list[str]:
         """Return the IDs of the volumes that have an unfinished shift."""
         return self._node.local_state.names(self._kind)
+
+    def interrupted_ids(self) -> Iterator[str]:
+        """Like `unfinished_ids`, but without the volumes that a start is shifting right now."""
+        return (id for id in self.unfinished_ids() if not self._node.locks.other_holder(id))
 
     async def clear_intent(self, id: str) -> None:
         """Delete the crash recovery record of a volume's UID/GID shift.
@@ -141,7 +145,7 @@ class RootfsShifter:
 
     async def recover(self) -> None:
         """Complete interrupted rootfs shifts, because copies and images rely on the recorded ID map."""
-        for id in self._shifts.unfinished_ids():
+        for id in self._shifts.interrupted_ids():
             with log_recovery_errors(instance=id):
                 try:
                     instance = expand(self._node.store.view(), id)
@@ -274,7 +278,7 @@ class VolumeShifter:
 
     async def recover(self) -> None:
         """Complete interrupted shifts of custom volumes, because copies rely on the recorded ID map."""
-        for id in self._shifts.unfinished_ids():
+        for id in self._shifts.interrupted_ids():
             with log_recovery_errors(volume=id):
                 try:
                     volume, path = self._find(id)

@@ -25,7 +25,7 @@ from lxdnode.node.instances.config.instance_keys import START_PROTECTION
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.failover_policy import pools_of
 from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
-from lxdnode.node.instances.intents import check_no_pending_intent, current
+from lxdnode.node.instances.intents import current, wait_for_recovery
 from lxdnode.node.instances.lifecycle.held_allocations import HeldAllocations
 from lxdnode.node.instances.lifecycle.inflight import Transfers
 from lxdnode.node.instances.lifecycle.renames import Renames
@@ -207,7 +207,6 @@ class Lifecycle:
         self, id: str, new: str, requestor: str, project: str = "", reconfigure: db.Reconfigure | None = None
     ) -> None:
         """Rename a stopped instance, along with its volume and logs, and move it to `project` if one is given."""
-        await self._node.wait_until_ready()
         async with self.exclusive(id, Action.RENAME):
             await self.renames.rename(self._get(id), new, requestor, project, reconfigure)
 
@@ -217,9 +216,7 @@ class Lifecycle:
         Args:
             to_trash: Keep it in the trash, if its project has a retention period.
         """
-        if not self.runner.discovered.is_set():  # It may be running although its start is not recorded yet.
-            self._node.store.check_quorum()
-            await self.runner.discovered.wait()
+        await self._node.wait_until_ready()
         if self.transfers.cancel_incoming(id):
             async with self._node.locks.hold(id, Action.DELETE):
                 if self._node.store.view().get(INSTANCES, id) is None:
@@ -265,8 +262,6 @@ class Lifecycle:
             with trio.move_on_after(_LOCK_TIMEOUT):  # Clients already see it as stopped while its stop hooks run.
                 await live.ended.wait()
         async with self.exclusive(id, Action.START):
-            if not self._node.ready.is_set():
-                check_no_pending_intent(self._node.local_state, id)
             if self.runner.live(id) is not None:
                 raise NodeError("The instance is already running")
             self._check_start_protection(id)
@@ -641,6 +636,7 @@ class Lifecycle:
             volumes: IDs of custom volumes to lock with it, as by `VolumeSnapshots.locked`. They are waited for, while
                 the instance remains free.
         """
+        await self._wait_for_recovery(id, action)
         with trio.move_on_after(_SCHEDULED_WAIT_TIMEOUT):
             # No client has asked for a scheduled snapshot or for the cleanup after an exit or a transfer, so none
             # expects "busy". `lxc move` deletes the instance as soon as the other server has it.
@@ -665,6 +661,13 @@ class Lifecycle:
             await self.renames.retry_rollback(id)
             yield
 
+    async def _wait_for_recovery(self, id: str, action: Action) -> None:
+        """Keep an action from overtaking crash recovery. Stops and most starts must also work without quorum."""
+        if action.effect not in (Effect.POWER, Effect.FREEZER):
+            await self._node.wait_until_ready()
+        elif action in (Action.START, Action.RESTART):
+            await wait_for_recovery(self._node, id)
+
     def _check_available(self, id: str, action: Action) -> None:
         """Raise NodeError if work that does not hold an instance's lock rules an action out."""
         if action.effect not in (Effect.POWER, Effect.FREEZER):
@@ -688,6 +691,7 @@ class Lifecycle:
         Raises:
             NodeError: A long operation still holds the lock after `_LOCK_TIMEOUT` seconds, or a move came first.
         """
+        await self._wait_for_recovery(id, action)
         async with AsyncExitStack() as stack:
             while True:
                 with trio.move_on_after(_LOCK_TIMEOUT):

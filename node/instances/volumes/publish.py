@@ -67,6 +67,7 @@ async def publish(
     Raises:
         NodeError: Publishing failed. Messages match LXD's.
     """
+    await node.wait_until_ready()
     instance_name, _, snapshot = source.name.partition("/")
     id = db.find(node.store.view(), source.project, instance_name)
     async with AsyncExitStack() as locks:
