@@ -160,6 +160,8 @@ class VolumeCopies:
         One transaction switches its users to the copy and marks the original for deletion, so a crash at any point
         leaves exactly one volume.
         """
+        view = self._node.store.view()
+        volumes_db.check_movable(view, *volumes_db.locate(view, id), project)  # The lock aborts a backup of the volume.
         async with self._snapshots.locked(id, Action.MOVE_TO_POOL) as (origin, old):
             volumes_db.check_movable(self._node.store.view(), origin.pool, old, project)
             prefix = old.prefix if project == old.project else volume_prefix(project)

@@ -196,6 +196,7 @@ class VolumeSnapshots:
 
     async def restore(self, id: str, name: str, check_idle: CheckIdle, requestor: str) -> None:
         """Restore a custom volume from a snapshot. No running instance may be using the volume."""
+        check_idle(id)  # Before the lock, which aborts a backup of the volume.
         async with self.locked(id, Action.RESTORE, consistent=False):
             snapshot, _record = snapshots_db.find(self._node.store.view(), id, name)
             await self.restore_locked(id, RestoreIntent(snapshot), check_idle, requestor)
@@ -301,8 +302,10 @@ class VolumeSnapshots:
 
     async def clean_up(self, id: str) -> None:
         """Complete a volume's interrupted restore, and delete its expired and incomplete snapshots."""
-        async with self._node.locks.hold(id, Action.CLEAN_UP):
-            await self._finish_restore(id, self._requestor)
+        async with self._node.locks.hold(id, Action.SCHEDULED):  # An expiry must not abort a backup.
+            if is_being_restored(self._node.local_state, id):
+                async with self._node.locks.hold(id, Action.RESTORE):
+                    await self._finish_restore(id, self._requestor)
             # One transaction each: together they may be too large.
             for snapshot in _due(self._node.store.view(), id):
                 mark_deleting = partial(self._mark_deleting_if_due, id=id, snapshot=snapshot)

@@ -228,7 +228,7 @@ class Volumes:
         await self._node.wait_until_ready()
         async with self._node.locks.hold(id, Action.CHANGE), Rollback() as undo:
             volume = volumes_db.get(self._node.store.view(), pool_id, id)
-            if not driver.is_shared:  # It may have left with its instance.
+            if not driver.is_shared or volume.phase == "deleting":  # It may have moved during the wait.
                 volumes_db.locate_on_member(self._node.store.view(), id, self._node.member)
             await self._node.store.dry_run_pure(replace)
             changed = msgspec.structs.replace(volume, config=dict(content(volume)[1]))
@@ -250,6 +250,8 @@ class Volumes:
         """Rename a custom volume on this member."""
         # Recovering an intent record from a previous daemon process requires an up-to-date database.
         await self._node.wait_until_ready()
+        # Before the lock, which aborts a backup of the volume.
+        await self._node.store.dry_run_pure(lambda tx: volumes_db.rename(tx, tx.get_by_name(POOLS, pool), id, name))
         try:
             async with self._node.locks.hold(id, Action.RENAME):
                 await self._rename(pool, id, name, requestor)
@@ -321,6 +323,10 @@ class Volumes:
         record = volumes_db.locate(self._node.store.view(), id)[1]
         if record.kind == "custom":
             await self._node.wait_until_ready()
+            # Before the lock, which aborts a backup of the volume.
+            await self._node.store.dry_run_pure(
+                lambda tx: volumes_db.mark_deleting(tx, tx.get_by_name(POOLS, pool), id)
+            )
         if to_trash:
             await self.trash.wait_for_deletions(record.project)
         request = f"delete volume {self._name(self._node.store.view().get_by_name(POOLS, pool)[0], id)}"
@@ -329,6 +335,8 @@ class Volumes:
             def mark_deleting(tx: Tx) -> tuple[str, Volume]:
                 pool_record = tx.get_by_name(POOLS, pool)
                 volume = volumes_db.get(tx, pool_record[0], id)
+                if volume.kind == "custom":  # It may have moved during the wait for its lock.
+                    volumes_db.locate_on_member(tx, id, self._node.member)
                 if to_trash and volume.kind == "custom":
                     trash.add(tx, id, volume, pool, limits.of_volume(pool, volume), requestor)
                 volumes_db.mark_deleting(tx, pool_record, id)

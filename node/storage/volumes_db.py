@@ -123,7 +123,9 @@ def locate_on_member(view: View, id: str, member: int) -> tuple[str, Volume]:
         NotFound: The volume does not exist, is being deleted or belongs to another member.
     """
     pool, volume = locate(view, id)
-    if volume.member != member or volume.phase == "deleting":
+    if volume.phase == "deleting":
+        raise NotFound(f"Volume '{volume.name}' has been moved or deleted. Repeat the command where it is now")
+    if volume.member != member:
         raise NotFound(f"Volume '{volume.name}' is no longer on this member. If it has moved, repeat the command")
     return pool, volume
 

@@ -207,6 +207,7 @@ class Lifecycle:
         self, id: str, new: str, requestor: str, project: str = "", reconfigure: db.Reconfigure | None = None
     ) -> None:
         """Rename a stopped instance, along with its volume and logs, and move it to `project` if one is given."""
+        self.renames.check_stopped(self._get(id))  # Before the lock, which aborts a backup of the instance.
         async with self.exclusive(id, Action.RENAME):
             await self.renames.rename(self._get(id), new, requestor, project, reconfigure)
 

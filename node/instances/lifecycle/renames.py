@@ -39,12 +39,16 @@ class Renames:
         self._in_progress: set[str] = set()
         """IDs of the instances that are being renamed."""
 
+    def check_stopped(self, instance: Expanded) -> None:
+        """Raise NodeError if an instance is running, even if its start is not recorded in the database yet."""
+        if self._runner.live(instance.id) is not None:
+            raise NodeError(lxd_message(db.RENAME_RUNNING_ERROR, instance.type))
+
     async def rename(
         self, instance: Expanded, new: str, requestor: str, project: str = "", reconfigure: db.Reconfigure | None = None
     ) -> None:
         """Rename a stopped instance, along with its volume and logs, and move it to `project` if one is given."""
-        if self._runner.live(instance.id) is not None:  # Its start may not be recorded in the database yet.
-            raise NodeError(lxd_message(db.RENAME_RUNNING_ERROR, instance.type))
+        self.check_stopped(instance)
         await self._node.store.dry_run_pure(lambda tx: db.rename(tx, instance.id, new, project, reconfigure))
         for snapshot in list(self._node.store.view().raw_records(SNAPSHOTS.name, instance.id)):
             await self._root_volumes.recover_snapshot_rename(snapshot)  # Otherwise its volume would be left behind.
