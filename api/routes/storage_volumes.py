@@ -37,7 +37,7 @@ from lxdnode.node.instances.config import vm_disks
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.instances.volumes.volume_layout import root_size
-from lxdnode.node.members.db import name_of
+from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import restrictions
@@ -293,7 +293,7 @@ def _locate_source(
     """Return the (member ID, volume ID) of a custom volume: on `location`, else on this member, else the only one."""
     owner = request.project_for(VOLUMES_FEATURE, project)
     holders = volumes_db.ids_by_member(view, view.get_by_name(POOLS, pool)[0], owner, name)
-    if location:
+    if location and is_clustered(view):  # Otherwise Incus's client gives the host name.
         holders = {member: id for member, id in holders.items() if name_of(view, member) == location}
     if not holders:
         raise not_found("Storage pool volume", name)
