@@ -55,7 +55,7 @@ from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, get_project, qualify, with_project
-from lxdnode.node.storage import backup_db
+from lxdnode.node.storage import backup_db, disks
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import Sliced
@@ -397,7 +397,7 @@ def _kept_architecture(old: Expanded, body: InstancePut) -> dict[str, str]:
 
 async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
     await request.services.instances.lifecycle.update(
-        id, request.caller.author, lambda old: request.check_etag(_etag(old)), change
+        id, request.caller.author, lambda old: request.check_etag(_etag(old)), change, needs_volumes=True
     )
 
 
@@ -505,6 +505,9 @@ async def _move_in_steps(
 
     moved = await store.dry_run_pure(preview) if changes_project or changes_member or overrides else instance
     move_to_member = _plan_member_move(request, moved, name, body.live) if changes_member else None
+    overridden = [disk for disk in disks.of_instance(view, moved) if disk.device in overrides.devices]
+    unplaced = [disk for disk in overridden if not (changes_member and disk.namesakes)]  # The plan covers the others.
+    disks.check_attachable(view, request.node.locks, unplaced)
 
     async def move(operation: Operation) -> None:
         step = CombinedMove(request.node, own.lifecycle, own.move_source, moved, operation.id, requestor).step

@@ -474,6 +474,7 @@ def _change_project(tx: Tx, old: Expanded, moved: Instance, reconfigure: Reconfi
     The root disk stays in its pool. The next start allocates what the new profiles need, such as MAC addresses.
     """
     project = get_project(tx, moved.project).name
+    before = old
     if reconfigure:
         put(tx, old.id, old.record, moved)
         reconfigure(tx)
@@ -489,6 +490,26 @@ def _change_project(tx: Tx, old: Expanded, moved: Instance, reconfigure: Reconfi
         tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, profiles=ids), old.id)
     put(tx, old.id, old.record, msgspec.structs.replace(moved, profiles=list(profiles), devices=devices))
     snapshot_db.change_pool(tx, old.id, moved.pool)
+    _check_volumes_kept(tx, before, expand(tx, old.id), is_reconfigured=reconfigure is not None)
+
+
+def _check_volumes_kept(tx: Tx, old: Expanded, new: Expanded, *, is_reconfigured: bool) -> None:
+    """Raise Invalid if an instance would lose a custom volume in another project, or get another one in its place.
+
+    Args:
+        is_reconfigured: The request has chosen settings, so only the instance's own unchanged devices count.
+    """
+    # Not read through the transaction, which would conflict with every change of any volume.
+    for disk in disks.lost(disks.of_instance(tx.peek, old), disks.of_instance(tx.peek, new)):
+        own = old.record.devices.get(disk.device)
+        chosen = new.record.devices.get(disk.device, {})
+        is_unchanged = own and all(own[key] == chosen.get(key) for key in ("pool", "source"))
+        if is_unchanged or not is_reconfigured:
+            remedy = "Detach it" if own else f'Hide the profile\'s device "{disk.device}" with one of type "none"'
+            raise Invalid(
+                f'Cannot move instance "{old.name}" to project "{new.project}": it would lose its volume '
+                f'"{disk.name}" of pool "{disk.pool}". {remedy} first, and move or copy the volume separately'
+            )
 
 
 def add_to_trash(tx: Tx, id: str, requestor: str) -> None:

@@ -4,14 +4,15 @@ A disk device names a volume, but a name is unique only within a pool, a project
 deletion. Features therefore resolve a disk here, and compare volume IDs.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.disk import attaches_volume, subpath, volume_name
 from lxdnode.drivers.storage import registry
-from lxdnode.node.errors import NotFound
+from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.instances.records import Expanded, expand
+from lxdnode.node.locks import Action, Locks
 from lxdnode.node.members.db import name_of
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import KIND, POOLS
@@ -103,5 +104,36 @@ def other_users(view: View, instance: Expanded, volume: str) -> list[Expanded]:
 def not_found(view: View, disk: Disk) -> NotFound:
     """Return the error for a disk whose volume is not on the instance's member."""
     members = ", ".join(name_of(view, number) for number in sorted(disk.namesakes))
-    reason = f"is on {members}: move the instance there" if members else "does not exist"
+    reason = f"is on {members}: move the instance there" if members else "does not exist: create it, or copy it here"
     return NotFound(f'Storage volume "{disk.name}" of type "custom" {reason}')
+
+
+def is_moving(holder: Action | None, *, is_shared: bool) -> bool:
+    """Return whether the holder of a volume's lock is copying it away, so that further writes would be lost."""
+    return holder is Action.MOVE_TO_POOL or (holder is Action.MOVE and not is_shared)
+
+
+def check_attachable(view: View, locks: Locks, attached: Iterable[Disk]) -> None:
+    """Check that disks of an instance on this member have their volumes, and will keep them.
+
+    Raises:
+        Invalid: A volume does not exist, is being deleted, or is in a local pool of another member.
+        NodeError: A volume is being moved.
+    """
+    for disk in attached:
+        if not disk.volume:
+            raise Invalid(f"Device '{disk.device}' cannot be added: {not_found(view, disk)}")
+        if is_moving(locks.holder(disk.volume), is_shared=disk.is_shared):
+            raise NodeError(f'Storage volume "{disk.name}" is being moved: try again when the move has finished')
+
+
+def added(old: Iterable[Disk], new: Iterable[Disk]) -> list[Disk]:
+    """Return the disks of `new` that name a volume which none of `old` names."""
+    known = {(disk.pool, disk.name) for disk in old}
+    return [disk for disk in new if (disk.pool, disk.name) not in known]
+
+
+def lost(old: Iterable[Disk], new: Iterable[Disk]) -> list[Disk]:
+    """Return the disks of `old` whose volumes exist, and are attached by none of `new`."""
+    kept = {disk.volume for disk in new}
+    return [disk for disk in old if disk.volume and disk.volume not in kept]

@@ -161,9 +161,10 @@ class VolumeCopies:
         leaves exactly one volume.
         """
         view = self._node.store.view()
-        volumes_db.check_movable(view, *volumes_db.locate(view, id), project)  # The lock aborts a backup of the volume.
+        # Also before the lock, which aborts a backup of the volume.
+        volumes_db.check_movable(view, *volumes_db.locate(view, id), pool, project)
         async with self._snapshots.locked(id, Action.MOVE_TO_POOL) as (origin, old):
-            volumes_db.check_movable(self._node.store.view(), origin.pool, old, project)
+            volumes_db.check_movable(self._node.store.view(), origin.pool, old, pool, project)
             prefix = old.prefix if project == old.project else volume_prefix(project)
             new = msgspec.structs.replace(old, name=name, project=project, prefix=prefix)
 

@@ -294,7 +294,7 @@ def check_attachable(volume: Volume, disk: Mapping[str, str]) -> None:
 def check_disk(view: View, project: str, disk: Mapping[str, str]) -> None:
     """Raise Invalid if a disk device refers to a volume that cannot be attached on any member that has it.
 
-    A volume that does not exist yet is accepted.
+    A volume that does not exist is accepted, as in a profile or a backup. See `disks.check_attachable` for the rest.
     """
     pool_id = view.find(KIND, disk["pool"]) or ""
     volumes = [get(view, pool_id, id) for id in ids_for_disk(view, project, disk).values()]
@@ -341,16 +341,26 @@ def change_member(tx: Tx, pool_id: str, id: str, member: int) -> None:
 def switch_to_copy(tx: Tx, pool: tuple[str, Pool], id: str, new_pool: str, new: Volume) -> None:
     """Point the users of a volume at its copy in another pool or project, and mark the original for deletion."""
     volume = get(tx, pool[0], id)
-    check_movable(tx, pool[1].name, volume, new.project)
+    check_movable(tx, pool[1].name, volume, new_pool, new.project)
     _rewrite_users(tx, pool[1].name, volume, new_pool, new.name)
     mark_deleting(tx, pool, id)
 
 
-def check_movable(view: View, pool: str, volume: Volume, project: str) -> None:
-    """Check a move like `check_renamable`. A volume that moves to another project must not be attached at all."""
+def check_movable(view: View, pool: str, volume: Volume, new_pool: str, project: str) -> None:
+    """Check a move to a pool and project like `check_renamable`, and that the volume's users could follow it."""
     check_renamable(view, pool, volume)
     if project != volume.project and (users := used_by(view, pool, volume)):
         raise Invalid(f'Cannot move volume "{volume.name}" to another project: first detach it from {", ".join(users)}')
+    if not registry.find(view.get_by_name(POOLS, new_pool)[1].driver).is_shared:
+        remote = (expand(view, id) for id, one in potential_users(view, pool, volume) if one.member != volume.member)
+        names = sorted(
+            one.name for one in remote if any(_uses(disk, pool, volume.name) for disk in one.devices.values())
+        )
+        if names:
+            raise Invalid(
+                f'Cannot move volume "{volume.name}" to the local pool "{new_pool}": instances on other members attach '
+                f"it. First detach it from {', '.join(names)}, or move them to its member"
+            )
 
 
 def _rewrite_users(tx: Tx, pool: str, volume: Volume, new_pool: str, new: str) -> None:

@@ -112,13 +112,15 @@ def test_volume_shifted_by_lxd_has_correct_owners(peers: dict[str, Daemon]) -> N
     for remote, server in peers.items():
         lxd.lxc("remote", "add", remote, f"unix://{server.socket}", check=False)
     lxd.lxc("storage", "volume", "create", "default", "used", "snapshots.expiry=1d", "user.note=x")
+    attach = ("config", "device", "add", name, "data", "disk", "pool=default", "source=used", "path=/srv")
     for server in (lxd, ours):
         server.lxc("init", "bb", name)
-        server.lxc("config", "device", "add", name, "data", "disk", "pool=default", "source=used", "path=/srv")
+    lxd.lxc(*attach)
     lxd.lxc("start", name)
     lxd.lxc("exec", "-T", name, "--", "sh", "-c", "touch /srv/file; chown 1000:5 /srv/file")
     lxd.lxc("storage", "volume", "copy", "default/used", "lxd-node:default/used", "--mode", "relay")
     lxd.lxc("stop", "--force", name)
+    ours.lxc(*attach)
     ours.lxc("start", name)
     seen = ours.lxc("exec", "-T", name, "--", "stat", "-c", "%u:%g", "/srv", "/srv/file").stdout
     assert seen == b"0:0\n1000:5\n"

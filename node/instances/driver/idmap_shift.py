@@ -251,7 +251,7 @@ class VolumeShifter:
             )
         holder = self._node.locks.holder(id)
         is_shared = self._pools.driver(volumes_db.locate(self._node.store.view(), id)[0]).is_shared
-        if holder is Action.MOVE_TO_POOL or (holder is Action.MOVE and not is_shared):  # Writes could miss the copy.
+        if disks.is_moving(holder, is_shared=is_shared):
             raise DriverError(f'Storage volume "{volume.name}" is being moved: try again when the move has finished')
         if volume.is_block or is_true(volume.config.get(UNMAPPED)):
             return

@@ -46,7 +46,13 @@ from lxdnode.node.instances.running.runner import NewDrivers, Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.snapshot_db import add_all, batched_deletions, batches_to_add
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
-from lxdnode.node.instances.volumes.source import ImageSource, InstanceSource, MigrationSource
+from lxdnode.node.instances.volumes.source import (
+    BackupSource,
+    FilesSource,
+    ImageSource,
+    InstanceSource,
+    MigrationSource,
+)
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_size
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members.db import check_not_evacuated
@@ -120,6 +126,8 @@ class Lifecycle:
         instance = await self._node.store.transact(reserve, requestor=requestor, request=request, waits=True, pure=True)
         async with self._node.locks.hold(id, Action.CREATE), Rollback() as undo:
             undo.add(f"delete the record of instance {wanted.name}", self.delete_records, id)
+            if not isinstance(origin, BackupSource | FilesSource):  # A backup's volumes may be restored afterwards.
+                preflight.check_new_disks(self._node, id)
             async with self._maas.changing(None, self._get(id)):
                 snapshots = await self.root_volumes.create(self._get(id), origin)
                 undo.add("delete the intent record", self.root_volumes.clear_intent, id)
@@ -159,12 +167,15 @@ class Lifecycle:
         requestor: str,
         check: Callable[[Expanded], None],
         change: Callable[[Expanded], Mapping[str, Any]],
+        *,
+        needs_volumes: bool = False,
     ) -> None:
         """Update an instance's configuration, and apply it live where possible.
 
         Args:
             check: Precondition on the current instance. Raises to reject the update.
             change: Computes the keyword arguments of `db.update` from the current instance.
+            needs_volumes: Reject a new disk whose volume is not here. Steps of moves and restores do without.
         """
 
         def write(tx: Tx) -> tuple[Expanded, Expanded]:
@@ -181,6 +192,8 @@ class Lifecycle:
                     write, requestor=requestor, request=f"update instance {name}", waits=True, pure=True
                 )
                 try:
+                    if needs_volumes:
+                        preflight.check_new_disks(self._node, id, old)
                     await preflight.check_next_start(self._node, self.runner, id)
                     async with self._maas.changing(old, self._get(id)):
                         await self._apply(id, old)

@@ -3,9 +3,10 @@
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.config import ssh_keys
-from lxdnode.node.instances.records import expand
+from lxdnode.node.instances.records import Expanded, expand
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.state import Node
+from lxdnode.node.storage import disks
 
 
 async def check_next_start(node: Node, runner: Runner, id: str) -> None:
@@ -22,3 +23,13 @@ async def check_next_start(node: Node, runner: Runner, id: str) -> None:
     await runner.driver(instance.type).check_next_start(instance)
     if ssh_keys.configured(instance.config):
         await compute(ssh_keys.merge, instance.config, queue=f"cloud-init data of {instance.project}")
+
+
+def check_new_disks(node: Node, id: str, old: Expanded | None = None) -> None:
+    """Raise NodeError if an instance lacks a volume that it attaches, and did not attach as `old`.
+
+    Call this once the devices are committed. From then on, their volumes cannot be deleted.
+    """
+    view = node.store.view()
+    before = disks.of_instance(view, old) if old else []
+    disks.check_attachable(view, node.locks, disks.added(before, disks.of_instance(view, expand(view, id))))

@@ -31,7 +31,7 @@ URLS = {
     "storage-volume": (f"{POOL}/volumes/custom/bad",),
 }
 DEVICES = {
-    "disk": {"path": "/mnt", "source": "volume", "pool": "default"},
+    "disk": {"path": "/mnt", "source": "bad", "pool": "default"},
     "infiniband": {"nictype": "physical", "parent": "ib0"},
     "nic": {"nictype": "bridged", "parent": "bad-bridge"},
     "proxy": {"listen": "unix:/a", "connect": "unix:/b"},

@@ -256,11 +256,15 @@ def test_move_tolerates_members_that_lag_behind(cluster: Cluster, api: Daemon) -
 @pytest.mark.release
 def test_volume_that_gains_a_user_ends_the_move_without_a_restart(cluster: Cluster, api: Daemon) -> None:
     guest = BootLog(api, "wanted", "bb", ["plain"])
-    api.lxc("init", "bb", "other", "--target", "m1")
+    api.lxc("profile", "create", "late")
+    api.lxc("init", "bb", "other", "--target", "m1", "--profile", "default", "--profile", "late")
     with at(cluster[2], "copy") as flag:
         move = start_operation(api, f"{guest.url}?target=m2", MOVE)
         within(60, "the copy has begun", flag.read_text)
-        api.lxc("storage", "volume", "attach", "plain", guest.name, "other", "/data")
+        devices = {"devices": {"data": {"type": "disk", "pool": "plain", "source": guest.name, "path": "/data"}}}
+        with pytest.raises(ApiError, match="is being moved"):
+            api.patch("/1.0/instances/other", devices)
+        api.patch("/1.0/profiles/late", devices)
         with pytest.raises(ApiError, match="is being moved"):
             api.put("/1.0/instances/other/state", {"action": "start"})
     assert "also attached to other" in result_of(api, move)["err"]

@@ -56,6 +56,31 @@ def test_move_to_another_project(cluster: Cluster, projects: None) -> None:
     lxc(cluster[1], "b", "start c1")
 
 
+def test_instance_does_not_leave_its_volume_in_the_old_project(cluster: Cluster, projects: None) -> None:
+    def refused(message: str, url: str, body: object) -> None:
+        with pytest.raises(ApiError, match=message):
+            member.post(url, body)
+
+    member = cluster[1]
+    move = ("/1.0/instances/c1?project=a", {"migration": True, "project": "b"})
+    devices = {"data": {"type": "disk", "pool": "default", "source": "v1", "path": "/data"}}
+    member.post(f"{VOLUMES}?project=a&target=m2", {"name": "v1"})
+    member.patch("/1.0/instances/c1?project=a", {"devices": devices})
+    source = {"type": "copy", "source": "c1", "project": "a"}
+    refused('"v1" of type "custom" does not exist', "/1.0/instances?project=b", {"name": "c1", "source": source})
+    refused('would lose its volume "v1".*Detach it', *move)
+    member.post(f"{VOLUMES}?project=b&target=m2", {"name": "v1"})
+    refused('would lose its volume "v1"', *move)
+    refused('would lose its volume "v1"', move[0], move[1] | {"config": {"user.moved": "yes"}})
+    lxc(member, "a", "config device remove c1 data")
+    member.patch("/1.0/profiles/default?project=a", {"devices": devices})
+    refused('Hide the profile\'s device "data"', *move)
+    lxc(member, "a", "config device add c1 data none")
+    refused("does not exist", move[0], move[1] | {"devices": {"more": devices["data"] | {"source": "v2"}}})
+    member.post(*move)
+    lxc(member, "a", "profile device remove default data")
+
+
 @pytest.mark.release
 def test_move_is_refused_if_the_project_lacks_a_profile(cluster: Cluster, projects: None) -> None:
     lxc(cluster[1], "a", "profile create extra")

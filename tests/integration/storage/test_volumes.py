@@ -59,6 +59,32 @@ def test_volume_in_use_cannot_be_deleted(server: Daemon) -> None:
     server.delete(f"{POOLS}/default/volumes/custom/renamed")
 
 
+def test_source_of_a_copy_may_name_the_standalone_server(server: Daemon) -> None:
+    """Incus's client does that."""
+    volumes = f"{POOLS}/default/volumes/custom"
+    location = server.get("/1.0")["environment"]["server_name"]
+    server.post(volumes, {"name": "first"})
+    server.post(volumes, {"name": "second", "source": {"type": "copy", "name": "first", "location": location}})
+    for name in ("first", "second"):
+        server.delete(f"{volumes}/{name}")
+
+
+def test_stopped_instance_cannot_attach_a_volume_that_its_member_lacks(cluster: Cluster) -> None:
+    api = cluster[1]
+    new = {"name": "bare", "source": {"type": "none"}}
+    api.post(f"{POOLS}/default/volumes/custom?target=m3", {"name": "far"})
+    for name, reason in (("far", "is on m3"), ("nosuch", "does not exist")):
+        devices = {"devices": {"data": {"type": "disk", "path": "/srv", "source": name, "pool": "default"}}}
+        with pytest.raises(ApiError, match=reason):
+            api.post("/1.0/instances?target=m2", new | devices)
+        api.post("/1.0/instances?target=m2", new)
+        with pytest.raises(ApiError, match=reason):
+            api.patch("/1.0/instances/bare", devices)
+        assert api.get("/1.0/instances/bare")["devices"] == {}
+        api.delete("/1.0/instances/bare")
+    api.delete(f"{POOLS}/default/volumes/custom/far")
+
+
 @pytest.mark.extension("storage_api_local_volume_handling")
 def test_volume_is_copied_and_moved_between_pools(cluster: Cluster) -> None:
     cluster[1].post(POOLS, {"name": "far", "driver": "dir"})
