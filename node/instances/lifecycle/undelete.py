@@ -1,6 +1,6 @@
 """Restore instances and custom volumes from the trash. `projects/trash.py` says why that survives a crash."""
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -16,11 +16,12 @@ from lxdnode.node.instances.intents import check_name_unused
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import KIND, READY_KEY, SNAPSHOTS, STATUS, Devices, Status, apply_profiles, expand
 from lxdnode.node.locks import Action
+from lxdnode.node.members.db import name_of
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import restrictions, trash
 from lxdnode.node.projects.records import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx, View
 
@@ -100,6 +101,7 @@ class Undelete:
             if entry.type == "instance":
                 self._plan_volumes(tx, request, contents, result)
                 self._reserve(tx, request, "")
+                result.warnings += _volume_warnings(tx, request, contents, result)
             elif request.without_config or request.without_devices or request.without_profiles:
                 raise Invalid("Keys, devices and profiles can be left out only when an instance is restored")
             else:
@@ -113,7 +115,7 @@ class Undelete:
         return result
 
     def _plan_volumes(self, tx: Tx, request: Request, contents: trash.Contents, result: Result) -> None:
-        """Reserve the volumes that were deleted after an instance, where their names are still free."""
+        """Reserve the volumes that were deleted after an instance, if the client may and their names are still free."""
         project = effective_project(tx, request.project, VOLUMES_FEATURE)
         for device, id in contents.volumes.items():
             if device in request.without_devices or id in result.volumes or _volume_name(tx, id, project):
@@ -121,17 +123,12 @@ class Undelete:
             try:
                 entry = trash.get(tx, project, id)[0]
             except NotFound:
-                result.warnings.append(f'The volume that device "{device}" attached no longer exists')
                 continue
-            pool = trash.pool_name(tx, entry)
-            is_shared = self._storage.shared.is_shared(pool)
+            is_shared = self._storage.shared.is_shared(trash.pool_name(tx, entry))
             namesakes = volumes_db.ids_by_member(tx.peek, entry.pool, project, entry.name)
-            subject = f'The volume that device "{device}" attached is still in the trash'
-            if not request.may_edit(project) or not (is_shared or entry.member == self._node.member):
-                result.warnings.append(f'{subject} of project "{project}"')
-            elif namesakes and (is_shared or self._node.member in namesakes):
-                result.warnings.append(f'{subject}, and the device now attaches another volume named "{entry.name}"')
-            else:
+            is_reachable = is_shared or entry.member == self._node.member
+            is_taken = bool(namesakes) if is_shared else self._node.member in namesakes
+            if request.may_edit(project) and is_reachable and not is_taken:
                 self._storage.volumes.reserve_from_trash(tx, project, id, "")
                 result.volumes[id] = entry.name
 
@@ -175,6 +172,13 @@ class Undelete:
             overlay_addresses=contents.overlay_addresses,
         )
         db.reserve(tx, id, spec, self._lifecycle.host, operation)
+        for disk in _without_their_volumes(tx, id, contents):
+            if disk.volume and disk.device in devices:
+                raise Invalid(
+                    f'Cannot restore instance "{entry.name}": its device "{disk.device}" would attach another volume '
+                    f'named "{disk.name}" than before. Rename that volume, or leave the device out with '
+                    f"--without-device {disk.device}"
+                )
         kept = {"last_used_at": status.last_used_at, "stateful": status.stateful}
         tx.put(STATUS, id, msgspec.structs.replace(expand(tx, id).status, **kept))
         return entry
@@ -213,6 +217,31 @@ class Undelete:
                         await commit(partial(_register_snapshots, id=id, keys=[ids[one.name] for one in batch]))
                 await commit(confirm, undo=undo)
         await node.watermark.advance()
+
+
+def _without_their_volumes(tx: Tx, id: str, contents: trash.Contents) -> list[disks.Disk]:
+    """Return the disks of a pending instance that attach another volume than when it was deleted, or none."""
+    attached = disks.of_instance(tx.peek, expand(tx, id))
+    return [disk for disk in attached if contents.volumes.get(disk.device, disk.volume) != disk.volume]
+
+
+def _volume_warnings(tx: Tx, request: Request, contents: trash.Contents, result: Result) -> Iterator[str]:
+    """Describe each volume that a pending instance does not get back. Only a profile can attach another instead."""
+    project = effective_project(tx, request.project, VOLUMES_FEATURE)
+    for disk in _without_their_volumes(tx, request.id, contents):
+        id = contents.volumes[disk.device]
+        if id in result.volumes or disk.device in request.without_devices:
+            continue
+        if trash.keeping(tx.peek, id):
+            fate = f'is still in the trash of project "{project}"'
+        elif _volume_name(tx.peek, id, project):
+            volume = volumes_db.locate(tx.peek, id)[1]
+            is_here = volume.member == disk.member
+            fate = f'is now named "{volume.name}"' if is_here else f"is now on {name_of(tx.peek, volume.member)}"
+        else:
+            fate = "no longer exists, or was moved"
+        instead = f'. A profile now attaches another volume named "{disk.name}" there' if disk.volume else ""
+        yield f'The volume that device "{disk.device}" attached {fate}{instead}'
 
 
 def _register_snapshots(tx: Tx, id: str, keys: list[str]) -> None:

@@ -140,6 +140,30 @@ def test_one_command_restores_an_instance_with_its_snapshots_and_volume(api: Dae
     assert events(api, "trash-entry-restored")[-1] == {"name": "web", "type": "instance", "restored_as": "back"}
 
 
+def test_restored_instance_never_gets_another_volume_unnoticed(api: Daemon) -> None:
+    disks = {name: {"type": "disk", "pool": "default", "source": name, "path": f"/{name}"} for name in "abc"}
+    for name in disks:
+        api.post(f"{VOLUMES}?target=m1", {"name": name})
+    api.post("/1.0/profiles", {"name": "data", "devices": {"c": disks.pop("c")}})
+    discard(api, "default", "web", devices=disks, profiles=["default", "data"])
+    api.delete(f"{VOLUMES}/a")
+    trash(api, "delete a")
+    create(api, "default", "heir", target="m1", devices={"b": disks["b"]})
+    api.post("/1.0/instances/heir?target=m2", {"migration": True})
+    api.post(f"{VOLUMES}/c", {"name": "old"})
+    api.put("/1.0/profiles/data", {"devices": {"c": disks["a"] | {"source": "c", "path": "/c"}}})
+    for name in "abc":
+        api.post(f"{VOLUMES}?target=m1", {"name": name})
+    assert '"a" would attach another volume' in refusal(api, "restore web")
+    assert '"b" would attach another volume' in refusal(api, "restore web --without-device a")
+    api.post(f"{VOLUMES}/b?target=m1", {"name": "stranger"})
+    output = trash(api, "restore web --without-device a")
+    assert '"b" attached is now on m2' in output
+    assert '"c" attached is now named "old". A profile now attaches another volume' in output
+    api.patch("/1.0/instances/web", {"profiles": ["default"]})
+    api.delete("/1.0/profiles/data")
+
+
 def test_entries_expire_and_a_project_can_opt_out(api: Daemon) -> None:
     with pytest.raises(ApiError, match="Invalid expiry expression"):
         retain(api, "soon")
@@ -207,8 +231,8 @@ def test_restore_follows_renames_and_names_what_is_missing(api: Daemon) -> None:
     assert 'its profile "deleted" has been deleted' in refusal(api, f"restore {id}")
     assert "no such device" in refusal(api, f"restore {id} --without-device d")
     assert "Invalid instance name" in refusal(api, f"restore {id} a_b --without-profile deleted")
-    output = trash(api, f"restore {id} --without-profile deleted")
-    assert 'now attaches another volume named "b"' in output and '"c" attached no longer exists' in output
+    assert 'would attach another volume named "b"' in refusal(api, f"restore {id} --without-profile deleted")
+    assert '"c" attached no longer exists' in trash(api, f"restore {id} --without-profile deleted --without-device b")
     restored = api.get("/1.0/instances/web")
     assert (restored["profiles"], restored["devices"]["a"]["source"]) == (["default", "base"], "a2")
     assert 'the name "b" is in use' in refusal(api, "restore b")
