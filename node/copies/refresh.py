@@ -43,7 +43,7 @@ from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import trust_checkpoint, validate_volume
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.transfer import LocalSource, Receiver, Source, missing_snapshots, while_frozen
+from lxdnode.node.storage.transfer import LocalSource, Receiver, Source, compare_snapshots, while_frozen
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tasks import Task
 
@@ -124,16 +124,16 @@ class Refreshes:
             snapshots: The source's snapshots, oldest first, or None to leave the instance's snapshots as they are.
                 They are matched by name and creation time, because names such as `snap0` are reused.
             before_commit: Awaited when all data has arrived and passed its checks. A failure still changes nothing.
-            exclude_older: See `missing_snapshots`.
+            exclude_older: See `compare_snapshots`.
         """
         async with self._instances.exclusive(id, Action.REFRESH):
             self.check_stopped(id)
             await self._finish(id, requestor)
             instance = intents.readable(self._node, id)
-            existing = {_identity(one): key for key, one in snapshot_db.list_snapshots(self._node.store.view(), id)}
-            missing = missing_snapshots(snapshots or (), lambda one: _identity(one) in existing, exclude_older)
+            existing = dict(snapshot_db.list_snapshots(self._node.store.view(), id))
+            missing, extra = compare_snapshots(snapshots or (), existing, exclude_older=exclude_older)
             gained = {str(uuid.uuid4()): one for one in missing}
-            lost = [] if snapshots is None else [existing[key] for key in existing.keys() - map(_identity, snapshots)]
+            lost = [] if snapshots is None else extra
             if len({snapshot.name for snapshot in snapshots or ()}) < len(snapshots or ()):
                 raise NodeError("The source server sent two snapshots with the same name")
             intent = RefreshIntent(
@@ -369,11 +369,6 @@ class _LocalSource(LocalSource):
 def _stage_record(instance: Instance) -> Snapshot:
     """Return the record of a stage. With the instance's own settings, it satisfies the project's restrictions."""
     return Snapshot(name="", config=instance.config, devices=instance.devices, profiles=instance.profiles)
-
-
-def _identity(snapshot: Snapshot) -> tuple[str, int]:
-    """Return what identifies a snapshot across servers. The migration protocol has no fractions of seconds."""
-    return snapshot.name, int(snapshot.created_at)
 
 
 def _pending_name(key: str) -> str:

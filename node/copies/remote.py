@@ -332,7 +332,7 @@ def _snapshot_message(view: View, id: str, snapshot: Snapshot) -> messages.Snaps
         profiles=instance.profiles,
         ephemeral=snapshot.ephemeral,
         architecture=number(snapshot.architecture),
-        created_at=int(snapshot.created_at),
+        created_at=snapshot.created_at,
         stateful=snapshot.stateful,
         last_used_at=int(snapshot.last_used_at),
         expires_at=int(snapshot.expires_at),

@@ -44,7 +44,7 @@ class Snapshot:
     profiles: list[str] = field(default_factory=list)
     ephemeral: bool = False
     architecture: int = 0
-    created_at: int = 0
+    created_at: float = 0
     last_used_at: int = 0
     stateful: bool = False
     expires_at: int = 0
@@ -120,7 +120,10 @@ def encode_header(header: Header) -> bytes:
 
 def _add(message: Any, snapshot: Snapshot) -> None:
     message.name, message.ephemeral, message.architecture = snapshot.name, snapshot.ephemeral, snapshot.architecture
-    message.creation_date, message.last_used_date = snapshot.created_at, snapshot.last_used_at
+    message.creation_date = int(snapshot.created_at)
+    if snapshot.created_at % 1:
+        message.creation_microseconds = round(snapshot.created_at % 1 * 1e6)
+    message.last_used_date = snapshot.last_used_at
     message.stateful, message.description = snapshot.stateful, snapshot.description
     if snapshot.expires_at:
         message.expiry_date = snapshot.expires_at
@@ -194,7 +197,7 @@ def _snapshot(message: Any) -> Snapshot:
         profiles=list(message.profiles),
         ephemeral=message.ephemeral,
         architecture=message.architecture,
-        created_at=message.creation_date,
+        created_at=message.creation_date + min(max(message.creation_microseconds / 1e6, 0), 1),
         stateful=message.stateful,
         last_used_at=message.last_used_date,
         expires_at=message.expiry_date,

@@ -24,7 +24,7 @@ _FIELDS = {
     "Device": "1 name string!, 2 config Config*",
     "Snapshot": "1 name string!, 2 localConfig Config*, 3 profiles string*, 4 ephemeral bool!, 5 localDevices Device*, "
     "6 architecture int32!, 7 stateful bool!, 8 creation_date int64, 9 last_used_date int64, 10 expiry_date int64, "
-    "1001 description string, 1002 volumeConfig Config*",
+    "1001 description string, 1002 volumeConfig Config*, 1003 creation_microseconds int32",
     "MigrationControl": "1 success bool!, 2 message string",
 }
 """Protobuf schema. Each field is given as number, name and type, where `!` means required and `*` repeated.

@@ -26,12 +26,16 @@ from lxdnode.drivers.storage.base import SCRATCH, Driver, Freezer, Kind, Streami
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.drivers.storage.refresh import Stage, Transfer
 from lxdnode.drivers.storage.rsync import Destination
+from lxdnode.node.instances.records import Snapshot
 from lxdnode.node.storage.disk_limits import TRANSFER_QUOTA_FACTOR
+from lxdnode.node.storage.records import VolumeSnapshot
 from lxdnode.node.trio_util import run_until
 
-T = TypeVar("T")
+S = TypeVar("S", Snapshot, VolumeSnapshot)
 Validate = Callable[[Path, str], Awaitable[None]]
 """Checks and syncs the files of a pass, given their path and the snapshot's name or "". It raises to reject them."""
+_TIME_RESOLUTION = 2e-6
+"""Seconds by which a time may be rounded in migrations and backups."""
 _OWN_SCRATCH = f"{SCRATCH}{uuid.uuid4().hex[:8]}-"
 """Prefix of the temporary volumes of this daemon process."""
 
@@ -295,16 +299,42 @@ async def delete_stale(driver: Driver) -> None:
             await driver.delete_volume(Volume(Kind.IMAGE, path.name))
 
 
-def missing_snapshots(offered: Sequence[T], is_present: Callable[[T], bool], exclude_older: bool) -> list[T]:
-    """Return those of a source's snapshots, oldest first, that a refresh must transfer.
+def compare_snapshots(
+    offered: Sequence[S], existing: Mapping[str, S], *, exclude_older: bool, by_name: bool = False
+) -> tuple[list[S], list[str]]:
+    """Decide which snapshots a refresh transfers, and which it deletes.
+
+    Snapshots are matched by name and creation time, because names such as `snap0` are reused.
 
     Args:
+        offered: The source's snapshots, oldest first.
+        existing: The target's snapshots, by ID.
         exclude_older: Leave out the snapshots before the newest one that the target has too.
+        by_name: Ignore the times.
+
+    Returns:
+        The offered snapshots to transfer, and the IDs of the existing ones that the source does not have.
     """
-    missing = []
+    ids = {snapshot.name: id for id, snapshot in existing.items()}
+    missing: list[S] = []
+    kept = set()
     for snapshot in offered:
-        if not is_present(snapshot):
+        id = ids.get(snapshot.name)
+        if id and (by_name or _is_same_time(snapshot.created_at, existing[id].created_at)):
+            kept.add(id)
+            if exclude_older:
+                missing.clear()
+        else:
             missing.append(snapshot)
-        elif exclude_older:
-            missing.clear()
-    return missing
+    return missing, [id for id in existing if id not in kept]
+
+
+def _is_same_time(first: float, second: float) -> bool:
+    """Return whether two Unix times are equal, as far as both are known.
+
+    A copy inherits the schedule of its source, and takes its own snapshots with the same names in the same second. So
+    the fraction counts, unless a transfer from LXD has dropped it.
+    """
+    if first % 1 and second % 1:
+        return abs(first - second) < _TIME_RESOLUTION
+    return int(first) == int(second)

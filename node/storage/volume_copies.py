@@ -76,7 +76,7 @@ class CopyTarget:
     Attributes:
         refresh: If set, an existing volume of that name is refreshed. The callable checks that it is not in use.
         volume_only: Refresh only the files, and do not synchronize the list of snapshots.
-        exclude_older: See `transfer.missing_snapshots`.
+        exclude_older: See `transfer.compare_snapshots`.
         replaces: ID of an unused volume on another member, which is deleted by the transaction that completes the copy.
         replaced_revision: Revision of that volume's record before the copy. The move fails if it changes.
     """
@@ -245,15 +245,7 @@ class VolumeCopies:
         await self._volumes.create_with(target.pool, target.volume, target.author, make, confirm)
 
     async def refresh(self, id: str, target: CopyTarget, content: VolumeContent) -> None:
-        """Replace the files of an existing volume, keeping its configuration. The caller must hold its lock.
-
-        Snapshots are matched by name and creation time, because names like `snap0` are reused after all snapshots
-        expire.
-        """
-
-        def mark(snapshot: VolumeSnapshot) -> tuple[str, int]:
-            return snapshot.name, int(snapshot.created_at) if content.has_dates and not target.volume_only else 0
-
+        """Replace the files of an existing volume, keeping its configuration. The caller must hold its lock."""
         assert target.refresh is not None
         target.refresh(id)
         view, stage = self._node.store.view(), str(uuid.uuid4())
@@ -263,18 +255,14 @@ class VolumeCopies:
                 f"Cannot refresh volume '{volume.name}': its content type differs from the source's ({kind}). "
                 "Copy to a new name"
             )
-        existing = {
-            mark(snapshot): snapshot_id for snapshot_id, snapshot in snapshots_db.list_snapshots(view, id).items()
-        }
-        gained = self._for_target_pool(
-            target,
-            transfer.missing_snapshots(content.snapshots, lambda one: mark(one) in existing, target.exclude_older),
+        missing, extra = transfer.compare_snapshots(
+            content.snapshots,
+            snapshots_db.list_snapshots(view, id),
+            exclude_older=target.exclude_older,
+            by_name=target.volume_only or not content.has_dates,
         )
-        lost = (
-            []
-            if target.volume_only
-            else [existing[marker] for marker in existing.keys() - map(mark, content.snapshots)]
-        )
+        gained = self._for_target_pool(target, missing)
+        lost = [] if target.volume_only else extra
         async with Rollback() as undo:
             undo.add("delete the received snapshots", self._snapshots.delete_incomplete, id)
             staged = VolumeSnapshot(name="", config=target.volume.config)

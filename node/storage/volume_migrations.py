@@ -190,9 +190,12 @@ def _validated_config(driver: str, config: Mapping[str, str], owner: str) -> dic
 
 
 def _snapshot_message(snapshot: VolumeSnapshot) -> Snapshot:
-    created_at, expires_at = int(snapshot.created_at), int(snapshot.expires_at)
     return Snapshot(
-        snapshot.name, snapshot.config, created_at=created_at, expires_at=expires_at, description=snapshot.description
+        snapshot.name,
+        snapshot.config,
+        created_at=snapshot.created_at,
+        expires_at=int(snapshot.expires_at),
+        description=snapshot.description,
     )
 
 

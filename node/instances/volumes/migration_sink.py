@@ -240,6 +240,6 @@ def _snapshot_record(view: View, project: str, sent: messages.Snapshot, with_che
     )
 
 
-def _clamp_timestamp(sent: int) -> float:
+def _clamp_timestamp(sent: float) -> float:
     """Clamp a received timestamp to the displayable range. LXD sends the year 1 for "never"."""
     return float(min(max(sent, 0), _MAX_TIMESTAMP))

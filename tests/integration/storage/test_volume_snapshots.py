@@ -2,8 +2,8 @@
 
 import json
 import os
-import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -163,6 +163,27 @@ def test_refresh_transfers_only_changes(pool: Pool, member: int) -> None:
     assert pool.states("w", member) == ["later", "newer", "newest"]
 
 
+@pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
+@pytest.mark.parametrize("member", [2, 3], ids=["on its member", "to another member"])
+@pytest.mark.ci_cases("to another member-btrfs")
+def test_refresh_replaces_the_copys_own_snapshot_of_the_same_second(pool: Pool, member: int) -> None:
+    """The copy inherits the schedule of its source."""
+
+    def take_both() -> bool:
+        names.append(f"snap{len(names)}")
+        urls = [f"{pool.url}/{volume}/snapshots" for volume in "vw"]
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(lambda url: pool.api.post(url, {"name": names[-1]}), urls))
+        return len({pool.api.get(f"{url}/{names[-1]}")["created_at"][:19] for url in urls}) == 1
+
+    names: list[str] = []
+    pool.copy("v", "fast/w", member=member)
+    pool.set_state("later")
+    within(30, "both have a snapshot of the same second", take_both)
+    pool.copy("v", "fast/w", "--refresh", member=member)
+    assert pool.states("w", member) == ["later", "older", "newer", *["later"] * len(names)]
+
+
 @pytest.mark.extension("custom_volume_snapshot_expiry")
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
 def test_snapshots_expire(pool: Pool) -> None:
@@ -242,12 +263,10 @@ def test_new_restore_supersedes_failed_one(pool: Pool) -> None:
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
 @pytest.mark.parametrize("member", [2, 3], ids=["on its member", "to another member"])
 def test_refresh_replaces_snapshot_with_reused_name(pool: Pool, member: int) -> None:
-    second = int(time.time())
     pool.copy("v", "fast/w", member=member)
     directory = pool.path("w", member).parent.with_name("custom-snapshots")
     pool.do("delete", "v/older")
     pool.set_state("again")
-    within(2, "the clock reaches the next second", lambda: int(time.time()) > second)
     pool.do("snapshot", "v", "older")
     before = set(directory.iterdir())
     pool.copy("v", "fast/w", "--refresh", member=member)
