@@ -8,6 +8,7 @@ import json
 import signal
 import subprocess
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -33,6 +34,7 @@ from tests.harness.servers import POOL, PREFIX, PROFILE, host_of
 
 pytestmark = pytest.mark.slow
 URL = "/1.0/instances/c1"
+VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 POOLS = {"dir": "default", "btrfs": "cow"}
 COPYING = ("cp", "rsync", BTRFS_SNAPSHOT)
 SENDING = ("tar", "rsync", "send")
@@ -512,3 +514,55 @@ def test_volume_cannot_be_written_while_it_moves_to_another_member(member: Daemo
         member.patch(URL, {"devices": {"data": disk}})
     assert error_of(member, operation) == ""
     servers[2].delete(f"{url}/moved?target=m2")
+
+
+def test_deletion_that_waited_for_the_move_of_a_volume_fails(member: Daemon) -> None:
+    """It would report success, although the volume lives on."""
+    member.post(f"{VOLUMES}?target=m1", {"name": "moved"})
+    with ThreadPoolExecutor() as pool:
+        with held(member, COPYING, "POST", f"{VOLUMES}/moved", {"name": "moved", "pool": "cow"}) as operation:
+            deletion = pool.submit(member.request, "DELETE", f"{VOLUMES}/moved")
+            assert not wait([deletion], timeout=1).done
+        assert deletion.result()[0] == 404
+    assert error_of(member, operation) == ""
+    member.delete("/1.0/storage-pools/cow/volumes/custom/moved")
+
+
+def test_move_that_waits_for_a_volume_does_not_block_its_instance(member: Daemon) -> None:
+    member.post(f"{VOLUMES}?target=m1", {"name": "busy"})
+    create(member, "default", running=False)
+    member.lxc("storage", "volume", "attach", "default", "busy", "c1", "/data")
+    with held(member, COPYING, "POST", f"{VOLUMES}/busy/snapshots", {"name": "slow"}) as snapshot:
+        move = begin(member, "POST", f"{URL}?target=m2", {"migration": True})
+        member.patch(URL, {"config": {"user.changed": "meanwhile"}})
+        member.post(URL + "/snapshots", {"name": "meanwhile"})
+    assert (error_of(member, snapshot), error_of(member, move)) == ("", "")
+    assert member.get(f"{VOLUMES}/busy/snapshots/slow") and member.get(URL)["location"] == "m2"
+    member.delete(URL)
+    member.delete(f"{VOLUMES}/busy")
+
+
+def test_requests_do_not_overtake_crash_recovery(servers: Cluster) -> None:
+    member = servers[1]  # The fixture `member` would take the new daemon's processes for leaks.
+    create(member, "default", running=False)
+    member.post(f"{VOLUMES}?target=m1", {"name": "data"})
+    member.post(f"{URL}/files?path=/note", b"saved")
+    member.post(f"{URL}/snapshots", {"name": "saved"})
+    member.post(f"{URL}/files?path=/note", b"overwritten")
+    with held(member, COPYING, "PUT", URL, {"restore": "saved"}):
+        member.kill()
+    with ThreadPoolExecutor() as pool:
+        with closed_gate(member.directory, COPYING) as reached:
+            member.start()
+            within(60, "the restore is being completed", reached.exists)
+            pull = pool.submit(member.request, "GET", f"{URL}/files?path=/note")
+            others = [
+                pool.submit(member.patch, URL, {"config": {"user.later": "yes"}}),
+                pool.submit(member.delete, f"{VOLUMES}/data"),
+            ]
+            assert not wait([pull, *others], timeout=2).done
+        assert pull.result()[2] == b"saved"
+        for request in others:
+            request.result()
+    assert member.get(URL)["config"]["user.later"] == "yes"
+    member.wait_ready().delete(URL)

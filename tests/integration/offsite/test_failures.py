@@ -111,6 +111,23 @@ def test_daemon_killed_during_the_upload(server: Daemon, vault: Path) -> None:
     assert (locks(vault), mebibytes(vault)) == ([], 1)
 
 
+def test_expiry_and_refused_commands_do_not_abort_a_backup(server: Daemon, vault: Path) -> None:
+    volume = "/1.0/storage-pools/default/volumes/custom/data"
+    server.lxc("storage", "volume", "create", "default", "data")
+    server.lxc("storage", "volume", "attach", "default", "data", "db", "/srv")
+    server.post(f"{volume}/snapshots", {"name": "old"})
+    with closed_gate(server.directory, ["cp"]) as reached:
+        operation = start_backup(server, "db")
+        within(60, "the first copy has begun", reached.exists)
+        server.patch(f"{volume}/snapshots/old", {"expires_at": "2020-01-01T00:00:00Z"})
+        within(30, "the snapshot has expired", lambda: not server.get(f"{volume}/snapshots"))
+        assert server.request("DELETE", volume)[0] == 400
+        assert server.request("POST", volume, {"name": "a/b"})[0] == 400
+    assert server.get(f"{operation}/wait")["err"] == ""
+    server.lxc("storage", "volume", "detach", "default", "data", "db")
+    server.delete(volume)
+
+
 @pytest.mark.release
 def test_backup_without_its_manifest_is_never_listed(server: Daemon, vault: Path) -> None:
     with closed_gate(server.directory, ["--stdin-filename=manifest.json"]) as reached:
