@@ -46,6 +46,8 @@ async def respond(request: ApiRequest, description: str, resources: dict[str, li
         resources=resources,
         run=lambda _operation: backup.run(),
         deferred_cancel=True,
+        heavy=True,
+        discard=backup.discard,
         requestor=request.caller.author,
     )
     first = None

@@ -407,6 +407,10 @@ class ApiRequest:
         """Return a context in which the request holds no concurrency slot, for a wait of unknown length."""
         return self._body.slot.released() if self._body.slot else nullcontext()
 
+    def turn(self) -> AbstractAsyncContextManager[None]:
+        """Return the turn for heavy work that precedes an operation, or has none. Only restricted clients wait."""
+        return self.node.operations.turns.operations.turn(self.project) if self.caller.is_restricted else nullcontext()
+
     def _check_history_budget(self) -> None:
         if (account := self.caller.account()) and needs_history_budget(self.method, self.path):
             self.node.store.history_allowance.check(account)

@@ -18,16 +18,15 @@ import os
 import struct
 import sys
 import termios
-from collections.abc import AsyncIterator, Collection, Hashable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from weakref import WeakValueDictionary
 
 import trio
 
-from lxdnode.drivers import command, cpu_work, syscalls
+from lxdnode.drivers import command, syscalls
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import apparmor
 
@@ -41,9 +40,6 @@ _MEMORY_LIMIT = max(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 
 """Memory limit in bytes per process. tar buffers names of any length, and rsync keeps all names that it receives."""
 TAR_MEMORY = (512 + 8 * (os.cpu_count() or 1)) << 20
 """The lower limit for reading a tarball, in which a huge name takes a few bytes. A decompressor has a stack per CPU."""
-MAX_READERS = 4
-"""Archives that are read at a time for the restricted clients of one account."""
-_readers: WeakValueDictionary[Hashable, trio.Semaphore] = WeakValueDictionary()
 _CAPABILITIES = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP", "SYS_ADMIN")
 """CAP_SYS_ADMIN is only for the `trusted.*` xattrs of nested Docker. seccomp blocks its other uses."""
 _PROC = (
@@ -97,12 +93,6 @@ class Network:
     hostname: str
     environment: Mapping[str, str]
     namespace: Path | None = None
-
-
-def reader_slot() -> AbstractAsyncContextManager[None]:
-    """Return the slot to hold while a command reads an archive. Only restricted clients wait. Do not nest it."""
-    account = cpu_work.origin.get().account
-    return _readers.setdefault(account, trio.Semaphore(MAX_READERS)) if account else nullcontext()
 
 
 async def run(

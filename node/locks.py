@@ -1,13 +1,23 @@
 """In-process locks, and the actions for which instances and custom volumes are locked."""
 
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
 import trio
 
 from lxdnode.node.errors import instance_busy
+
+while_waiting: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("while_waiting", default=nullcontext)
+"""Returns the context in which the current task waits for a busy lock. See `operations/turns.py`."""
 
 
 class Effect(Enum):
@@ -166,7 +176,8 @@ class Locks:
             if self._grant(waiter):
                 await trio.lowlevel.cancel_shielded_checkpoint()
             else:
-                await waiter.granted.wait()
+                with while_waiting.get()():
+                    await waiter.granted.wait()
             yield
         finally:
             if waiter.granted.is_set():

@@ -42,7 +42,9 @@ async def replicate(request: ApiRequest) -> Response:
     """Update an instance's replica on its standby member now."""
     instance, failover = await find_local_instance(request), request.services.instances.failover
     failover.check_replicated(instance.id)
-    return start_operation(request, "Replicating instance", instance.name, lambda _op: failover.replicate(instance.id))
+    return start_operation(
+        request, "Replicating instance", instance.name, lambda _op: failover.replicate(instance.id), heavy=True
+    )
 
 
 @blueprint.api_route(

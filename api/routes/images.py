@@ -180,6 +180,9 @@ def _import(
         run=run,
         metadata=secret or None,
         deferred_cancel=True,
+        heavy=True,
+        discard=incoming.discard,
+        caller=token.caller if token else None,
         requestor=requestor,
     )
 
@@ -285,6 +288,7 @@ def _download(request: ApiRequest, body: ImagesPost) -> Operation:
         description=DOWNLOADING,
         run=run,
         deferred_cancel=True,
+        heavy=True,
         requestor=requestor,
     )
 
@@ -339,6 +343,7 @@ def _publish(request: ApiRequest, body: ImagesPost) -> Operation:
         description=DOWNLOADING,
         run=run,
         deferred_cancel=True,
+        heavy=True,
         requestor=requestor,
     )
 
@@ -462,6 +467,7 @@ async def push_image(request: ApiRequest) -> Response:
             resources=resources,
             run=run,
             cancel=True,
+            heavy=True,
             requestor=requestor,
         )
     )
@@ -500,7 +506,12 @@ async def refresh_image(request: ApiRequest) -> Response:
 
     return operation(
         request.node.operations.create(
-            project=request.project, kind="task", description="Refreshing image", run=run, requestor=requestor
+            project=request.project,
+            kind="task",
+            description="Refreshing image",
+            run=run,
+            heavy=True,
+            requestor=requestor,
         )
     )
 

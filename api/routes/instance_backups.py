@@ -80,7 +80,7 @@ async def create_backup(request: ApiRequest) -> Response:
         "Backing up instance",
         resources,
         lambda _op: create(instance.id, backup, requestor, compressor),
-        deferred_cancel=True,
+        is_export=True,
     )
 
 
@@ -137,7 +137,7 @@ def _start_operation(
     description: str,
     resources: dict[str, list[str]],
     run: Callable[[Any], Awaitable[None]],
-    deferred_cancel: bool = False,
+    is_export: bool = False,
 ) -> Response:
     return operation(
         request.node.operations.create(
@@ -146,7 +146,8 @@ def _start_operation(
             description=description,
             resources=resources,
             run=run,
-            deferred_cancel=deferred_cancel,
+            deferred_cancel=is_export,
+            heavy=is_export,
             requestor=request.caller.author,
         )
     )

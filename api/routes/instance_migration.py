@@ -335,6 +335,7 @@ def _start_operation(
         run=run,
         cancel=cancel,
         deferred_cancel=not cancel,  # A source can stop anywhere, while a sink has to roll back.
+        is_transfer=True,
         requestor=request.caller.author,
         caller=request.caller,
     )

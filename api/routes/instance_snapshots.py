@@ -63,7 +63,9 @@ async def create_snapshot(request: ApiRequest) -> Response:
             resources={**(operation.resources or {}), "instances_snapshots": [with_project(url, instance.project)]}
         )
 
-    return start_operation(request, "Snapshotting instance", instance.name, create, deferred_cancel=not body.stateful)
+    return start_operation(
+        request, "Snapshotting instance", instance.name, create, deferred_cancel=not body.stateful, heavy=True
+    )
 
 
 @blueprint.api_route("GET", f"{_PATH}/<snapshot>", permission=Permission.VIEW, response=Snapshot)

@@ -46,4 +46,6 @@ async def update_image(request: ApiRequest) -> Response:
         operation.update(metadata={"updated": bool(snapshot), "snapshot": snapshot})
 
     description = "Updating the image of an instance"
-    return start_operation(request, description, instance.name, update, deferred_cancel=True, delays_shutdown=False)
+    return start_operation(
+        request, description, instance.name, update, deferred_cancel=True, delays_shutdown=False, heavy=True
+    )

@@ -53,6 +53,7 @@ from lxdnode.node.moves import volumes as move_volumes
 from lxdnode.node.moves.combined import CombinedMove
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.operations.turns import waiting_for_guest
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, get_project, qualify, with_project
 from lxdnode.node.storage import backup_db, disks
@@ -190,9 +191,13 @@ async def create_instance(request: ApiRequest) -> Response:
             parts.node, parts.instances.lifecycle, parts.downloads, wanted, origin, operation, requestor
         )
         if body.start:
-            await parts.instances.lifecycle.start(id)
+            with waiting_for_guest():
+                await parts.instances.lifecycle.start(id)
 
-    return start_operation(request, "Creating instance", wanted.name, create, *sources, deferred_cancel=True)
+    heavy = body.source.type != "none"
+    return start_operation(
+        request, "Creating instance", wanted.name, create, *sources, deferred_cancel=True, heavy=heavy
+    )
 
 
 async def _refresh(request: ApiRequest, id: str, body: InstancesPost, origin: source.InstanceSource) -> Response:
@@ -209,6 +214,7 @@ async def _refresh(request: ApiRequest, id: str, body: InstancesPost, origin: so
         lambda _op: refreshes.from_local(id, origin, requestor, body.source.refresh_exclude_older),
         instance_db.url(body.source.project or request.project, body.source.source),
         deferred_cancel=True,
+        heavy=True,
     )
 
 
@@ -237,7 +243,7 @@ async def rebuild_instance(request: ApiRequest) -> Response:
             origin = await creation.download(parts.node, parts.downloads, request.project, origin, operation, requestor)
         await parts.instances.refreshes.rebuild(instance.id, origin, requestor)
 
-    return start_operation(request, "Rebuilding instance", instance.name, rebuild, deferred_cancel=True)
+    return start_operation(request, "Rebuilding instance", instance.name, rebuild, deferred_cancel=True, heavy=True)
 
 
 def _for_caller(request: ApiRequest, origin: source.RemoteImageSource) -> source.RemoteImageSource:
@@ -292,6 +298,7 @@ async def _import(request: ApiRequest) -> Response:
         request.stream(),
         limit_decompression(request),
         limit_upload(request),
+        turn=request.turn(),
     )
     options = importer.ImportOptions(
         name=request.headers.get("x-lxd-name", ""),
@@ -307,7 +314,13 @@ async def _import(request: ApiRequest) -> Response:
         )
 
     return start_operation(
-        request, "Restoring backup", options.name or tarball.index.name, restore, deferred_cancel=True
+        request,
+        "Restoring backup",
+        options.name or tarball.index.name,
+        restore,
+        deferred_cancel=True,
+        heavy=True,
+        discard=tarball.discard,
     )
 
 
@@ -349,6 +362,7 @@ async def replace_instance(request: ApiRequest) -> Response:
             "Restoring snapshot",
             instance.name,
             lambda _op: restore(instance.id, body.restore, body.stateful, requestor),
+            heavy=True,
         )
     validation.find_profiles_for_update(request.node.store.view(), instance.project, body.profiles or [])
 
@@ -429,7 +443,7 @@ async def rename_or_move_instance(request: ApiRequest) -> Response:
         return await _move_in_steps(request, instance, body, overrides)
     if body.migration and request.query.get("target"):
         move = _plan_member_move(request, instance, body.name or instance.name, body.live)
-        return start_operation(request, "Moving instance", instance.name, move, deferred_cancel=True)
+        return start_operation(request, "Moving instance", instance.name, move, deferred_cancel=True, heavy=True)
     if body.migration:
         live = request.services.instances.remote_copies.is_live(instance.id, body.live)
         if live:  # It stops the source.
@@ -529,7 +543,7 @@ async def _move_in_steps(
             async with step():
                 await move_to_member(operation)
 
-    return start_operation(request, "Moving instance", instance.name, move, deferred_cancel=True)
+    return start_operation(request, "Moving instance", instance.name, move, deferred_cancel=True, heavy=True)
 
 
 def _check_new_name(view: View, instance: Expanded, project: str, name: str) -> None:
@@ -684,6 +698,8 @@ def start_operation(
     *more: str,
     deferred_cancel: bool = False,
     delays_shutdown: bool = True,
+    heavy: bool = False,
+    discard: Callable[[], None] = lambda: None,
 ) -> Response:
     """Start an operation on the instance `name` (and those at the URLs in `more`), and return its 202 response."""
     resources = {"containers": [instance_db.url(request.project, name), *more]}
@@ -696,6 +712,8 @@ def start_operation(
             run=run,
             deferred_cancel=deferred_cancel,
             delays_shutdown=delays_shutdown,
+            heavy=heavy,
+            discard=discard,
             requestor=request.caller.author,
         )
     )

@@ -99,12 +99,12 @@ async def back_up(request: ApiRequest) -> Response:
     targets = [view.get_by_name(TARGETS, body.backup_target)[0]] if body.backup_target else [*dict(view.all(TARGETS))]
     if not targets:
         raise Invalid('There is no backup target. An administrator adds one with "lxd-node backup target add"')
-    backups = request.services.offsite.backups
+    offsite = request.services.offsite
 
     async def run(running: Operation) -> None:
         running.progress(PROGRESS)("Waiting for other backups")
-        async with backups.slot(subject.project):
-            await backups.run(subject, targets, running)
+        async with offsite.jobs.turn(subject.project):
+            await offsite.backups.run(subject, targets, running)
 
     return _start(request, f"Backing up {subject.kind}", run, subject.url)
 
@@ -152,7 +152,7 @@ async def restore_backup(request: ApiRequest) -> Response:
     if member != request.node.member:
         return forward(request, member)
     run = partial(request.services.offsite.restore, found, options, path=paths[0], destination=paths[1])
-    return _start(request, "Restoring off-site backup", run, catalog.backup_url(view, found))
+    return _start(request, "Restoring off-site backup", run, catalog.backup_url(view, found), heavy=True)
 
 
 @blueprint.api_route("POST", f"{_ONE}/test", permission=Permission.OFFSITE, body=OffsiteTestPost)
@@ -182,7 +182,8 @@ async def test_backup(request: ApiRequest) -> Response:
     offsite = request.services.offsite
 
     async def run(running: Operation) -> None:
-        async with offsite.backups.slot(project):
+        running.progress(PROGRESS)("Waiting for other tests and backups")
+        async with request.node.operations.turns.restore_tests.turn(project):
             await offsite.tests.run(found, config, running)
 
     return _start(request, "Testing backup", run, catalog.backup_url(view, found))
@@ -321,8 +322,9 @@ def _choose_member(request: ApiRequest, view: View, found: Found, options: Resto
     return placement.choose_member(view, node, workload)
 
 
-def _start(request: ApiRequest, description: str, run: Run, resource: str) -> Response:
-    return operation(request.services.offsite.start(description, request.project, run, request.caller.author, resource))
+def _start(request: ApiRequest, description: str, run: Run, resource: str, *, heavy: bool = False) -> Response:
+    offsite = request.services.offsite
+    return operation(offsite.start(description, request.project, run, request.caller.author, resource, heavy=heavy))
 
 
 def _render(request: ApiRequest, view: View, found: Found) -> OffsiteBackup:

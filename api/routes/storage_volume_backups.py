@@ -80,7 +80,7 @@ async def create_volume_backup(request: ApiRequest) -> Response:
         pack = partial(stream, volume, backup, body.compression_algorithm, key, request.caller.author)
         return await backup_stream.respond(request, "Creating custom volume backup", _resources(request), pack)
     create = partial(request.services.storage.backups.create, volume, backup, body.compression_algorithm, key)
-    return _start_operation(request, "Creating", name, create, deferred_cancel=True)
+    return _start_operation(request, "Creating", name, create, is_export=True)
 
 
 @_route("GET", _ONE, permission=Permission.VIEW_VOLUMES, response=VolumeBackup)
@@ -141,7 +141,7 @@ def _resources(request: ApiRequest) -> dict[str, list[str]]:
 
 
 def _start_operation(
-    request: ApiRequest, verb: str, name: str, work: Callable[[str], Awaitable[None]], deferred_cancel: bool = False
+    request: ApiRequest, verb: str, name: str, work: Callable[[str], Awaitable[None]], is_export: bool = False
 ) -> Response:
     """Start an operation on the backup `name`, and return its 202 response. `work` takes the requestor."""
     requestor = request.caller.author
@@ -154,7 +154,8 @@ def _start_operation(
             description=f"{verb} custom volume backup",
             resources=resources,
             run=lambda _operation: work(requestor),
-            deferred_cancel=deferred_cancel,
+            deferred_cancel=is_export,
+            heavy=is_export,
             requestor=requestor,
         )
     )

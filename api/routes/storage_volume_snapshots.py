@@ -58,7 +58,7 @@ async def create_volume_snapshot(request: ApiRequest) -> Response:
         snapshots_db.check_name_available(view, id, body.name)
     expires_at = None if body.expires_at is None else expiry_seconds(body.expires_at)
     create = partial(request.services.storage.volumes.snapshots.create, id, body.name, expires_at)
-    return _operation(request, member, "Creating", create)
+    return _operation(request, member, "Creating", create, heavy=True)
 
 
 @blueprint.api_route(
@@ -162,7 +162,9 @@ def _change_root_snapshot(request: ApiRequest, body: VolumeSnapshotPut, tx: Tx) 
         )
 
 
-def _operation(request: ApiRequest, member: int, verb: str, work: Callable[[str], Awaitable[str | None]]) -> Response:
+def _operation(
+    request: ApiRequest, member: int, verb: str, work: Callable[[str], Awaitable[str | None]], *, heavy: bool = False
+) -> Response:
     """Run `work` as an operation if `member` is this member, otherwise forward the request there.
 
     `work` takes the requestor. If it creates a snapshot, it returns the name, which incus reads from the resources.
@@ -186,6 +188,7 @@ def _operation(request: ApiRequest, member: int, verb: str, work: Callable[[str]
             description=description,
             resources=resources,
             run=run,
+            heavy=heavy,
             requestor=requestor,
         )
     )

@@ -212,6 +212,7 @@ async def _import(request: ApiRequest) -> Response:
         limit_decompression(request),
         limit_upload(request),
         is_iso=kind == "iso",
+        turn=request.turn(),
     )
     async with Rollback() as undo:
         undo.add("remove the upload", tarball.discard)
@@ -219,7 +220,8 @@ async def _import(request: ApiRequest) -> Response:
         if tarball.disk:
             volumes_db.check_new("custom", name)
         else:
-            target, index = await backups.prepare_import(tarball.path, pool, project, name, requestor)
+            async with request.turn():
+                target, index = await backups.prepare_import(tarball.path, pool, project, name, requestor)
             name = target.volume.name
 
     async def run(_operation: Operation) -> None:
@@ -242,6 +244,8 @@ async def _import(request: ApiRequest) -> Response:
             resources={"storage_volumes": [f"/1.0/storage_volumes/{quote(name, safe='')}"]},
             run=run,
             deferred_cancel=True,
+            heavy=True,
+            discard=tarball.discard,
             requestor=requestor,
         )
     )
@@ -282,6 +286,7 @@ async def _copy(request: ApiRequest, view: View, requested: VolumeSource, target
             description="Copying storage volume",
             run=lambda _operation: copies.copy(source, target),
             deferred_cancel=True,
+            heavy=True,
             requestor=request.caller.author,
         )
     )
@@ -459,6 +464,7 @@ def _move(request: ApiRequest, id: str, pool: str, project: str, name: str) -> O
         description="Moving storage volume",
         run=run,
         deferred_cancel=True,
+        heavy=True,
         requestor=requestor,
     )
 
@@ -492,7 +498,8 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
             return forward(request, member)
     request.check_etag(_etag(volume))
     if body.restore:
-        volume = await _restore(request, view, body.restore)
+        async with request.turn():
+            volume = await _restore(request, view, body.restore)
         if not body.config:
             return empty()
         body.config = snapshots_db.with_idmap_keys(body.config, volume.config)

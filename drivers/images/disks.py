@@ -164,7 +164,6 @@ async def _qemu_img(
     if shutil.which("qemu-img", path=sandbox.PATH) is None:
         raise DriverError("Cannot convert the disk image: qemu-img is missing. Install the package qemu-utils")
     async with (
-        sandbox.reader_slot(),
         sandbox.running(
             *("prlimit", f"--fsize={max_size}", "qemu-img", *argv),
             name=f"qemu-img {argv[0]}",

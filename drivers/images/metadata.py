@@ -139,8 +139,7 @@ async def _extract(archive: Path, kind: Format, name: str, out: int) -> None:
     # The file size limit kills tar if the file is too large. `--occurrence` stops it at the first match.
     reader = ("unsquashfs", "-cat") if kind.squashfs else ("tar", kind.tar, "--occurrence=1", "-O", "-xf")
     argv = ("prlimit", f"--fsize={MAX_FILE_SIZE}", *reader, "/image", name)
-    async with sandbox.reader_slot():
-        await sandbox.run(*argv, reads={"/image": archive}, stdout=out, memory=kind.memory)
+    await sandbox.run(*argv, reads={"/image": archive}, stdout=out, memory=kind.memory)
 
 
 def decode(text: bytes) -> Metadata:

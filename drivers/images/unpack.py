@@ -141,15 +141,14 @@ async def check_split(image: Path, rootfs: Path | None) -> None:
     try:
         kind = detect(image)
         has_root = _SQUASHFS_HAS_ROOT if kind.squashfs else _HAS_ROOT
-        async with sandbox.reader_slot():
-            await sandbox.run(
-                "sh",
-                "-c",
-                _NO_TRAILING_DATA if rootfs else has_root,
-                kind.tar,
-                reads={"/image": image},
-                memory=kind.memory,
-            )
+        await sandbox.run(
+            "sh",
+            "-c",
+            _NO_TRAILING_DATA if rootfs else has_root,
+            kind.tar,
+            reads={"/image": image},
+            memory=kind.memory,
+        )
         extension_of(rootfs or image)
     except DriverError as error:
         raise DriverError(message) from error
@@ -171,16 +170,15 @@ async def check_complete(archive: Path) -> None:
     # tar accepts a file that is cut between two members, which only a decompressor would notice.
     endings = "Block of NULs" if kind.extension == ".tar" else "Block of NULs|End of File"
     try:
-        async with sandbox.reader_slot():
-            await sandbox.run(
-                "bash",
-                "-c",
-                _ENDS_PROPERLY,
-                _decompress_option(kind),
-                endings,
-                reads={"/image": archive},
-                memory=kind.memory,
-            )
+        await sandbox.run(
+            "bash",
+            "-c",
+            _ENDS_PROPERLY,
+            _decompress_option(kind),
+            endings,
+            reads={"/image": archive},
+            memory=kind.memory,
+        )
     except DriverError as error:
         raise DriverError(message) from error
 
@@ -243,8 +241,7 @@ async def extract(archive: Path, target: Path, *, without: str = "") -> None:
     """Extract an image file into a directory, except for the file `without`, or raise DriverError."""
     try:
         kind = detect(archive)
-        async with sandbox.reader_slot():
-            await (_unsquash(archive, target, without) if kind.squashfs else _untar(archive, kind, target, without))
+        await (_unsquash(archive, target, without) if kind.squashfs else _untar(archive, kind, target, without))
     except DriverError as error:
         raise await _explain(error, archive, target) from None
 

@@ -74,8 +74,7 @@ async def _first_output(image: Path, kind: Format, script: str) -> bytes:
 
 
 async def _run(image: Path, kind: Format, script: str, stdout: int) -> None:
-    async with sandbox.reader_slot():
-        await sandbox.run("sh", "-c", script, reads={"/image": image}, stdout=stdout, memory=kind.memory)
+    await sandbox.run("sh", "-c", script, reads={"/image": image}, stdout=stdout, memory=kind.memory)
 
 
 async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> None:

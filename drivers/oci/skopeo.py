@@ -48,8 +48,7 @@ async def archive_format(archive: Path) -> str:
     for name, marker in _ARCHIVE_MARKERS.items():
         with suppress(DriverError):
             kind = detect(archive)
-            async with sandbox.reader_slot():
-                await sandbox.run("sh", "-c", script, kind.tar, marker, reads={"/archive": archive}, memory=kind.memory)
+            await sandbox.run("sh", "-c", script, kind.tar, marker, reads={"/archive": archive}, memory=kind.memory)
             return name
     return ""
 

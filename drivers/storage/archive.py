@@ -219,8 +219,7 @@ async def read(archive: Path, member: str) -> bytes | None:
     try:
         # The file size limit kills tar if the member is too large. `--occurrence` stops it at the first match.
         argv = ("prlimit", f"--fsize={_TEXT_LIMIT}", "tar", option, "--occurrence=1", "-O", "-xf", "/archive", member)
-        async with sandbox.reader_slot():
-            await sandbox.run(*argv, reads={"/archive": archive}, stdout=out, memory=sandbox.TAR_MEMORY)
+        await sandbox.run(*argv, reads={"/archive": archive}, stdout=out, memory=sandbox.TAR_MEMORY)
         return os.pread(out, _TEXT_LIMIT, 0)
     except DriverError as error:
         if "Not found in archive" in str(error):
@@ -273,7 +272,6 @@ async def _convert(archive: Path, target: Path, count: Count | None, name: str, 
             async with sandboxed("prlimit", f"--fsize={max_size}", *command, "/archive", stdout=descriptor):
                 return
         async with (
-            sandbox.reader_slot(),
             await trio.open_file(descriptor, "wb", closefd=False) as file,
             sandboxed(*command, "/archive", stdout=subprocess.PIPE) as process,
         ):
@@ -290,7 +288,6 @@ async def stream_member(plain: Path, member: str) -> AsyncGenerator[bytes, None]
     """
     argv = ("tar", *LITERAL_NAMES, "--occurrence=1", "-xOf", "/archive", member)
     async with (
-        sandbox.reader_slot(),
         sandbox.running(
             *argv,
             name=f"reading {member}",
@@ -316,14 +313,13 @@ async def unpack(archive: Path, member: str, volume: Path, *, with_top: bool = F
     option = detect(archive).tar
     decompress = ("-I", shlex.join(compressors.GZIP)) if option == "--gzip" else (option,)
     options = (*decompress, _LARGE_RECORDS, "-p", *_ATTRIBUTES, rename, *LITERAL_NAMES, "-C", "/volume")
-    async with sandbox.reader_slot():
-        await sandbox.run(
-            "tar",
-            *options,
-            "-xf",
-            "/archive",
-            member,
-            reads={"/archive": archive, **compressors.GZIP_FILES},
-            writes={"/volume": volume},
-            memory=sandbox.TAR_MEMORY,
-        )
+    await sandbox.run(
+        "tar",
+        *options,
+        "-xf",
+        "/archive",
+        member,
+        reads={"/archive": archive, **compressors.GZIP_FILES},
+        writes={"/volume": volume},
+        memory=sandbox.TAR_MEMORY,
+    )

@@ -76,5 +76,4 @@ async def unpack(plain: Path, snapshot: str, volume: Path) -> None:
 async def _run_tar(plain: Path, snapshot: str, mode: str, stdout: int, max_size: int) -> None:
     options = ("--numeric-owner", "--occurrence=1", "--no-recursion", *archive.LITERAL_NAMES)
     argv = ("prlimit", f"--fsize={max_size}", "tar", *options, mode, "/archive", f"{_member(snapshot)}.img")
-    async with sandbox.reader_slot():
-        await sandbox.run(*argv, reads={"/archive": plain}, stdout=stdout, memory=sandbox.TAR_MEMORY)
+    await sandbox.run(*argv, reads={"/archive": plain}, stdout=stdout, memory=sandbox.TAR_MEMORY)

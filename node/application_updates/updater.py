@@ -35,6 +35,7 @@ from lxdnode.node.instances.volumes.source import ImageSource
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.operations import cancellation
+from lxdnode.node.operations.turns import waiting_for_guest
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, effective_project, get_project
 from lxdnode.node.snapshots.manager import Snapshots
@@ -227,9 +228,10 @@ class Updater:
         try:
             if intent.runs:
                 request.report("Waiting for the health check")
-                await self._start(id)
-                with cancellation.interruptible():
-                    await self._wait_until_healthy(id)
+                with waiting_for_guest():
+                    await self._start(id)
+                    with cancellation.interruptible():
+                        await self._wait_until_healthy(id)
             cancellation.point_of_no_return()
         except Exception as error:
             await self._hold_during_shutdown()

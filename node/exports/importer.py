@@ -6,6 +6,7 @@ An import never replaces an existing instance, which LXD 3.3 did by mistake.
 import re
 import uuid
 from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -104,6 +105,7 @@ async def receive(
     upload: Upload | None = None,
     *,
     is_iso: bool = False,
+    turn: AbstractAsyncContextManager[None] | None = None,
 ) -> Tarball:
     """Store an uploaded backup in `directory`, which is created if necessary, and parse its index.
 
@@ -111,6 +113,7 @@ async def receive(
         limit: The bound on the decompressed tarball, if a restricted client sends it.
         upload: Likewise for the file as it is sent. It counts until the tarball is discarded.
         is_iso: The client says that it sends an ISO image.
+        turn: Held while the stored file is read.
 
     Raises:
         Invalid: The upload is neither a backup nor a usable disk or ISO image.
@@ -119,10 +122,11 @@ async def receive(
     path = directory / f".import-{uuid.uuid4()}"
     try:
         await _write(path, chunks, upload)
-        if is_iso or (disks.format_of(path) and not is_archive(path)):
-            return Tarball(path, Index(), limit, upload, await disks.inspect(path, disks.ISO if is_iso else ""))
-        await archive.convert_squashfs(path, limit.add if limit else None)
-        text = await archive.read(path, archive.INDEX)
+        async with turn or nullcontext():
+            if is_iso or (disks.format_of(path) and not is_archive(path)):
+                return Tarball(path, Index(), limit, upload, await disks.inspect(path, disks.ISO if is_iso else ""))
+            await archive.convert_squashfs(path, limit.add if limit else None)
+            text = await archive.read(path, archive.INDEX)
         if text is None:
             raise Invalid("Backup is missing index.yaml")
         return Tarball(path, await compute(backup_format.read_index, text), limit, upload)

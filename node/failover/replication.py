@@ -34,6 +34,7 @@ from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import settings_of
+from lxdnode.node.operations import turns
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View
@@ -43,7 +44,6 @@ SENT = "sent-"
 """Prefix of the set of copies that an instance's own member keeps."""
 _REPLACE_AFTER = 600.0
 """Seconds for which a standby may be offline, as for a reboot, before a complete transfer to another one begins."""
-_MAX_TRANSFERS = 4
 _CONFLICTS = (Effect.REPLACES_FILES, Effect.SNAPSHOTS)
 """Actions with these effects abort the transfer, which ZFS would wait for."""
 
@@ -96,7 +96,7 @@ class Replication:
         self._reports = reports
         self._storage = storage
         self._runner = runner
-        self._limiter = trio.CapacityLimiter(_MAX_TRANSFERS)
+        self._queue = turns.Queue(turns.SCHEDULED)
         self._offered: dict[str, tuple[ReplicaRequest, Sender]] = {}
         self._running: dict[str, trio.CancelScope] = {}
 
@@ -107,7 +107,8 @@ class Replication:
             if not intents.has_replicated_move(node.local_state, id):
                 try:
                     with self._running.setdefault(id, trio.CancelScope()):
-                        async with self._limiter:
+                        project = expand(node.store.view(), id).project
+                        async with self._queue.turn(project, is_tenant=turns.is_tenant(node.store.view(), project)):
                             return await self._replicate(id)
                 finally:
                     del self._running[id]

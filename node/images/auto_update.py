@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 from functools import partial
 
 import structlog
@@ -143,10 +144,15 @@ class ImageUpdater:
 
     async def _update(self, project: str, fingerprint: str, server: str) -> None:
         try:
-            # It may have changed while other images were updated.
-            db.check_auto_update_unchanged(self._node.store.view(), project, fingerprint, auto_update=True)
-            if await self.refresh(project, fingerprint, self._requestor, lambda _text: None):
-                logger.info("image updated", old=fingerprint, server=server)
+            source = db.find(self._node.store.view(), project, fingerprint)[1].update_source
+            # A tenant can name any number of servers.
+            async with (
+                self._node.operations.turns.operations.turn(project) if source and source.restricted else nullcontext()
+            ):
+                # It may have changed while other images were updated.
+                db.check_auto_update_unchanged(self._node.store.view(), project, fingerprint, auto_update=True)
+                if await self.refresh(project, fingerprint, self._requestor, lambda _text: None):
+                    logger.info("image updated", old=fingerprint, server=server)
         except Exception as error:
             # No remote or disk error may prevent the other images from being updated.
             logger.warning(

@@ -8,7 +8,6 @@ from functools import partial
 import msgspec
 import trio
 
-from lxdnode.drivers import sandbox
 from lxdnode.drivers.config import format_size, is_true
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
@@ -183,8 +182,7 @@ class Downloads:
     ) -> tuple[str, bool]:
         """Return the fingerprint of an OCI image, and whether this call has added it to the project."""
         reference = source.reference
-        async with sandbox.reader_slot():
-            digest, size = await skopeo.resolve(reference)
+        digest, size = await skopeo.resolve(reference)
         pulled = (str(reference), digest)
         view = self._node.store.view()
         for fingerprint, image in db.all_images(view, options.project):

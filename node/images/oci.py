@@ -10,7 +10,6 @@ from pathlib import Path
 import msgspec
 import trio
 
-from lxdnode.drivers import sandbox
 from lxdnode.drivers.config import format_size
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
@@ -79,16 +78,15 @@ async def convert(
     volume = skopeo.directory.with_name("volume")
     volume.mkdir()
     budget = _SpaceBudget(size, upload, report)
-    async with sandbox.reader_slot():
-        with closing(upload):
-            async with budget.watching(skopeo.directory, "Downloading", scaled_timeout(_STALL_TIMEOUT)):
-                config = await skopeo.copy(source)
-            text = await compute(_metadata, config, properties)
-            async with budget.watching(volume, "Unpacking"):
-                await layers.unpack(skopeo.layers, config.rootfs.diff_ids, skopeo.directory / "layout", volume)
-            await fsutil.remove(skopeo.directory)
-        report("Packing")
-        await pack(volume, text, "zstd", partial(incoming.write, "metadata"))
+    with closing(upload):
+        async with budget.watching(skopeo.directory, "Downloading", scaled_timeout(_STALL_TIMEOUT)):
+            config = await skopeo.copy(source)
+        text = await compute(_metadata, config, properties)
+        async with budget.watching(volume, "Unpacking"):
+            await layers.unpack(skopeo.layers, config.rootfs.diff_ids, skopeo.directory / "layout", volume)
+        await fsutil.remove(skopeo.directory)
+    report("Packing")
+    await pack(volume, text, "zstd", partial(incoming.write, "metadata"))
 
 
 def _metadata(config: ConfigFile, properties: Mapping[str, str]) -> bytes:

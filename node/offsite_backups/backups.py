@@ -1,12 +1,11 @@
 """Back up this member's instances, custom volumes and images, and the cluster's configuration."""
 
 import tempfile
-from collections.abc import AsyncIterator, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Iterable
+from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from urllib.parse import quote
-from weakref import WeakValueDictionary
 
 import msgspec
 import trio
@@ -44,14 +43,12 @@ from lxdnode.node.operations import cancellation
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.limits import disk_limit_key
-from lxdnode.node.projects.records import find_project
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import Sliced
 
-CONCURRENCY = "backups.concurrency"
 _ARGUMENT_BYTES = 1 << 20
 """The room on restic's command line for the names of sparse files."""
 
@@ -65,32 +62,9 @@ class Backups:
         self._capturer = capturer
         self._images = images
         self._recovery = recovery
-        self._limiter = trio.CapacityLimiter(1)
-        self._restricted_limiter = trio.CapacityLimiter(1)
-        self._project_slots: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
-
-    @asynccontextmanager
-    async def slot(self, project: str) -> AsyncIterator[None]:
-        """Hold one of this member's `backups.concurrency` slots during the block.
-
-        A restricted project gets one at a time, and all of them together leave one free if there are several, so that
-        they cannot keep the others from their backups.
-        """
-        record = find_project(self._node.store.view(), project)
-        is_restricted = record is not None and record.has("restricted")
-        total = self._node.settings.number(CONCURRENCY)
-        self._limiter.total_tokens = total
-        self._restricted_limiter.total_tokens = max(total - 1, 1)
-        async with AsyncExitStack() as stack:
-            with interruptible():
-                if is_restricted:
-                    await stack.enter_async_context(self._project_slots.setdefault(project, trio.Semaphore(1)))
-                    await stack.enter_async_context(self._restricted_limiter)
-                await stack.enter_async_context(self._limiter)
-            yield
 
     async def run(self, subject: Subject, targets: Iterable[str], operation: Operation) -> None:
-        """Back up a subject to the targets with these IDs. The caller holds a `slot`.
+        """Back up a subject to the targets with these IDs. The caller holds a `Jobs.turn`.
 
         The operation's metadata gets the IDs of the new backups as `backups`.
 

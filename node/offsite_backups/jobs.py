@@ -7,7 +7,7 @@ the other work wait for each other, where restic would fail.
 
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -23,6 +23,7 @@ from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.members.db import find_member
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.offsite_backups.records import JOBS, TARGETS, Job, Purpose, Target, is_paused
+from lxdnode.node.operations import turns
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.state import Node
@@ -110,6 +111,12 @@ class Jobs:
     @property
     def _holder_prefix(self) -> str:
         return f"lxd-node-{self.cluster[:12]}-"
+
+    def turn(self, project: str) -> AbstractAsyncContextManager[None]:
+        """Return a project's turn at one of this member's `backups.concurrency` slots."""
+        queue = self._node.operations.turns.backups
+        queue.limits = turns.backup_limits(self._node.settings.number("backups.concurrency"))
+        return queue.turn(project, is_tenant=turns.is_tenant(self._node.store.view(), project))
 
     @asynccontextmanager
     async def session(

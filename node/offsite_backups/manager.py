@@ -3,8 +3,8 @@
 import math
 import re
 import time
-from collections.abc import AsyncIterator
-from contextlib import nullcontext
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from typing import NamedTuple
 
@@ -53,7 +53,8 @@ class _Work(NamedTuple):
     Attributes:
         due: Unix time, or infinity.
         resource: URL of its object.
-        project: That of its subject, or None for maintenance, which needs no slot.
+        project: That of its subject, or "".
+        turn: Returns the turn that the work needs, given its project.
     """
 
     id: str
@@ -61,7 +62,8 @@ class _Work(NamedTuple):
     description: str
     run: Run
     resource: str
-    project: str | None
+    project: str = ""
+    turn: Callable[[str], AbstractAsyncContextManager[object]] = nullcontext
 
 
 class Offsite:
@@ -118,8 +120,10 @@ class Offsite:
         await self.tests.remove_leftovers()
         await self.maintenance.clean_up()
 
-    def start(self, description: str, project: str, run: Run, requestor: str, resource: str = "") -> Operation:
-        """Start an operation that can be cancelled. `resource` is the URL of its object."""
+    def start(
+        self, description: str, project: str, run: Run, requestor: str, resource: str = "", *, heavy: bool = False
+    ) -> Operation:
+        """Start an operation that can be cancelled. `resource` is the URL of its object. See `Operations.create`."""
         return self._node.operations.create(
             kind="task",
             description=description,
@@ -127,6 +131,7 @@ class Offsite:
             resources={re.split("[/?]", resource)[2].replace("-", "_"): [resource]} if resource else None,
             deferred_cancel=True,
             delays_shutdown=False,  # Everything here is repeated or rolled back after a crash.
+            heavy=heavy,
             requestor=requestor,
             project=project or DEFAULT_PROJECT,
         )
@@ -165,7 +170,15 @@ class Offsite:
             series = coverage.series
             if coverage.job is None:
                 run: Run = partial(self.backups.run, subject, [series.target])
-                yield _Work(series.key, coverage.due, f"Backing up {subject.kind}", run, subject.url, subject.project)
+                yield _Work(
+                    series.key,
+                    coverage.due,
+                    f"Backing up {subject.kind}",
+                    run,
+                    subject.url,
+                    subject.project,
+                    self.jobs.turn,
+                )
             instance = view.get(INSTANCES, subject.id)
             if instance and coverage.last and expanded_value(view, instance, COMMAND):
                 config = {key: expanded_value(view, instance, key) for key in (COMMAND, TEST_SCHEDULE, TIMEOUT)}
@@ -173,7 +186,8 @@ class Offsite:
                 tested_at = max(series.test.succeeded_at, series.test.failed_at)
                 due = await next_attempt(config[TEST_SCHEDULE] or "@weekly", subject.id, tested_at, Outcome())
                 run = partial(self.tests.run, Found(series, coverage.last), config)
-                yield _Work(f"test {series.key}", due, "Testing backup", run, subject.url, subject.project)
+                turn = self._node.operations.turns.restore_tests.turn
+                yield _Work(f"test {series.key}", due, "Testing backup", run, subject.url, subject.project, turn)
         if self._node.log.status().leader == self._node.member:
             for id, target in view.all(TARGETS):
                 async for work in self._list_maintenance(view, id, target):
@@ -187,16 +201,17 @@ class Offsite:
         for name, verb, outcome, run in kinds:
             schedule = targets.setting(target, f"{name}.schedule")
             due = await next_attempt(schedule, f"{name} {id}", outcome.succeeded_at or target.created_at, outcome)
-            yield _Work(f"{name} {id}", due, f"{verb} backup target", run, targets.target_url(target.name), None)
+            yield _Work(f"{name} {id}", due, f"{verb} backup target", run, targets.target_url(target.name))
 
     async def _run(self, id: str) -> None:
-        """Do scheduled work. It may wait long for a slot, and is skipped if it is no longer due by then."""
-        project = self._work[id].project if id in self._work else None
-        async with nullcontext() if project is None else self.backups.slot(project):
+        """Do scheduled work. It may wait long for its turn, and is skipped if it is no longer due by then."""
+        if (listed := self._work.get(id)) is None:
+            return
+        async with listed.turn(listed.project):
             await self._node.store.confirm()
             if (work := self._work.get(id)) and work.due <= time.time():
                 requestor = f"member:{self._node.member}"
-                operation = self.start(work.description, work.project or "", work.run, requestor, work.resource)
+                operation = self.start(work.description, work.project, work.run, requestor, work.resource)
                 await operation.wait()
                 pause = RETRY_INTERVAL if operation.status == CANCELLED else _MIN_INTERVAL
                 self._held_until[id] = trio.current_time() + pause

@@ -113,8 +113,7 @@ class _Tree:
         path = destination.volume / destination.directory
         await trio.Path(path).mkdir(exist_ok=True)
         await sandbox.run("find", "/tree", "-xdev", "-mindepth", "1", "-delete", writes={"/tree": path})
-        async with sandbox.reader_slot():
-            await self.backup.restore_tree(self.name, path)
+        await self.backup.restore_tree(self.name, path)
 
     async def validate(self, path: Path, snapshot: str) -> None:
         """Validate an instance's volume, whose top directory belongs to the host."""

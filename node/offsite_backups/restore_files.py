@@ -105,7 +105,7 @@ class FileRestores:
         like = HostVolume(Kind.IMAGE, "", {"size": str(place.size)} if place.size else {})
         like = await place.driver.sized_for_copy(like, place.volume, place.driver)
         async with scratch_volume(place.driver, like) as scratch, place.driver.mounted(scratch) as files:
-            async with limit.filling(scratch, place.size), sandbox.reader_slot():
+            async with limit.filling(scratch, place.size):
                 with interruptible():
                     await backup.restore_tree(tree, files, saved_path)
             kind = await _kind_of(files, saved_path)

@@ -69,6 +69,8 @@ class RestoreTests:
     async def run(self, found: Found, config: Mapping[str, str], operation: Operation) -> None:
         """Test a backup of an instance, and record the result if the command is the instance's own.
 
+        The caller holds a turn of `restore_tests`. A slot for backups is taken only while the data is restored.
+
         Args:
             config: The `backups.test.*` keys.
 
@@ -89,7 +91,10 @@ class RestoreTests:
         options = RestoreOptions(catalog.project_of(self._node.store.view(), found.series), name, volume_names=names)
         self._active.add(name)
         try:
-            async with self._jobs.session(found.series.target, "read", operation) as session:
+            async with (
+                self._jobs.turn(options.project),
+                self._jobs.session(found.series.target, "read", operation) as session,
+            ):
                 session.progress("Restoring a copy")
                 with interruptible():
                     backup = await SavedBackup.open(session.repository, found.backup.id)

@@ -5,6 +5,7 @@ import secrets
 import uuid
 from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Hashable, Mapping
+from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Literal
@@ -28,6 +29,7 @@ from lxdnode.node.http.operation_websockets import OperationWebsockets, new_secr
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations import cancellation
 from lxdnode.node.operations.journal import Entry, Journal
+from lxdnode.node.operations.turns import Turns, is_client_restricted
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.store import in_doubt
 from lxdnode.node.store.tables import DEFAULT_PROJECT
@@ -39,6 +41,8 @@ LISTED_SECONDS = 5.0
 LONG_SECONDS = 1.0
 """Seconds after which an operation is long: the journal then has it while it runs, and lists it afterwards."""
 RESTARTED = "the daemon was restarted"
+WAITING = {"queue_progress": "Waiting for other operations"}
+"""The metadata of an operation that waits for its turn. Clients show the keys that end in `_progress`."""
 _UNKNOWN_OUTCOME = "The operation may have taken effect: check that before repeating it"
 PENDING, RUNNING, CANCELLING, SUCCESS, FAILURE, CANCELLED = 105, 103, 104, 200, 400, 401
 STATUSES = {
@@ -266,6 +270,7 @@ class Operations:
         self, nursery: trio.Nursery, member: int, incarnation: int, publish: Publish, journal: Journal
     ) -> None:
         self.journal = journal
+        self.turns = Turns()
         self._nursery = nursery
         self._member = member
         self._incarnation = incarnation
@@ -294,6 +299,9 @@ class Operations:
         cancel: bool = False,
         deferred_cancel: bool = False,
         delays_shutdown: bool = True,
+        heavy: bool = False,
+        discard: Callable[[], None] = lambda: None,
+        is_transfer: bool = False,
         requestor: str = "",
         caller: Caller | None = None,
         project: str = DEFAULT_PROJECT,
@@ -307,16 +315,27 @@ class Operations:
             cancel: Let a client interrupt `run` at any point. `run` must then roll back.
             deferred_cancel: Let a client cancel, taking effect only at the cancellation points in `run`.
             delays_shutdown: Have `wait_for_running` wait for it. False for work that stopping the instances ends.
+            heavy: The cost of `run` grows with the amount of data. For a restricted client, it waits for a turn.
+            discard: Called instead of `run` if the operation ends while it waits, to free what `run` would have.
+            is_transfer: `run` is one end of a migration. For a restricted client, it is refused if there is no turn.
             requestor: The requestor.
-            caller: The operation's secrets are valid only while this caller is trusted.
+            caller: The operation's secrets are valid only while this caller is trusted. If it is restricted, the
+                work takes turns, whoever has sent the current request.
             project: The project in which the operation is listed and its events are published.
 
         Raises:
-            OverBudget: The client has too many operations. A task is refused before its request is handled instead,
-                because its caller relies on `run` to clean up.
+            OverBudget: The client has too many operations or transfers. Any other task is refused before its request
+                is handled instead, because its caller relies on `run` to clean up.
         """
         if kind != "task":
             self.ledger.check(budgets.current_account())
+        if cancel and run is not None:
+            run = partial(_run_interruptibly, run)
+        if run is not None and (is_client_restricted() or (caller and caller.is_restricted)):
+            if is_transfer:
+                run = self._as_transfer(project, run)
+            elif heavy:
+                run = partial(self._run_in_turn, run, discard)
         if kind == "token" and metadata is None:
             metadata = {"secret": new_secret()}
         id = operation_id(self._member, self._incarnation)
@@ -336,8 +355,6 @@ class Operations:
         )
         if delays_shutdown and kind != "token":
             self._delaying_shutdown.add(operation)
-        if cancel and run is not None:
-            run = partial(_run_interruptibly, run)
         self._known[id] = operation
         self._publish(operation)
         operation.begin()
@@ -345,6 +362,31 @@ class Operations:
         if kind != "token":
             self._nursery.start_soon(self._record_if_long, operation)
         return operation
+
+    def _as_transfer(self, project: str, run: Run) -> Run:
+        turn = self.turns.begin_transfer(project)
+
+        async def transfer(operation: Operation) -> None:
+            try:
+                await run(operation)
+            finally:
+                self.turns.transfers.leave(turn)
+
+        return transfer
+
+    async def _run_in_turn(self, run: Run, discard: Callable[[], None], operation: Operation) -> None:
+        metadata = operation.metadata
+        show_wait = partial(operation.update, metadata={**(metadata or {}), **WAITING})
+        async with AsyncExitStack() as held:
+            try:
+                await held.enter_async_context(self.turns.operations.turn(operation.project, on_wait=show_wait))
+            except BaseException:
+                discard()
+                raise
+            if operation.metadata is not metadata:
+                operation.metadata = metadata
+                operation.update()
+            await run(operation)
 
     def _publish(self, operation: Operation) -> None:
         self._publish_event(operation)

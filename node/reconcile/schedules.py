@@ -7,11 +7,13 @@ the current minute, as LXD does, which skips every due time that falls into a re
 import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
 import trio
 
 from lxdnode.node.errors import NotFound
+from lxdnode.node.operations import turns
 from lxdnode.node.state import Node
 from lxdnode.node.tasks import Task, Wakeup
 
@@ -21,7 +23,6 @@ _MIN_SCAN_INTERVAL = 0.5
 _MAX_SLEEP = 60.0
 """Maximum seconds to sleep before reading the wall clock again, since it can be set and the host can be suspended."""
 _RETRY_INTERVAL = 30.0
-_MAX_CONCURRENT_JOBS = 4
 
 
 class Job(NamedTuple):
@@ -64,9 +65,6 @@ class JobScheduler:
         name: Name of the background task.
         tables: The tables from which `list_jobs` derives all present and future jobs.
         is_in_use: While this returns False, only a change in `tables` causes a scan.
-
-    Attributes:
-        limiter: Jobs hold this while they work on a pool.
     """
 
     def __init__(
@@ -85,7 +83,11 @@ class JobScheduler:
         self._wakeup = Wakeup()
         self._active: set[tuple[object, str]] = set()
         self._objects = 0
-        self.limiter = trio.CapacityLimiter(_MAX_CONCURRENT_JOBS)
+        self._queue = turns.Queue(turns.SCHEDULED)
+
+    def turn(self, project: str) -> AbstractAsyncContextManager[None]:
+        """Return the turn that a job holds while it works on a pool."""
+        return self._queue.turn(project, is_tenant=turns.is_tenant(self._node.store.view(), project))
 
     def task(self, spawn: Callable[..., None]) -> Task:
         """Return the background task. `spawn` starts a job, which must outlive a change of the Raft node."""

@@ -110,7 +110,10 @@ class Scheduler:
 
     async def _take(self, id: str) -> None:
         await self._until_idle(id)
-        async with self.jobs.limiter, self._node.locks.hold(id, Action.SCHEDULED):
+        async with (
+            self.jobs.turn(expand(self._node.store.view(), id).project),
+            self._node.locks.hold(id, Action.SCHEDULED),
+        ):
             instance = self._local_instance(id)
             if instance is None or _next_due(instance) > time.time():
                 return
@@ -121,7 +124,7 @@ class Scheduler:
         for _, snapshot in snapshot_db.list_snapshots(self._node.store.view(), id):
             if 0 < snapshot.expires_at <= time.time():
                 await self._until_idle(id)
-                async with self.jobs.limiter:
+                async with self.jobs.turn(expand(self._node.store.view(), id).project):
                     await self._snapshots.delete(id, snapshot.name, self._requestor, expired_by=time.time())
 
     async def _expire_backups(self, id: str) -> None:

@@ -45,6 +45,11 @@ class DirectBackup:
                 raise self._failure from error.__cause__
             self._failure = None
 
+    def discard(self) -> None:
+        """Fail the reader of a backup that will not be `run`."""
+        self._failure = NodeError("The backup was cancelled while it waited for other operations")
+        self._sender.close()
+
     async def read(self) -> bytes:
         """Return the next block, or b"" after the complete tarball. Raises what has failed the backup."""
         try:

@@ -5,6 +5,7 @@ Each scheduled volume has a cursor in the local state.
 
 import time
 from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager
 
 import msgspec
 
@@ -70,19 +71,22 @@ class VolumeScheduler:
         return 0
 
     async def _until_idle(self, id: str) -> None:
-        """Wait for a volume's running operation without occupying the limiter."""
+        """Wait for a volume's running operation without holding a turn."""
         async with self._node.locks.hold_briefly(id):
             pass
 
+    def _turn(self, id: str) -> AbstractAsyncContextManager[None]:
+        return self.jobs.turn(volumes_db.locate(self._node.store.view(), id)[1].project)
+
     async def _expire(self, id: str) -> None:
         await self._until_idle(id)
-        async with self.jobs.limiter:
+        async with self._turn(id):
             await self._snapshots.clean_up(id)
 
     async def _take(self, id: str) -> None:
         """Take a volume's snapshot if it is due. After an outage, one snapshot replaces all missed ones."""
         await self._until_idle(id)
-        async with self.jobs.limiter:
+        async with self._turn(id):
             schedule = self._schedule_of(volumes_db.locate(self._node.store.view(), id)[1])
             now = time.time()
             if not schedule or (due := await self._next_due(id, schedule)) > now:

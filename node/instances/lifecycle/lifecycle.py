@@ -58,6 +58,7 @@ from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.operations.turns import waiting_for_guest
 from lxdnode.node.projects.records import qualify
 from lxdnode.node.projects.trash import TRASH
 from lxdnode.node.state import Node
@@ -419,7 +420,7 @@ class Lifecycle:
     async def shut_down_or_kill(self, id: str, live: InstanceHandle, timeout: int) -> str:
         """Shut down an instance, or kill it after `timeout` seconds, and return the lifecycle event that applies."""
         if timeout:
-            with suppress(NodeError):
+            with suppress(NodeError), waiting_for_guest():
                 await self.shut_down(id, live, timeout)
                 return "instance-shutdown"
         await self._thaw(id, live)

@@ -7,11 +7,23 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode.node.operations.operations import WAITING
 from tests.harness import guest_files
 from tests.harness.crash.paused_steps import at
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.guest_files import Description, GuestFiles
-from tests.harness.offsite import BACKUPS, KEY, TARGETS, add_target, backup, backups_of, refused, restic, status_of
+from tests.harness.offsite import (
+    BACKUPS,
+    KEY,
+    TARGETS,
+    add_target,
+    backup,
+    backups_of,
+    refused,
+    restic,
+    status_of,
+    wait_for_progress,
+)
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.restricted import Client
 from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
@@ -318,6 +330,62 @@ def test_tenant_sees_and_restores_only_its_own_backups(cluster: Cluster, web: Ex
         successor.call(server, "POST", f"{BACKUPS}/{own['plain']}/restore?project=tenant", {})
     backup(server, "restore", "plain", "--project", "tenant")
     server.lxc("delete", "plain", "--project", "tenant")
+
+
+@pytest.mark.slow
+def test_tenant_takes_turns_and_holds_up_no_other_project(cluster: Cluster, image: bytes, tmp_path: Path) -> None:
+    server = cluster[1]
+    allowed = {"restricted": "true", "restricted.backups": "allow", "restricted.snapshots": "allow"}
+    for project in ("blue", "green"):
+        server.post("/1.0/projects", {"name": project, "config": allowed | {"features.profiles": "false"}})
+        server.lxc("image", "copy", "busybox", "local:", "--target-project", project, "--alias", "busybox")
+        server.lxc("init", "busybox", "c1", "--project", project, "--target", "m1")
+    server.post(f"{FAST}/volumes/custom?project=blue&target=m1", {"name": "v"})
+    client = Client.generate(tmp_path / "tenant").trust(cluster.members, ["blue", "green"])
+    saved = client.call(server, "POST", f"{BACKUPS}?project=blue", {"name": "c1"})["metadata"]["backups"][0]
+
+    def start(path: str, body: object) -> str:
+        return "/1.0/operations/" + str(client.call(server, "POST", f"{path}?project=blue", body, wait=False)["id"])
+
+    def cancel(operation: str) -> None:
+        server.delete(operation)
+        assert server.get(f"{operation}/wait")["status"] == "Cancelled"
+
+    test = start(f"{BACKUPS}/{saved}/test", {"command": "sleep 3000", "timeout": 3600})
+    wait_for_progress(server, test, "Running the command")
+    for project in ("blue", "green"):
+        backup(server, "run", "c1", "--project", project)
+    cancel(test)
+
+    server.patch(f"{TARGETS}/vault", {"config": {"limits.download": "10kbit"}})
+    slow = [start(f"{BACKUPS}/{saved}/restore", {"path": "/bin/busybox"}) for _ in range(4)]
+    for operation in slow:
+        wait_for_progress(server, operation, "Restoring")
+    server.patch(f"{TARGETS}/vault", {"config": {"limits.download": ""}})
+    for path, body in (
+        (f"{BACKUPS}/{saved}/restore", {"name": "c2"}),
+        ("/1.0/instances", {"name": "c2", "source": {"type": "copy", "source": "c1"}}),
+        ("/1.0/instances/c1/rebuild", {"source": {"type": "image", "alias": "busybox"}}),
+        ("/1.0/instances/c1/backups", {}),
+        ("/1.0/instances/c1/snapshots", {}),
+        ("/1.0/images", {"source": {"type": "instance", "name": "c1"}}),
+        ("/1.0/images", image),
+        (f"{FAST}/volumes/custom", {"name": "w", "source": {"type": "copy", "name": "v"}}),
+        (f"{FAST}/volumes/custom/v/backups", {}),
+    ):
+        operation = start(path, body)
+        within(30, f"{path} waits", lambda operation=operation: server.get(operation)["metadata"] == WAITING)
+        cancel(operation)
+    waiting = start("/1.0/instances/c1/snapshots", {})
+    client.call(server, "POST", "/1.0/instances/c1/snapshots?project=green", {})
+    server.post("/1.0/instances/c1/snapshots?project=blue", {})
+    assert server.get(waiting)["metadata"] == WAITING
+    for operation in slow:
+        cancel(operation)
+    assert server.get(f"{waiting}/wait")["status"] == "Success"
+    server.delete(client.url)
+    for project in ("blue", "green"):
+        server.call("DELETE", f"/1.0/projects/{project}?force=true")
 
 
 @pytest.mark.release

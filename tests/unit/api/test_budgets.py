@@ -1,7 +1,6 @@
 """The budgets of restricted clients for connections, requests, operations and events."""
 
 import ssl
-import tarfile
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
@@ -17,8 +16,6 @@ from lxdnode.api import responses
 from lxdnode.api.forward import forward
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.drivers import cpu_work, sandbox
-from lxdnode.drivers.storage import archive
 from lxdnode.node import budgets
 from lxdnode.node.auth.entitlements import operator_of
 from lxdnode.node.auth.identity import Caller, Identity, Peer
@@ -212,24 +209,3 @@ async def test_withheld_body_does_not_evade_the_history_budget(members: list[Api
     await client.stream.send_all(b"{}")
     assert (await client.stream.receive_some()).startswith(b"HTTP/1.1 429")
     assert (await send(members[1], "POST", "/wait")).status == 429
-
-
-async def test_archives_of_one_account_take_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    started = []
-    gate = trio.Event()
-
-    async def run(*_argv: str, **_options: object) -> None:
-        started.append(cpu_work.origin.get().account)
-        await gate.wait()
-
-    monkeypatch.setattr(sandbox, "run", run)
-    (tmp_path / "tar").write_bytes(tarfile.TarInfo("a").tobuf())
-    async with trio.open_nursery() as nursery:
-        for account in ("a", "b", None) * 5:
-            cpu_work.origin.set(cpu_work.Origin(account=account))
-            nursery.start_soon(archive.read, tmp_path / "tar", "a")
-            nursery.start_soon(archive.unpack, tmp_path / "tar", "a", tmp_path)
-        await trio.testing.wait_all_tasks_blocked()
-        assert [started.count(account) for account in ("a", "b", None)] == [4, 4, 10]
-        gate.set()
-    assert len(started) == 30

@@ -11,6 +11,7 @@ import trio.testing
 
 from lxdnode.node.instances.running import runner
 from lxdnode.node.locks import Locks
+from lxdnode.node.operations import turns
 from lxdnode.node.reconcile.schedules import Job, JobScheduler
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import Volume, VolumeSnapshot
@@ -45,6 +46,8 @@ async def test_few_volumes_expire_their_snapshots_at_once(monkeypatch: pytest.Mo
 
     volumes = [(str(number), Volume(name=f"v{number}", member=1)) for number in range(20)]
     monkeypatch.setattr(volumes_db, "all_volumes", lambda _view, _pool: volumes)
+    monkeypatch.setattr(volumes_db, "locate", lambda _view, id: volumes[int(id)])
+    monkeypatch.setattr(turns, "is_tenant", lambda _view, _project: False)
     node = MagicMock(member=1, locks=Locks(), shutdown=trio.Event())
     node.store.view().all.return_value = [("id", VolumeSnapshot(name="old", expires_at=1, phase="created"))]
     jobs = VolumeScheduler(node, MagicMock(clean_up=clean_up)).jobs
@@ -52,7 +55,7 @@ async def test_few_volumes_expire_their_snapshots_at_once(monkeypatch: pytest.Mo
         await jobs.task(nursery.start_soon).step()
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
-    assert len(started) == jobs.limiter.total_tokens
+    assert len(started) == turns.SCHEDULED.shared
 
 
 @pytest.mark.parametrize(("is_in_use", "seconds"), [(True, 60), (False, math.inf)])

@@ -1,0 +1,190 @@
+"""Admit heavy work: a few turns for each tenant's project, and shared slots that go to the projects in rotation.
+
+Work is heavy if its cost grows with the amount of data. It runs outside its project's limits (doc/projects.md, "Heavy
+work"). An operation declares it with `Operations.create(heavy=...)`, and takes its turn before it locks anything.
+Rejected: limiting each command that reads an archive. That missed all other work, and made an operation wait while it
+held locks that other projects needed.
+
+A tenant decides how long its commands, and so the locks of its instances, take. Its turn therefore gives up the shared
+slot while it waits for either. It continues without waiting again, because it may hold locks by then.
+"""
+
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
+
+import trio
+
+from lxdnode.drivers.cpu_work import origin
+from lxdnode.node import locks
+from lxdnode.node.errors import OverBudget
+from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.projects.records import find_project
+from lxdnode.node.store.tables import View
+
+
+@dataclass(frozen=True, kw_only=True)
+class Limits:
+    """How much of one kind of work a member runs at a time.
+
+    Attributes:
+        per_project: Turns of a tenant's project.
+        own: How many of those need no shared slot, so that no other project can delay them.
+        shared: Slots for all other turns.
+        reserved: How many of those tenants leave free for the others.
+    """
+
+    per_project: int
+    own: int = 0
+    shared: int = 0
+    reserved: int = 0
+
+
+OPERATIONS = Limits(per_project=4, own=1, shared=8)
+TRANSFERS = Limits(per_project=8, own=8)
+"""The ends of migrations. The other end sets their pace, so they share nothing."""
+RESTORE_TESTS = Limits(per_project=1, own=1)
+SCHEDULED = Limits(per_project=4, shared=4)
+"""For each of replication, the snapshots of instances and those of volumes."""
+
+
+def backup_limits(concurrency: int) -> Limits:
+    """Return the limits of off-site backups for a value of `backups.concurrency`."""
+    return Limits(per_project=1, shared=concurrency, reserved=min(concurrency - 1, 1))
+
+
+@dataclass(eq=False)
+class Turn:
+    """One piece of work in a queue. `pauses` counts its tasks that are waiting for something that a tenant controls."""
+
+    project: str
+    is_tenant: bool
+    pauses: int = 0
+    granted: trio.Event = field(default_factory=trio.Event)
+
+
+def may_start(limits: Limits, running: Collection[Turn], turn: Turn) -> bool:
+    """Return whether `turn` fits beside the `running` ones."""
+    tenants = [one for one in running if one.is_tenant]
+    active = Counter(one.project for one in tenants if not one.pauses)
+    held_by_tenants = sum(max(count - limits.own, 0) for count in active.values())
+    is_slot_free = held_by_tenants + len(running) - len(tenants) < limits.shared
+    if not turn.is_tenant:
+        return is_slot_free
+    if sum(one.project == turn.project for one in tenants) >= limits.per_project:
+        return False
+    return active[turn.project] < limits.own or (is_slot_free and held_by_tenants < limits.shared - limits.reserved)
+
+
+class Queue:
+    """The turns for one kind of work on this member. A change of `limits` applies when work next arrives or ends."""
+
+    def __init__(self, limits: Limits) -> None:
+        self.limits = limits
+        self._running: set[Turn] = set()
+        self._waiting: dict[str, deque[Turn]] = {}
+        """By project. The project that has waited longest for a turn comes first."""
+
+    @asynccontextmanager
+    async def turn(
+        self, project: str, *, is_tenant: bool = True, on_wait: Callable[[], None] = lambda: None
+    ) -> AsyncIterator[None]:
+        """Wait for a turn, and hold it during the block. Do not nest the turns of one queue.
+
+        Args:
+            on_wait: Called first if the turn is not granted at once.
+
+        Raises:
+            OperationCancelled: A client has cancelled the current operation while it waited.
+        """
+        turn = self.join(project, is_tenant=is_tenant)
+        token = locks.while_waiting.set(lambda: self._paused(turn))
+        try:
+            if not turn.granted.is_set():
+                on_wait()
+                with interruptible():
+                    await turn.granted.wait()
+            yield
+        finally:
+            locks.while_waiting.reset(token)
+            self.leave(turn)
+
+    def join(self, project: str, *, is_tenant: bool = True) -> Turn:
+        """Add a turn, which is granted at once if it fits. The caller must `leave` in any case."""
+        turn = Turn(project, is_tenant)
+        self._waiting.setdefault(project, deque()).append(turn)
+        self._grant()
+        return turn
+
+    def leave(self, turn: Turn) -> None:
+        """End a turn, or stop waiting for it."""
+        if turn.granted.is_set():
+            self._running.remove(turn)
+        else:
+            self._waiting[turn.project].remove(turn)
+            if not self._waiting[turn.project]:
+                del self._waiting[turn.project]
+        self._grant()
+
+    @contextmanager
+    def _paused(self, turn: Turn) -> Iterator[None]:
+        turn.pauses += 1
+        self._grant()
+        try:
+            yield
+        finally:
+            turn.pauses -= 1
+
+    def _grant(self) -> None:
+        while turn := self._next():
+            waiting = self._waiting.pop(turn.project)
+            waiting.popleft()
+            if waiting:
+                self._waiting[turn.project] = waiting
+            self._running.add(turn)
+            turn.granted.set()
+
+    def _next(self) -> Turn | None:
+        firsts = (waiting[0] for waiting in self._waiting.values())
+        return next((turn for turn in firsts if may_start(self.limits, self._running, turn)), None)
+
+
+class Turns:
+    """The queues for the heavy work that clients can ask of this member."""
+
+    def __init__(self) -> None:
+        self.operations = Queue(OPERATIONS)
+        self.transfers = Queue(TRANSFERS)
+        self.backups = Queue(backup_limits(1))
+        self.restore_tests = Queue(RESTORE_TESTS)
+
+    def begin_transfer(self, project: str) -> Turn:
+        """Return a turn of `transfers`, or raise OverBudget.
+
+        A transfer cannot wait: its other end would time out, or hold the turn that the opposite transfer needs.
+        """
+        turn = self.transfers.join(project)
+        if not turn.granted.is_set():
+            self.transfers.leave(turn)
+            raise OverBudget(
+                f'Project "{project}" has {self.transfers.limits.per_project} transfers from or to this member '
+                "already: wait for one to finish, and try again"
+            )
+        return turn
+
+
+def is_client_restricted() -> bool:
+    """Return whether the current task works for a restricted client."""
+    return origin.get().account is not None
+
+
+def is_tenant(view: View, project: str) -> bool:
+    """Return whether work that may also run on a schedule is a tenant's: its project or its client is restricted."""
+    record = find_project(view, project)
+    return is_client_restricted() or (record is not None and record.has("restricted"))
+
+
+def waiting_for_guest() -> AbstractContextManager[None]:
+    """Return a context in which the current task's turn, if it is a tenant's, holds no shared slot."""
+    return locks.while_waiting.get()()
