@@ -207,7 +207,9 @@ def _mount_subpath(context: DeviceContext, volume: Path, target: Path, read_only
                 initial_owner.apply(pinned, context.entry, () if context.shifted else context.idmap)
         if not pinned.is_dir() and not pinned.is_file():
             raise InvalidSetting(f'The source of disk "{context.name}" is neither a directory nor a regular file')
-        if pinned.is_dir() and _exposes_other_subvolumes(context):
+        if _exposes_other_subvolumes(context):  # btrfs takes the request through any file.
+            if pinned.is_file():
+                target.touch()
             idmap.mount(pinned, target, idmap.IDENTITY, read_only)
         else:
             mounts.bind_on_host(pinned, target, False, read_only, dev=False)

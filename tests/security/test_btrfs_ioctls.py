@@ -17,7 +17,9 @@ pytestmark = pytest.mark.slow
 DISK = {"type": "disk", "pool": "fast", "source": "own", "path": "/srv"}
 CREATE, DESTROY, SET_FLAGS = 0x5000940E, 0x5000943F, 0x4008941A
 BY_NUMBER, READ_ONLY = 16, 2
-_CALL = "import fcntl, os, sys; fcntl.ioctl(os.open('.', 0), int(sys.argv[1]), bytearray(sys.stdin.buffer.read()))"
+_CALL = (
+    "import fcntl, os, sys; fcntl.ioctl(os.open(sys.argv[2], 0), int(sys.argv[1]), bytearray(sys.stdin.buffer.read()))"
+)
 
 
 @pytest.fixture
@@ -35,11 +37,11 @@ def other(guest: Guest, fingerprint: str) -> Iterator[Guest]:
     server.lxc("storage", "delete", "fast")
 
 
-def run_ioctl(guest: Guest, request: int, arguments: bytes) -> str:
-    """Issue an ioctl on /srv as container root and return the stderr output."""
+def run_ioctl(guest: Guest, request: int, arguments: bytes, path: str = "srv") -> str:
+    """Issue an ioctl on a path below / as container root and return the stderr output."""
     pid = guest.server.get(f"{guest.url}/state")["pid"]
-    inside = ["nsenter", "-t", str(pid), "--user", f"--wd=/proc/{pid}/root/srv"]
-    argv = [*inside, "/usr/bin/python3", "-I", "-c", _CALL, str(request)]
+    inside = ["nsenter", "-t", str(pid), "--user", f"--wd=/proc/{pid}/root"]
+    argv = [*inside, "/usr/bin/python3", "-I", "-c", _CALL, str(request), path]
     return subprocess.run(argv, input=arguments, capture_output=True, timeout=30, check=False).stderr.decode()
 
 
@@ -64,6 +66,16 @@ def test_foreign_subvolume_cannot_be_deleted_by_id(guest: Guest, other: Guest, i
     assert other.run("cat /srv/db/file") == (0, "kept\n")
     assert "not supported" in refusal
     assert guest.run("touch /srv/f; chown 7:8 /srv/f; stat -c %u:%g /srv /srv/f") == (0, "0:0\n7:8\n")
+
+    if not is_hot:
+        guest.power("stop")
+    guest.add_devices(file=DISK | {"source": "own/f", "path": "/file"}, sub=DISK | {"source": "own/d", "path": "/sub"})
+    if not is_hot:
+        guest.power("start")
+    for path in ("file", "sub"):
+        assert "not supported" in run_ioctl(guest, DESTROY, struct.pack("qQQ32xQ4032x", 0, 0, BY_NUMBER, number), path)
+    assert other.run("cat /srv/db/file") == (0, "kept\n")
+    assert guest.run("echo new >/file; cat /srv/f; stat -c %u:%g /file") == (0, "new\n7:8\n")
 
 
 @pytest.mark.release
