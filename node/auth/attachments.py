@@ -1,19 +1,25 @@
-"""Keep a client from reaching volumes, profiles and images by attaching them to an instance that it controls.
+"""Keep a client from reaching volumes, profiles and images through an instance that it controls.
 
 This compares records instead of requests, so it covers copies, imports and restores too.
 """
 
+from collections.abc import Mapping
+
+from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import origin
 from lxdnode.drivers.devices.disk import attaches_volume
+from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.oci.reference import REFERENCE_KEY
 from lxdnode.node.auth import trust
 from lxdnode.node.auth.grants import NO_ACCESS, Entitlement
 from lxdnode.node.auth.identity import Identity
 from lxdnode.node.errors import Forbidden
-from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, Instance
+from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, Instance, expanded_value
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import VOLUMES_FEATURE, effective_project
-from lxdnode.node.store.tables import Tx
+from lxdnode.node.store.tables import Tx, View
+
+_ROLLBACK = "updates.rollback_volumes"
 
 
 def check_transaction(tx: Tx) -> None:
@@ -22,10 +28,17 @@ def check_transaction(tx: Tx) -> None:
         return
     for table, _group, id in tx.written_keys:
         if table == PROFILES.name and (profile := tx.get(PROFILES, id)):
-            _check_volumes(tx, tx.peek.get(PROFILES, id), profile)
+            before = tx.peek.get(PROFILES, id)
+            _check_volumes(tx, before, profile)
+            if _may_enable_rollback(before.config if before else {}, profile.config):
+                _check_rollback(tx, profile.project)
         elif table == INSTANCES.name and (instance := tx.get(INSTANCES, id)):
             old = tx.peek.get(INSTANCES, id)
             _check_volumes(tx, old, instance)
+            if _rolled_back(tx.peek, instance) - _rolled_back(
+                tx.peek, old if old and old.project == instance.project else None
+            ):
+                _check_rollback(tx, instance.project)
             if old and set(instance.profiles) - set(old.profiles):
                 _check_profiles(tx, instance.project)
             if old and instance.config.get(REFERENCE_KEY) not in (None, old.config.get(REFERENCE_KEY)):
@@ -39,6 +52,35 @@ def _check_volumes(tx: Tx, old: Instance | Profile | None, new: Instance | Profi
             raise Forbidden(
                 f'not authorized: attaching volume "{min(added)[1]}" needs can_edit_storage_volumes on project '
                 f'"{new.project}": ask an administrator'
+            )
+
+
+def _may_enable_rollback(old: Mapping[str, str], new: Mapping[str, str]) -> bool:
+    """Return whether a change of a profile can turn the rollback on, also by no longer overriding another."""
+    if _ROLLBACK not in new:
+        return _ROLLBACK in old and not is_true(old[_ROLLBACK])
+    return is_true(new[_ROLLBACK]) and not is_true(old.get(_ROLLBACK))
+
+
+def _rolled_back(view: View, instance: Instance | None) -> set[object]:
+    """Return the disks whose volumes a failed update restores. The instance's own key stands for future disks."""
+    if (
+        instance is None
+        or not is_application(instance.config)
+        or not is_true(expanded_value(view, instance, _ROLLBACK))
+    ):
+        return set()
+    records: list[Instance | Profile] = [instance, *filter(None, (view.get(PROFILES, id) for id in instance.profiles))]
+    return {*(disk for record in records for disk in _volumes(record)), *({_ROLLBACK} & instance.config.keys())}
+
+
+def _check_rollback(tx: Tx, project: str) -> None:
+    """Require for the key what the option of an update requires. Nobody is asked when a schedule applies the key."""
+    for needed in (project, effective_project(tx.peek, project, VOLUMES_FEATURE)):
+        if not _allows(tx, Entitlement.EDIT_VOLUMES, needed):
+            raise Forbidden(
+                f'not authorized: {_ROLLBACK} needs can_edit_storage_volumes on project "{needed}": '
+                "ask an administrator"
             )
 
 

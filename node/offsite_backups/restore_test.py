@@ -179,7 +179,7 @@ def _isolated(view: View, spec: InstanceSpec, volumes: Sequence[PlannedVolume]) 
     config, devices = apply_profiles(profiles, spec.config, spec.devices)
     config = {key: value for key, value in config.items() if not key.startswith(_DROPPED_KEYS)}
     config |= {SCHEDULE: "@never", "boot.autostart": "false", "healthcheck": "false"}
-    config.pop("updates.schedule", None)
+    config = {key: value for key, value in config.items() if not key.startswith("updates.")}
     own = {(volume.pool, volume.record.name) for volume in volumes}
     disks = {name for name, place in attached_volumes(devices).items() if place in own}
     devices = {name: device for name, device in devices.items() if name in disks or is_root(device)}

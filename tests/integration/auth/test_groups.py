@@ -215,6 +215,28 @@ def test_editor_of_one_instance_cannot_reach_other_data(cluster: Cluster, user: 
     user.call("PATCH", url("own"), {"devices": DISK})
 
 
+def test_rollback_of_volumes_takes_the_permission_to_edit_them(cluster: Cluster, user: User) -> None:
+    key = "updates.rollback_volumes"
+    profile = "/1.0/profiles/rollback?project=shop"
+    cluster[1].post("/1.0/profiles?project=shop", {"name": "rollback", "config": {key: "true"}})
+    create(cluster[1], "shop", "app", target="m1", devices=DISK, config={"image.type": "oci"})
+    user.allow("viewer", "can_edit_instances", "can_edit_profiles")
+    assert user.is_refused("PATCH", url("app"), {"config": {key: "true", "updates.schedule": "@daily"}})
+    assert user.is_refused("PATCH", url("app"), {"profiles": ["default", "rollback"]})
+    user.call("PATCH", url("app"), {"profiles": ["default", "rollback"], "config": {key: "false"}})
+    assert user.is_refused("PATCH", url("app"), {"config": {key: ""}})
+    user.call("PATCH", profile, {"config": {key: "false"}})
+    assert user.is_refused("PATCH", profile, {"config": {key: "true"}})
+    assert user.is_refused("PATCH", profile, {"config": {key: ""}})
+
+    cluster[1].patch(url("app"), {"config": {key: "true"}})
+    user.call("PATCH", url("app"), {"description": "Still editable"})
+    user.allow("viewer", "can_edit_profiles", "can_edit_storage_volumes")
+    user.call("PATCH", profile, {"config": {key: "true"}})
+    cluster[1].delete(url("app"))
+    cluster[1].delete(profile)
+
+
 def test_editor_of_one_instance_cannot_unpack_hidden_images(
     cluster: Cluster, user: User, cluster_fingerprint: str
 ) -> None:
