@@ -140,6 +140,7 @@ class Configuration:
         own_policy: Whether the container may load its own AppArmor profiles.
         permit: File that must still exist when init is about to run, or the start fails.
         mount_hook: Program that modifies the root file system before the start.
+        environment: Variables of init and the hooks. They are not in the file, which cannot hold every value exactly.
     """
 
     name: str
@@ -192,7 +193,6 @@ def render(configuration: Configuration, layout: Layout) -> str:
         *([f"lxc.hook.mount = {configuration.mount_hook}"] if configuration.mount_hook else []),
         *_rootfs(configuration),
         *_security(configuration, layout),
-        *(f"lxc.environment = {name}={value}" for name, value in configuration.environment.items()),
         *(f"lxc.prlimit.{name} = {value}" for name, value in configuration.kernel_limits.items()),
         *(f"lxc.sysctl.{name} = {value}" for name, value in configuration.sysctls.items()),
         *_limits(configuration.limits, layout),

@@ -305,7 +305,7 @@ class Runtime:
             async with staged(configuration) as configuration:
                 await trio.to_thread.run_sync(self._prepare, configuration, file)
                 if state is None:
-                    pid = await self._request_start(configuration.name, file)
+                    pid = await self._request_start(configuration.name, file, configuration.environment)
                 else:
                     pid = await checkpoint.restore(
                         self.spawner, self.directory, configuration, file, state, self.layout
@@ -322,7 +322,7 @@ class Runtime:
             await trio.to_thread.run_sync(_write_network_sysctls, running, configuration.sysctls)
         return running
 
-    async def _request_start(self, name: str, file: Path) -> str:
+    async def _request_start(self, name: str, file: Path, environment: Mapping[str, str]) -> str:
         delegated = idmap.host_range() or idmap.Range(0, 0)
         self._starts[name] = answered = trio.Event()
         try:
@@ -331,6 +331,7 @@ class Runtime:
                 path=str(self.directory),
                 name=name,
                 configuration=str(file),
+                environment=dict(environment),
                 delegated_ids=(delegated.base, delegated.size),
             )
         finally:

@@ -331,8 +331,8 @@ async def test_failed_start_reports_cause_and_can_be_retried(runtime: RuntimeHos
 
 
 async def test_config_value_with_newline_is_rejected(runtime: RuntimeHost) -> None:
-    with pytest.raises(DriverError, match="values cannot contain line breaks: 'lxc.environment"):
-        await runtime.start(runtime.configure(environment={"A": "b\nlxc.rootfs.path = dir:/"}))
+    with pytest.raises(DriverError, match="values cannot contain line breaks: 'lxc.sysctl"):
+        await runtime.start(runtime.configure(sysctls={"a": "b\nlxc.rootfs.path = dir:/"}))
 
 
 async def test_limits_apply_from_start(runtime: RuntimeHost) -> None:

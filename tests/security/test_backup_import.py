@@ -185,8 +185,8 @@ def test_config_value_cannot_inject_lxc_config_line(server: Daemon, files: bytes
     devices = {"eth0": {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}}
     server.call("POST", URL, forged(files, "hooked", {"config": config, "devices": devices}), HEADERS)
     assert server.get(f"{URL}/hooked")["config"]["volatile.eth0.name"] == "eth0"
-    with pytest.raises(ApiError, match="line break"):
-        server.put(f"{URL}/hooked/state", {"action": "start"})
+    server.put(f"{URL}/hooked/state", {"action": "start"})
+    server.put(f"{URL}/hooked/state", {"action": "stop", "force": True})
     server.delete(f"{URL}/hooked")
     assert outside.is_untouched()
 

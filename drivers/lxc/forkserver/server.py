@@ -161,6 +161,8 @@ def _start(request: Request, descriptors: Sequence[int], reply: Reply) -> None:
     _libc.lxd_node_guard_exec()
     _libc.lxd_node_set_delegated_ids(*map(ctypes.c_uint, request["delegated_ids"]))
     container = _container(request)
+    for name, value in request["environment"].items():  # First, so that `raw.lxc` can override them.
+        container.set_config_item("lxc.environment", f"{name}={value}")
     if not container.load_config(request["configuration"]):
         reply("error", f"liblxc rejected the configuration {request['configuration']}")
     elif not container.start():

@@ -167,7 +167,11 @@ INSTANCE_KEYS = Table(
             extension="instance_placement_groups",
             doc="The placement group that keeps it apart from or together with other instances",
         ),
-        Key("environment.*", live=True, doc="Environment variables for init and for executed commands"),
+        Key(
+            "environment.*",
+            live=True,
+            doc="Environment variables for init, commands and health checks. A value can have several lines",
+        ),
         *healthcheck_keys.KEYS,
         Key("image.*", live=True, extension="container_image_properties", doc="Properties of the image"),
         Key("limits.cpu", cpus, live=True, doc="Number of CPUs, or a list of them (`0-1,3`)"),
@@ -445,6 +449,7 @@ def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
             if name.startswith(f"{kind}."):
                 raise InvalidKey(f"{kind.capitalize()} keys can only be set on instances")
     _check_sysctls(config)
+    check_environment(config)
     INSTANCE_KEYS.validate(config)
     _check_allowance(config.get("limits.cpu.allowance", ""))
     _check_kernel_limits(config)
@@ -464,6 +469,14 @@ def allows_guest_images(config: Mapping[str, str]) -> bool:
     """Return whether an instance may download images through /dev/lxd. `false` under either name forbids it."""
     values = (config.get("security.devlxd.images"), config.get("security.guestapi.images"))
     return any(map(is_true, values)) and not any(map(is_false, values))
+
+
+def check_environment(config: Mapping[str, str]) -> None:
+    """Raise InvalidKey if no process can have one of the `environment.*` variables. The message omits its value."""
+    for key, value in config.items():
+        if value and key.startswith("environment.") and (key == "environment." or "=" in key or "\0" in key + value):
+            name = key.partition("=")[0].partition("\0")[0]
+            raise InvalidKey(f'Invalid key "{name}": a variable needs a name without "=", and cannot contain NUL bytes')
 
 
 def _check_sysctls(config: Mapping[str, str]) -> None:

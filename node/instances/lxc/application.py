@@ -98,7 +98,7 @@ class ApplicationStart:
             application=Application(f"{TOOLS}/init {TOOLS}/command", self._paths.wait_status),
             parts=(*parts, *tools),
             sysctls={"net.ipv4.ip_unprivileged_port_start": "0", **configuration.sysctls},
-            # Only NVIDIA's hook needs variables from liblxc, which cannot pass line breaks.
+            # Only NVIDIA's hook needs variables from liblxc. The application gets them from the command file.
             environment=configuration.environment if configuration.mount_hook else {},
         )
 

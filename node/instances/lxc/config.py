@@ -3,9 +3,10 @@
 from collections.abc import Iterable
 from pathlib import Path
 
-from lxdnode.drivers.config import is_true
+from lxdnode.drivers.config import InvalidKey, is_true
 from lxdnode.drivers.device_parts import Part
 from lxdnode.drivers.devices.registry import root_disk
+from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.linux import nvidia
 from lxdnode.drivers.linux.apparmor import AppArmor
 from lxdnode.drivers.linux.cgroup import Setting, detect
@@ -13,7 +14,7 @@ from lxdnode.drivers.linux.seccomp_keys import interceptions
 from lxdnode.drivers.lxc import seccomp
 from lxdnode.drivers.lxc.config_file import Configuration, has_device_rules
 from lxdnode.drivers.lxc.interception import supervisor as interception
-from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, SYSCTL
+from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, SYSCTL, check_environment
 from lxdnode.node.instances.lxc.handle import ContainerPaths
 from lxdnode.node.instances.lxc.start_settings import cgroup_name, environment, keys_with_prefix, wants_nvidia
 from lxdnode.node.instances.records import Expanded
@@ -40,6 +41,10 @@ def build_lxc_config(
     Raises:
         DriverError: The configuration cannot be used on this host.
     """
+    try:
+        check_environment(instance.config)  # An import can bring any key, and liblxc's error would quote the value.
+    except InvalidKey as error:
+        raise InvalidSetting(f"{error}. Unset it") from None
     intercepted = interceptions(instance.config)
     return Configuration(
         name=instance.qualified_name,

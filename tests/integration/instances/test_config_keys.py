@@ -74,6 +74,20 @@ def test_kernel_limit_applies_to_all_processes(boxes: Any) -> None:
         assert next(line for line in limits if line.startswith("Max open files")).split()[3:5] == ["3000", "3100"]
 
 
+def test_environment_values_arrive_exactly(boxes: Any) -> None:
+    value = " 'first'\nlxc.uts.name = é\r\n\n# \\ $HOME\t \n"
+    probe = """sh -c 'printf %s "$KEY" >/new; mv /new /probed'"""
+    box = boxes(config={"environment.KEY": value, "healthcheck.command": probe, "healthcheck.interval": "1"})
+    within(60, "a probe", lambda: box.status("test", "-e", "/probed") == 0)
+    for script, wanted in (
+        ('printf %s "$KEY"', value),
+        ("cat /probed", value),
+        ("cat /proc/1/environ", f"KEY={value}\0"),
+    ):
+        assert wanted.encode().hex() in "".join(box.run("sh", "-c", f"{script} | od -An -v -tx1").split())
+    assert b"first" not in box.api.request("GET", f"{box.url}/logs/lxc.conf")[2]
+
+
 @pytest.mark.release
 def test_environment_change_affects_exec_but_not_init(boxes: Any) -> None:
     box = boxes(config={"environment.GONE": "start", "environment.KEPT": "start"})
