@@ -1,4 +1,4 @@
-"""Hide the values that commonly hold passwords from clients that may only view an object."""
+"""Hide the values of secret keys from clients that may only view an object."""
 
 from typing import Any, TypeVar
 
@@ -6,18 +6,9 @@ import msgspec
 
 from lxdnode.api.types.instances import Instance, Snapshot
 from lxdnode.node.auth.grants import Entitlement, Grants
+from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
 
-_PREFIXES = (
-    "environment.",
-    "cloud-init.",
-    "user.user-data",
-    "user.vendor-data",
-    "user.network-config",
-    "oci.entrypoint",
-    "healthcheck.command",
-)
 _REVEALING = (Entitlement.EDIT, Entitlement.FILES)
-_HIDDEN = "(hidden)"
 _State = dict[str, Any] | msgspec.Raw | None
 T = TypeVar("T", Instance, Snapshot)
 
@@ -29,7 +20,7 @@ def may_read(grants: Grants, project: str, id: str = "") -> bool:
 
 def hide(config: dict[str, str]) -> dict[str, str]:
     """Return the configuration of an instance or profile without its secret values."""
-    return {key: _HIDDEN if key.startswith(_PREFIXES) else value for key, value in config.items()}
+    return INSTANCE_KEYS.redacted(config)
 
 
 def hide_in(rendered: T) -> T:

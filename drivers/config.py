@@ -13,6 +13,8 @@ from functools import cached_property
 from lxdnode.drivers.errors import with_remedy
 
 Check = Callable[[str], None]
+HIDDEN = "(hidden)"
+"""What is shown in place of a secret."""
 
 _TRUE = frozenset({"true", "1", "yes", "on"})
 _FALSE = frozenset({"false", "0", "no", "off"})
@@ -364,6 +366,8 @@ class Key:
         extension: API extension that introduced the key.
         doc: Description for the reference.
         type: Type of the value for the reference, if `kind` does not declare it.
+        secret: Whether the value commonly holds a password. Viewers and the history then get `HIDDEN`. No error, event
+            or log may quote it, or a part of it.
     """
 
     name: str
@@ -374,6 +378,7 @@ class Key:
     extension: str | None = None
     doc: str = ""
     type: str = ""
+    secret: bool = False
 
     @property
     def value_type(self) -> str:
@@ -463,6 +468,15 @@ class Table:
             if (key := self.find(name)) and key.name not in self._ignored_names
         }
 
+    def is_secret(self, name: str) -> bool:
+        """Return whether a key's value is secret. That of an unknown key, which an import can bring, may be."""
+        key = self.find(name)
+        return key is None or key.secret
+
+    def redacted(self, config: Mapping[str, str]) -> dict[str, str]:
+        """Return a configuration with `HIDDEN` in place of each secret value."""
+        return {name: HIDDEN if self.is_secret(name) else value for name, value in config.items()}
+
     def ignores(self, name: str) -> bool:
         """Return whether a key is declared as having no effect."""
         key = self.find(name)
@@ -484,7 +498,8 @@ class Table:
         try:
             key.kind(value)
         except ValueError as error:
-            raise InvalidKey(self._invalid.format(key=name, owner=owner, error=error)) from None
+            reason = str(error).replace(f'"{value}"', HIDDEN) if key.secret else str(error)
+            raise InvalidKey(self._invalid.format(key=name, owner=owner, error=reason)) from None
 
     def validate(self, config: Mapping[str, str], owner: str = "") -> None:
         """Validate all keys of a configuration, in sorted order so that the first error is deterministic."""

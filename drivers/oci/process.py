@@ -131,6 +131,9 @@ def encode(root: Root, config: Mapping[str, str], account: User, variables: Mapp
     command = arguments(config)
     environment = {"PATH": DEFAULT_PATH, "HOME": account.home, **variables}
     program = _find_program(root, command[0], directory(config), environment["PATH"])
+    if not program:  # The key is secret. Its first word may be an assignment, as in a shell.
+        name = "for the first word of oci.entrypoint" if config.get("oci.entrypoint") else f'"{command[0]}"'
+        raise InvalidSetting(f"The container has no executable file {name}. Set oci.entrypoint to another command")
     is_init = program in _INITS or (not config.get("oci.entrypoint") and root.exists(_S6_OVERLAY))
     fields: list[object] = [int(is_init), account.uid, account.gid, directory(config), program]
     for values in (account.groups, command, [f"{name}={value}" for name, value in environment.items()]):
@@ -141,6 +144,7 @@ def encode(root: Root, config: Mapping[str, str], account: User, variables: Mapp
 
 
 def _find_program(root: Root, name: str, working_directory: str, search_path: str) -> str:
+    """Return the path of an executable file, or "" if there is none."""
     if max(len(name), len(working_directory)) > _MAX_PATH_LENGTH:
         raise InvalidSetting(f"The program and the working directory can have at most {_MAX_PATH_LENGTH} characters")
     parents = [""] if "/" in name else search_path.split(":")
@@ -152,4 +156,4 @@ def _find_program(root: Root, name: str, working_directory: str, search_path: st
             mode = os.fstat(descriptor).st_mode
             if stat.S_ISREG(mode) and mode & 0o111:
                 return path
-    raise InvalidSetting(f'The container has no executable file "{name}". Set oci.entrypoint to another command')
+    return ""

@@ -11,11 +11,13 @@ from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
+from lxdnode.drivers.config import HIDDEN
 from lxdnode.node.auth.records import LOGINS, RENEWAL
 from lxdnode.node.certificates.records import TOKEN_TABLES
 from lxdnode.node.errors import Invalid
 from lxdnode.node.history.edits import edits_of
 from lxdnode.node.images.records import REGISTRIES
+from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.records import ENDPOINTS
 from lxdnode.node.notifications.records import CHANNELS
@@ -41,7 +43,7 @@ from lxdnode.raft.history import files as history_files
 from lxdnode.raft.history.files import Chunk, HistoryEntry
 from lxdnode.raft.storage.disk import Disk
 
-HIDDEN = "(hidden)"
+_CHANGED = "(hidden, changed)"
 REPLICATION = "replication"
 """The author of the frequent updates of standby replicas, which are shown only if that author is asked for."""
 MAX_SHOWN_BYTES = 16 * 1024
@@ -360,7 +362,7 @@ def render(index: int, position: int, transaction: Transaction, before: Sequence
             RecordChange(
                 _key(write),
                 _display_value(write, old),
-                _display_value(write, write.value if isinstance(write, Put) else None),
+                _display_value(write, write.value if isinstance(write, Put) else None, old),
             )
             for write, old in zip(transaction.writes, before, strict=True)
             if write.table not in (COMMIT_MARKERS.name, ALLOCATION_LOCKS.name, HELD_ALLOCATIONS.name)
@@ -378,20 +380,24 @@ def _is_revertible(transaction: Transaction, before: Sequence[bytes | None]) -> 
         return False
 
 
-def _display_value(write: Any, value: bytes | None) -> Any:
+def _display_value(write: Any, value: bytes | None, replaced: bytes | None = None) -> Any:
     """Return a record's value for display: redacted, or just its size if it is large."""
     if value is None:
         return None
     if len(value) > MAX_SHOWN_BYTES:
         return f"({len(value)} bytes)"
-    return decode_redacted(write.table, write.name, value)
+    return decode_redacted(write.table, write.name, value, replaced)
 
 
-def decode_redacted(table: str, name: str, value: bytes) -> Any:
-    """Decode a stored record, redacting secret settings, tokens and the cluster's private key."""
+def decode_redacted(table: str, name: str, value: bytes, replaced: bytes | None = None) -> Any:
+    """Decode a stored record, redacting secret keys, tokens and the cluster's private key.
+
+    Args:
+        replaced: The record's previous value. A secret of an instance or profile then shows whether it has changed.
+    """
     if table == SETTINGS.name and name in SECRETS:
         return HIDDEN
-    decoded = msgspec.msgpack.decode(value)
+    decoded = _without_secret_keys(msgspec.msgpack.decode(value), replaced and msgspec.msgpack.decode(replaced))
     if isinstance(decoded, dict) and decoded.get("private_key"):
         decoded["private_key"] = HIDDEN
     if any(table == one.name for one in (*TOKEN_TABLES, ENDPOINTS, TARGETS, REGISTRIES)):
@@ -402,3 +408,16 @@ def decode_redacted(table: str, name: str, value: bytes) -> Any:
         decoded["secret_hash"] = HIDDEN
         decoded.pop("refresh_token", None)
     return decoded
+
+
+def _without_secret_keys(value: Any, old: Any, name: object = None) -> Any:
+    """Hide the secret keys of instances at any depth, because snapshots, the trash and others have copies of them."""
+    if isinstance(value, dict):
+        before = old if isinstance(old, dict) else {}
+        return {field: _without_secret_keys(item, before.get(field), field) for field, item in value.items()}
+    if isinstance(value, list):
+        return [_without_secret_keys(item, None) for item in value]
+    key = INSTANCE_KEYS.find(name) if isinstance(name, str) and isinstance(value, str) else None
+    if key is None or not key.secret:
+        return value
+    return HIDDEN if old in (None, value) else _CHANGED

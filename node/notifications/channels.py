@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from lxdnode.drivers.config import (
+    HIDDEN,
     InvalidKey,
     Key,
     Table,
@@ -21,13 +22,11 @@ from lxdnode.drivers.config import (
     without_empty,
 )
 from lxdnode.node.errors import Invalid
-from lxdnode.node.history.queries import HIDDEN
 from lxdnode.node.notifications.records import CHANNELS, SEVERITIES, Channel
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 
-SECRET_KEYS = frozenset({"webhook.url", "webhook.authorization", "smtp.password"})
 _MAX_CHANNELS = 32
 _MAX_VALUE_LENGTH = 8192
 _MAX_SECONDS = 3600
@@ -94,15 +93,20 @@ _COMMON = (
 )
 _OWN_KEYS = {
     "webhook": (
-        Key("webhook.authorization", _ascii, doc="Secret value of the Authorization header, such as `Bearer TOKEN`"),
+        Key(
+            "webhook.authorization",
+            _ascii,
+            secret=True,
+            doc="Value of the Authorization header, such as `Bearer TOKEN`",
+        ),
         Key("webhook.format", one_of("full", "text"), "full", doc="With `text`, the JSON has only the field `text`"),
-        Key("webhook.url", _url, doc="Secret URL to which the messages are posted. Required"),
+        Key("webhook.url", _url, secret=True, doc="URL to which the messages are posted. Required"),
     ),
     "email": (
         Key("email.from", _address, doc="Address of the sender. Required"),
         Key("email.to", _addresses, doc="Comma-separated addresses of the recipients. Required"),
         Key("smtp.host", _host, doc="Name or address of the mail server. Required"),
-        Key("smtp.password", _ascii, doc="Secret password for the mail server"),
+        Key("smtp.password", _ascii, secret=True, doc="Password for the mail server"),
         Key("smtp.port", port, doc="Port of the mail server. By default 587, or 465 with `tls`, or 25 with `none`"),
         Key("smtp.security", one_of("starttls", "tls", "none"), "starttls", doc="How the connection is encrypted"),
         Key("smtp.username", _ascii, doc="User name for the mail server"),
@@ -117,6 +121,7 @@ KEYS = {
     for type, own in _OWN_KEYS.items()
 }
 """The configuration keys by the type of channel."""
+SECRET_KEYS = frozenset(key.name for table in KEYS.values() for key in table if key.secret)
 _REQUIRED = {"webhook": ("webhook.url",), "email": ("smtp.host", "email.from", "email.to")}
 
 

@@ -190,7 +190,7 @@ KEY_RULES = {
         """
         boot.autostart boot.autostart.priority boot.stop.priority cluster.evacuate cluster.failover placement.group
         cloud-init.network-config cloud-init.user-data cloud-init.vendor-data environment.* image.* user.*
-        cloud-init.ssh-keys.*
+        cloud-init.ssh-keys.* user.meta-data user.network-config user.user-data user.vendor-data
         limits.cpu limits.cpu.allowance limits.cpu.priority limits.disk.priority limits.memory limits.memory.enforce
         limits.memory.swap limits.memory.swap.priority limits.network.priority limits.processes
         limits.hugepages.64KB limits.hugepages.1MB limits.hugepages.2MB limits.hugepages.1GB

@@ -75,7 +75,10 @@ KEYS = (
         doc="lego's DNS provider for DNS-01 challenges",
     ),
     Key(
-        ENVIRONMENT, live=True, doc="Environment for lego, such as the provider's credentials: one NAME=VALUE per line"
+        ENVIRONMENT,
+        live=True,
+        secret=True,
+        doc="Environment for lego, such as the provider's credentials: one NAME=VALUE per line",
     ),
     Key(
         RESOLVERS,

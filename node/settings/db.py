@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from lxdnode.drivers.config import InvalidKey
+from lxdnode.drivers.config import HIDDEN, InvalidKey
 from lxdnode.node.errors import Invalid
 from lxdnode.node.settings import acme, candid
 from lxdnode.node.settings.keys import (
@@ -11,6 +11,7 @@ from lxdnode.node.settings.keys import (
     METRICS_ADDRESS,
     METRICS_SCHEME,
     PASSWORD,
+    SECRETS,
     SERVER_KEYS,
     covers,
     is_wildcard,
@@ -58,7 +59,8 @@ def _check_one(name: str, value: object, hashed: str) -> str:
     try:
         SERVER_KEYS.check(name, text)
     except InvalidKey as error:
-        raise InvalidKey(f"cannot set '{name}' to '{text}': {error}") from None
+        shown = HIDDEN if name in SECRETS else text
+        raise InvalidKey(f"cannot set '{name}' to '{shown}': {error}") from None
     if name == PASSWORD:
         return hashed if text else ""
     return normalise(name, text)

@@ -452,7 +452,12 @@ SERVER_KEYS = Table(
             extension="trust_ca_certificates",
             doc="Whether every client whose certificate is signed by the CA in server.ca has full access",
         ),
-        Key("core.trust_password", live=True, doc="Password that lets a client add its certificate to the trust store"),
+        Key(
+            "core.trust_password",
+            live=True,
+            secret=True,
+            doc="Password that lets a client add its certificate to the trust store",
+        ),
         Key(
             "images.auto_update_cached",
             _boolean,
@@ -489,7 +494,7 @@ SERVER_KEYS = Table(
             live=True,
             doc="Days after which an unused cached image is deleted; 0 keeps it forever",
         ),
-        Key("maas.api.key", _maas_key, live=True, extension="maas_network", doc="API key of a MAAS user"),
+        Key("maas.api.key", _maas_key, live=True, secret=True, extension="maas_network", doc="API key of a MAAS user"),
         Key(
             "maas.api.url",
             _server,
@@ -560,9 +565,7 @@ LOGIN_SECRET = "candid.secret"
 """Name of the key that signs Candid logins. It is stored with the settings but never shown to clients."""
 BACKUP_SIGNING_KEY = "backups.signing_key"
 """The key that signs exported backups. It is stored like `LOGIN_SECRET`."""
-SECRETS = frozenset(
-    {PASSWORD, LOGIN_SECRET, BACKUP_SIGNING_KEY, acme_keys.ENVIRONMENT, "maas.api.key", oidc.CLIENT_SECRET}
-)
+SECRETS = frozenset({LOGIN_SECRET, BACKUP_SIGNING_KEY, *(key.name for key in SERVER_KEYS if key.secret)})
 """Settings that are never shown in the history, not even as a hash."""
 JOIN_TOKEN_EXPIRY = "cluster.join_token_expiry"
 TOKEN_EXPIRY = "core.remote_token_expiry"

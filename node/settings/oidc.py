@@ -60,6 +60,7 @@ KEYS = (
     Key(
         CLIENT_SECRET,
         live=True,
+        secret=True,
         extension="oidc_client_secret",
         doc="Secret of that client. The command line cannot use it, and then needs `oidc.device.client.id`",
     ),

@@ -49,7 +49,8 @@ def configuration() -> Iterator[str]:
     yield (
         "lxd-node accepts only these keys; [others are refused](../instance-configuration.md#unsupported-keys). "
         "`*` stands for any name. An empty value unsets a key. A size is a number of bytes with an optional unit, such "
-        "as `10GB` or `10GiB`. Set a member-specific key with `--target MEMBER`.\n\n"
+        "as `10GB` or `10GiB`. Set a member-specific key with `--target MEMBER`. "
+        "The value of a secret key is hidden from [viewers](../access.md), and from the history.\n\n"
         "`GET /1.0/metadata/configuration` returns the same information."
     )
     for entity in ENTITIES:
@@ -57,6 +58,8 @@ def configuration() -> Iterator[str]:
         for key in sorted(entity.keys, key=lambda key: key.name):
             fields = describe_key(entity, key)
             sentences = [f"{fields['shortdesc']}.", fields.get("longdesc", "")]
+            if key.secret:
+                sentences.append("Secret.")
             if key.member:
                 sentences.append("Member-specific.")
             if fields.get("liveupdate") == "no" and not key.name.startswith("volatile."):

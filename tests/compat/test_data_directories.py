@@ -16,9 +16,10 @@ import pytest
 import trio
 
 import lxdnode.node
+from lxdnode.drivers.config import HIDDEN
 from lxdnode.node.cluster.recovery import _read as read_backup
 from lxdnode.node.errors import Invalid
-from lxdnode.node.history.queries import HIDDEN, find, parse_query
+from lxdnode.node.history.queries import find, parse_query
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import PROFILES

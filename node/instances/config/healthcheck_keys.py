@@ -40,7 +40,13 @@ _NUMBERS = {
 """The minimum, default and description of each number."""
 KEYS = (
     Key("healthcheck", boolean, "true", live=True, doc="`false` turns off the health check, also that of the image"),
-    Key("healthcheck.command", _command, live=True, doc="Program and shell-quoted arguments that must exit with 0"),
+    Key(
+        "healthcheck.command",
+        _command,
+        live=True,
+        secret=True,
+        doc="Program and shell-quoted arguments that must exit with 0",
+    ),
     Key("healthcheck.http", _port_and_path, live=True, doc="`PORT[/PATH]` that must answer a GET with 2xx or 3xx"),
     Key("healthcheck.tcp", _port, live=True, doc="Port that must accept a connection"),
     *(

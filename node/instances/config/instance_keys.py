@@ -91,7 +91,9 @@ APPLICATION_KEYS = (
     _resolver_key("oci.dns.domain", or_keywords(domain_name, ""), doc="Domain in an application's resolv.conf"),
     _resolver_key("oci.dns.nameservers", list_of(address), doc="Comma-separated first DNS servers of an application"),
     _resolver_key("oci.dns.search", list_of(domain_name), doc="Comma-separated first search domains of an application"),
-    _process_key("oci.entrypoint", check_command, doc="Whole command of an application, with a shell's quoting"),
+    _process_key(
+        "oci.entrypoint", check_command, secret=True, doc="Whole command of an application, with a shell's quoting"
+    ),
     _process_key("oci.gid", uint32, doc="GID of an application, instead of its user's groups"),
     _process_key("oci.uid", uint32, doc="UID of an application, instead of its image's user"),
     Key("updates.discard_data", boolean, "false", live=True, doc="Update even if files in a `VOLUME` are lost"),
@@ -143,16 +145,23 @@ INSTANCE_KEYS = Table(
             extension="container_stop_priority",
             doc="Instances with a higher value stop first",
         ),
-        Key("cloud-init.network-config", live=True, extension="cloud_init", doc="cloud-init's network configuration"),
+        Key(
+            "cloud-init.network-config",
+            live=True,
+            secret=True,
+            extension="cloud_init",
+            doc="cloud-init's network configuration",
+        ),
         Key(
             ssh_keys.PREFIX + "*",
             ssh_keys.check_value,
             live=True,
+            secret=True,
             extension="cloud_init_ssh_keys",
             doc="`USER:KEY`: a public key, `gh:ID` or `lp:ID` that cloud-init authorizes. `none` overrides a profile",
         ),
-        Key("cloud-init.user-data", live=True, extension="cloud_init", doc="cloud-init's user data"),
-        Key("cloud-init.vendor-data", live=True, extension="cloud_init", doc="cloud-init's vendor data"),
+        Key("cloud-init.user-data", live=True, secret=True, extension="cloud_init", doc="cloud-init's user data"),
+        Key("cloud-init.vendor-data", live=True, secret=True, extension="cloud_init", doc="cloud-init's vendor data"),
         Key(
             "cluster.evacuate",
             one_of("auto", "migrate", "live-migrate", "stop", "stateful-stop", "force-stop"),
@@ -170,6 +179,7 @@ INSTANCE_KEYS = Table(
         Key(
             "environment.*",
             live=True,
+            secret=True,
             doc="Environment variables for init, commands and health checks. A value can have several lines",
         ),
         *healthcheck_keys.KEYS,
@@ -370,7 +380,7 @@ INSTANCE_KEYS = Table(
             live=True,
             doc="When to make off-site backups, instead of the project's or the server's schedule. `@never` opts out",
         ),
-        Key("backups.test.command", live=True, doc="Shell command that must succeed in a restored copy"),
+        Key("backups.test.command", live=True, secret=True, doc="Shell command that must succeed in a restored copy"),
         Key("backups.test.schedule", check_backup_schedule, "@weekly", live=True, doc="When to run the restore test"),
         Key(
             "backups.test.timeout",
@@ -395,6 +405,11 @@ INSTANCE_KEYS = Table(
             doc="Whether scheduled snapshots are also taken while the instance is stopped",
         ),
         Key("user.*", live=True, doc="Free text, readable inside through /dev/lxd"),
+        Key("user.meta-data", live=True, secret=True, doc="Lines added to cloud-init's meta-data"),
+        *(
+            Key(f"user.{name}", live=True, secret=True, doc=f"Old name of `cloud-init.{name}`")
+            for name in ("network-config", "user-data", "vendor-data")
+        ),
         Key("volatile.apply_quota", size, doc="Root disk size to apply at the next start"),
         Key("volatile.apply_template", doc="The template trigger of the next start"),
         Key("volatile.base_image", doc="Fingerprint of the image"),

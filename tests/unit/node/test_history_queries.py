@@ -8,8 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from lxdnode.drivers.config import HIDDEN
 from lxdnode.node.errors import Invalid
-from lxdnode.node.history.queries import HIDDEN, MAX_SHOWN_BYTES, QueryResult, find, parse_query
+from lxdnode.node.history.queries import MAX_SHOWN_BYTES, QueryResult, find, parse_query
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.settings.records import CLUSTER, SETTINGS, Setting
 from lxdnode.node.store.tables import COMMIT_MARKERS, Marker, Tx, View
@@ -141,6 +142,18 @@ def test_gaps_within_queried_range_are_reported(told: FakeHistory) -> None:
 def test_invalid_query_is_rejected(told: FakeHistory, values: dict[str, str]) -> None:
     with pytest.raises(Invalid, match=next(iter(values))):
         told.ask(**values)
+
+
+def test_secret_keys_show_only_whether_they_changed(told: FakeHistory) -> None:
+    for value in ("old", "new"):
+        profile = Profile(name="p", config={"environment.A": value, "user.meta-data": "same", "user.note": value})
+        told.change(lambda tx, profile=profile: tx.put(PROFILES, "secrets", profile))
+    (change,) = told.ask().entries[-1].changes
+    assert change.before["config"] == {"environment.A": HIDDEN, "user.meta-data": HIDDEN, "user.note": "old"}
+    assert change.after["config"] == change.before["config"] | {
+        "environment.A": "(hidden, changed)",
+        "user.note": "new",
+    }
 
 
 def test_commit_markers_are_hidden(told: FakeHistory) -> None:
