@@ -54,6 +54,10 @@ class TooLarge(NodeError):
     """The request, or the record that it would create, exceeds the size limit (HTTP 413)."""
 
 
+class CommandRefused(NodeError):
+    """A guest has not run a command. The message is the guest's, and may quote the command."""
+
+
 class OverBudget(NodeError):
     """The client has too much unfinished work, and can retry when some has ended (HTTP 429)."""
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node.errors import NodeError, error_message
+from lxdnode.node.errors import CommandRefused, NodeError, error_message
 from lxdnode.node.http.connection import Exchange
 from lxdnode.node.instances.config.healthcheck_keys import Check
 from lxdnode.node.instances.driver.handle import InstanceHandle
@@ -46,6 +46,8 @@ async def probe(runner: Runner, instance: Expanded, live: InstanceHandle, check:
                     return Failure(f"The command exited with status {status}", output)
     except trio.TooSlowError:
         return Failure(f"The probe did not finish within {check.timeout} s")
+    except CommandRefused as error:  # Viewers get the message, but neither the command nor its output.
+        return Failure("The command could not be run", str(error))
     except (NodeError, DriverError, OSError) as error:
         return Failure(error_message(error)[:_MAX_MESSAGE_LENGTH])
     return None

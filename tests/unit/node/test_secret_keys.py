@@ -1,6 +1,6 @@
 """The values of secret keys reach neither viewers nor error messages."""
 
-from unittest.mock import MagicMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
@@ -8,7 +8,9 @@ from lxdnode.api import config_secrets
 from lxdnode.drivers.config import HIDDEN, InvalidKey, Key, Table, integer
 from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.oci import process
-from lxdnode.node.errors import Invalid
+from lxdnode.node.errors import CommandRefused, Invalid
+from lxdnode.node.healthchecks import probes
+from lxdnode.node.instances.config.healthcheck_keys import check_of
 from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, validate_config
 from lxdnode.node.notifications.channels import KEYS
 from lxdnode.node.settings import db as setting_db
@@ -61,3 +63,12 @@ def test_missing_program_of_the_entry_point_is_not_quoted() -> None:
     root.open_path.side_effect = FileNotFoundError
     with pytest.raises(InvalidSetting, match="no executable file for the first word of oci.entrypoint"):
         process.encode(root, {"oci.entrypoint": f"PASSWORD={MARKER} app"}, process.User(0, 0, [0], "/"), {})
+
+
+async def test_guest_that_refuses_a_health_check_is_quoted_only_as_output(monkeypatch: pytest.MonkeyPatch) -> None:
+    session = MagicMock(run_and_capture=AsyncMock(side_effect=CommandRefused(f"fork/exec {MARKER}: denied")))
+    monkeypatch.setattr(probes, "ExecSession", lambda *_arguments: session)
+    check = check_of({"healthcheck.command": MARKER})
+    assert check is not None
+    failure = await probes.probe(MagicMock(), MagicMock(), MagicMock(), check)
+    assert failure == probes.Failure("The command could not be run", f"fork/exec {MARKER}: denied")

@@ -11,7 +11,7 @@ import trio
 from trio_websocket import ConnectionClosed, HandshakeError, WebSocketConnection
 
 from lxdnode.drivers.linux.timeouts import scaled_timeout
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import CommandRefused, NodeError
 from lxdnode.node.http import websocket_client
 from lxdnode.node.http.operation_websockets import CONTROL, END
 from lxdnode.node.instances.driver.instance import Command, ExecSpec
@@ -98,7 +98,7 @@ class _AgentCommand:
             await trio.sleep(delay)
             delay = min(2 * delay, 0.5)
         if operation.metadata.status < 0 and operation.err:
-            raise NodeError(f"The VM agent cannot run the command: {operation.err[:MAX_ERROR_LENGTH]}")
+            raise CommandRefused(f"The VM agent cannot run the command: {operation.err[:MAX_ERROR_LENGTH]}")
         return operation.metadata.status
 
     def signal(self, number: int) -> None:
