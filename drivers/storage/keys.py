@@ -33,6 +33,7 @@ IDMAP_KEYS = (LAST_MAP, NEXT_MAP)
 """Volume keys that record how the files' ownership is shifted."""
 SHIFTED, UNMAPPED = "security.shifted", "security.unmapped"
 SNAPSHOT_KEYS = ("snapshots.expiry", "snapshots.pattern", "snapshots.schedule")
+BACKUP_SCHEDULE = "backups.schedule"
 CUSTOM_ONLY = (SHIFTED, UNMAPPED, *SNAPSHOT_KEYS)
 """Keys that only custom volumes accept. Their defaults are the pool's keys with the prefix `volume.`."""
 _MAX_IDMAP_SIZE = 100_000
@@ -260,7 +261,7 @@ VOLUME = Table(
             doc="When to take snapshots: cron expressions or aliases such as @daily, separated by a comma and a space.",
         ),
         Key(
-            "backups.schedule",
+            BACKUP_SCHEDULE,
             check_backup_schedule,
             live=True,
             doc="When to make off-site backups of the volume by itself. @never also leaves it out of its instances'.",
@@ -323,23 +324,6 @@ _VOLUME_DRIVERS = {
 }
 QUOTA_DRIVERS = ("btrfs", "dir", "zfs")
 """The drivers whose volumes share the pool's space, so that their size is an optional limit."""
-
-_POOL_CHANGES = {
-    "dir": ("rsync.bwlimit",),
-    "btrfs": ("rsync.bwlimit", "btrfs.mount_options"),
-    "zfs": ("volume.zfs.blocksize", "volume.zfs.remove_snapshots", "volume.zfs.reserve_space",
-            "volume.zfs.use_refquota", "zfs.clone_copy", "zfs.export"),
-    "lvm": ("lvm.thinpool_name", "lvm.vg_name", "volume.block.filesystem", "volume.block.mount_options"),
-    "ceph": ("ceph.rbd.du", "ceph.rbd.features", "volume.block.filesystem", "volume.block.mount_options"),
-}  # fmt: skip
-_VOLUME_CHANGES = {
-    "dir": ("size",),
-    "btrfs": ("size",),
-    BLOCK: ("size",),
-    "zfs": ("size", "zfs.blocksize", "zfs.remove_snapshots", "zfs.reserve_space", "zfs.use_refquota"),
-    "lvm": ("block.mount_options", "size"),
-    "ceph": ("block.mount_options", "size"),
-}
 
 
 def is_pool_key_of(driver: str, name: str) -> bool:
@@ -411,23 +395,10 @@ def without_unsafe_options(config: Mapping[str, str]) -> dict[str, str]:
     return others | {_OPTIONS: options} if options else others
 
 
-def immutable_pool_keys(driver: str, changed: Iterable[str]) -> list[str]:
-    """Return the sorted keys among `changed` that cannot be changed on a pool of the given driver."""
-    return _fixed(
-        POOL,
-        changed,
-        (*_POOL_CHANGES[driver], "size", "rsync.compression", *(f"volume.{key}" for key in ("size", *CUSTOM_ONLY))),
-    )
-
-
-def immutable_volume_keys(driver: str, changed: Iterable[str]) -> list[str]:
-    """Return the sorted keys among `changed` that cannot be changed on a volume of the given driver."""
-    return _fixed(VOLUME, changed, (*_VOLUME_CHANGES[driver], *CUSTOM_ONLY))
-
-
-def _fixed(table: Table, changed: Iterable[str], changeable: tuple[str, ...]) -> list[str]:
-    changeable += tuple(key.name for key in table.ignored)
-    return sorted(name for name in changed if name not in changeable and not name.startswith("user."))
+def immutable_keys(table: Table, changed: Iterable[str]) -> list[str]:
+    """Return the sorted keys among `changed` that `POOL` or `VOLUME` does not declare as live or ignored."""
+    declared = ((name, table.find(name)) for name in changed)
+    return sorted(name for name, key in declared if not (key and key.live) and not table.ignores(name))
 
 
 def _applies_to(driver: str, name: str, table: Mapping[str, tuple[str, ...]]) -> bool:

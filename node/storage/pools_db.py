@@ -110,7 +110,7 @@ def _check_change(pool: Pool, old: Mapping[str, str], changed: Mapping[str, str]
         keys.check_pool(pool.driver, without_empty(changed))
     except InvalidKey as error:
         raise Invalid(str(error)) from None
-    if fixed := keys.immutable_pool_keys(pool.driver, changed):
+    if fixed := keys.immutable_keys(keys.POOL, changed):
         raise Invalid(f'The [{" ".join(fixed)}] properties cannot be changed for "{pool.driver}" storage pools')
     if "lvm.thinpool_name" in changed and is_false(old.get("lvm.use_thinpool")):
         message = 'does not use thin pools. The "lvm.thinpool_name" property cannot be set'

@@ -249,13 +249,13 @@ def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
         )
     if volume.content_type == "iso" and "size" in changed:
         raise Invalid(f'ISO volume "{volume.name}" cannot be resized')
-    if volume.kind != "custom" and (rejected := sorted(new.keys() & keys.CUSTOM_ONLY)):
+    if volume.kind != "custom" and (rejected := sorted(new.keys() & {*keys.CUSTOM_ONLY, keys.BACKUP_SCHEDULE})):
         raise Invalid(f"the key {rejected[0]} can be used with custom storage volumes only")
     try:
         keys.check_volume(driver, new, f"{volume.project}_{volume.name}")
     except InvalidKey as error:
         raise Invalid(str(error)) from None
-    if fixed := keys.immutable_volume_keys(driver, changed):
+    if fixed := keys.immutable_keys(keys.VOLUME, changed):
         raise Invalid(f'The [{" ".join(fixed)}] properties cannot be changed for "{driver}" storage volumes')
     check_not_shrunk(volume, new)
 

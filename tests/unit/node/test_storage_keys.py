@@ -49,13 +49,13 @@ def test_valid_config_is_accepted() -> None:
 
 
 def test_some_keys_are_immutable() -> None:
-    assert keys.immutable_pool_keys("dir", ["source", "rsync.bwlimit", "user.x"]) == ["source"]
-    assert keys.immutable_volume_keys("lvm", ["lvm.stripes", "size", "user.x"]) == ["lvm.stripes"]
-    assert keys.immutable_volume_keys("btrfs", ["size"]) == []
-    assert keys.immutable_pool_keys("lvm", ["lvm.vg_name", "lvm.thinpool_name", "lvm.use_thinpool"]) == [
+    assert keys.immutable_keys(keys.POOL, ["source", "rsync.bwlimit", "user.x"]) == ["source"]
+    assert keys.immutable_keys(keys.VOLUME, ["lvm.stripes", "size", "user.x"]) == ["lvm.stripes"]
+    assert keys.immutable_keys(keys.VOLUME, ["size", "backups.schedule"]) == []
+    assert keys.immutable_keys(keys.POOL, ["lvm.vg_name", "lvm.thinpool_name", "lvm.use_thinpool"]) == [
         "lvm.use_thinpool"
     ]
-    assert keys.immutable_volume_keys("lvm", ["block.mount_options", "block.filesystem"]) == ["block.filesystem"]
+    assert keys.immutable_keys(keys.VOLUME, ["block.mount_options", "block.filesystem"]) == ["block.filesystem"]
 
 
 def test_copy_keeps_keys_supported_by_target_driver() -> None:
