@@ -79,7 +79,7 @@ async def list_backups(request: ApiRequest) -> Response:
                 volumes = (catalog.volume_name(view, volume) for volume in backup.volumes)
                 if not name or name == catalog.name_of(view, series) or name in volumes:
                     found.append(Found(series, backup))
-    found.sort(key=lambda one: one.backup.created_at, reverse=True)
+    found.sort(key=lambda one: one.order, reverse=True)
     return sync_list(
         _render(request, view, one) if request.recursion else catalog.backup_url(view, one) for one in found
     )

@@ -94,13 +94,23 @@ class Backups:
 
     async def _back_up(self, subject: Subject, series: Series, operation: Operation) -> str:
         async with self._jobs.session(series.target, "backup", operation, series.key) as session:
+            allocate = partial(
+                self._node.store.transact,
+                partial(catalog.next_sequence, target=series.target, highest=await catalog.highest_sequence(session)),
+                requestor=operation.author,
+                request=f"number the backup of {subject.label}",
+            )
             async with AsyncExitStack() as stack:
                 session.progress("Capturing")
+                # A recovery takes what has a lower number than the configuration, and is not in it, for deleted.
+                early = await allocate() if subject.kind == "configuration" else 0
                 captured = await self._capture(stack, subject)
+                captured.manifest.sequence = early or await allocate()
                 with interruptible():
                     summaries = await self._upload(session, subject, captured)
             backup = Backup(
                 id=session.id,
+                sequence=captured.manifest.sequence,
                 created_at=captured.at,
                 location=name_of(self._node.store.view(), self._node.member),
                 size=sum(summary.total_bytes_processed for summary in summaries.values()),

@@ -21,6 +21,7 @@ from lxdnode.node.offsite_backups.records import (
     BACKUPS,
     JOBS,
     SERIES,
+    TARGET_STATES,
     TARGETS,
     Backup,
     Outcome,
@@ -49,11 +50,16 @@ class Found(NamedTuple):
     series: Series
     backup: Backup
 
+    @property
+    def order(self) -> tuple[bool, int, float]:
+        """The sort key that puts older backups first. Other clusters count by themselves, and precede this one."""
+        return not self.series.is_foreign, *self.backup.order
+
 
 def backups_of(view: View, series: Series) -> list[Backup]:
     """Return the backups of a series, newest first."""
     backups = (backup for _id, backup in view.all(BACKUPS, series.key))
-    return sorted(backups, key=lambda backup: backup.created_at, reverse=True)
+    return sorted(backups, key=lambda backup: backup.order, reverse=True)
 
 
 def newest(view: View, series: Series) -> Backup | None:
@@ -169,6 +175,25 @@ def record_outcome(tx: Tx, series: Series, work: Literal["backup", "test"], erro
         tx.put(SERIES, series.key, changed, series.project_id)
 
 
+async def highest_sequence(session: Session) -> int:
+    """Return the highest sequence number in a repository, or 0. A restored database or another cluster lacks it."""
+    with interruptible():
+        entries = await compute(manifest.entries, await session.repository.snapshots())
+    return entries[-1].backup.sequence if entries else 0
+
+
+def next_sequence(tx: Tx, target: str, highest: int) -> int:
+    """Allocate the sequence number of a backup to the target with an ID, whose repository has those up to `highest`.
+
+    All targets count together, so that a restore can choose among them.
+    """
+    if tx.get(TARGETS, target) is None:
+        raise NotFound("The backup target has been removed")
+    sequence = max([highest, *(state.sequence for _id, state in tx.all(TARGET_STATES))]) + 1
+    tx.put(TARGET_STATES, target, msgspec.structs.replace(state_of(tx, target), sequence=sequence))
+    return sequence
+
+
 def add(tx: Tx, series: Series, backup: Backup) -> None:
     """Record a complete backup, and drop the records of those that expire with it. Pruning deletes their data."""
     if tx.get(TARGETS, series.target) is None:
@@ -177,8 +202,7 @@ def add(tx: Tx, series: Series, backup: Backup) -> None:
     tx.put(BACKUPS, backup.id, backup, series.key)
     tx.event("offsite-backup-created", backup_url(tx.peek, Found(series, backup)), kind=series.kind, name=series.name)
     backups = backups_of(tx, series)
-    # With a clock that is behind, the new backup could be the one to expire.
-    for id in {one.id for one in backups} - _kept(tx, series, backups) - {backup.id}:
+    for id in {one.id for one in backups} - _kept(tx, series, backups):
         tx.delete(BACKUPS, id, series.key)
 
 

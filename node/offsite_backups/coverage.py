@@ -31,7 +31,6 @@ from lxdnode.node.projects.records import (
     project_names,
     project_setting,
 )
-from lxdnode.node.reconcile.schedules import CLOCK_ERROR
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
@@ -51,6 +50,8 @@ _CONFIGURATION_INTERVAL = 900.0
 """Least seconds between the backups of the configuration that follow other backups."""
 _MAX_LATENESS = 12 * 3600.0
 """Seconds after which a backup is overdue, unless the next one is due earlier."""
+_CLOCK_SKEW = 60.0
+"""Seconds by which a recorded time may be ahead. A later one is from a wrong clock, and must not delay any work."""
 
 
 @dataclass(frozen=True)
@@ -190,13 +191,18 @@ def all_subjects(view: View, node: Node, *, only_local: bool = False) -> Iterato
 async def next_attempt(schedule: str, seed: str, after: float, outcome: Outcome) -> float:
     """Return the Unix time at which work is due that was last done at `after`. A missed time is in the past."""
     now = time.time()
-    if after > now + CLOCK_ERROR:
-        return now
-    return await _after_failure(await find_next_due(schedule, seed, after), schedule, seed, outcome)
+    due = await find_next_due(schedule, seed, now if _is_in_future(after) else after)
+    if _is_in_future(after) and due < math.inf:
+        due = now
+    return await _after_failure(due, schedule, seed, outcome)
+
+
+def _is_in_future(at: float) -> bool:
+    return at > time.time() + _CLOCK_SKEW
 
 
 async def _after_failure(due: float, schedule: str, seed: str, outcome: Outcome) -> float:
-    if not outcome.error or due == math.inf or outcome.failed_at > time.time() + CLOCK_ERROR:
+    if not outcome.error or due == math.inf or _is_in_future(outcome.failed_at):
         return due
     return min(outcome.failed_at + RETRY_INTERVAL, await find_next_due(schedule, seed, outcome.failed_at))
 
@@ -244,7 +250,8 @@ class Coverages:
         last = catalog.newest(view, series)
         now = time.time()
         if last is None and subject.schedule and not is_never(subject.schedule):
-            since = self._waiting_since.setdefault(series.key, now)
+            since = min(self._waiting_since.get(series.key, now), now)
+            self._waiting_since[series.key] = since
             first = await find_next_due(subject.schedule, subject.id, since)
             slot = first if first == math.inf else min(first, since + _FIRST_BACKUP_WITHIN)
         else:
@@ -262,10 +269,12 @@ class Coverages:
 
 async def _after_other_backups(view: View, target: str, last: Backup | None) -> float:
     """Return when to back up the configuration so that it has the projects, networks and profiles of other backups."""
-    saved_at = last.created_at if last else 0.0
+    saved_at = last.created_at if last and not _is_in_future(last.created_at) else 0.0
     async for series in Sliced(all_series(view)):
-        if series.target == target and series.kind != "configuration" and series.backup.succeeded_at > saved_at:
-            return max(saved_at + _CONFIGURATION_INTERVAL, series.backup.succeeded_at)
+        if series.target == target and series.kind != "configuration" and series.backup.succeeded_at:
+            other = catalog.newest(view, series)
+            if other and (last is None or other.order > last.order):
+                return max(saved_at + _CONFIGURATION_INTERVAL, min(series.backup.succeeded_at, time.time()))
     return math.inf
 
 

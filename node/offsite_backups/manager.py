@@ -183,7 +183,7 @@ class Offsite:
             if instance and coverage.last and expanded_value(view, instance, COMMAND):
                 config = {key: expanded_value(view, instance, key) for key in (COMMAND, TEST_SCHEDULE, TIMEOUT)}
                 # A failure is not retried early, which would restore all the data again.
-                tested_at = max(series.test.succeeded_at, series.test.failed_at)
+                tested_at = series.test.failed_at or series.test.succeeded_at
                 due = await next_attempt(config[TEST_SCHEDULE] or "@weekly", subject.id, tested_at, Outcome())
                 run = partial(self.tests.run, Found(series, coverage.last), config)
                 turn = self._node.operations.turns.restore_tests.turn

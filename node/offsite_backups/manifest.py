@@ -107,6 +107,7 @@ class Manifest(msgspec.Struct):
 
     Attributes:
         sparse: By tree, the percent-encoded relative paths of the files that are in its archive of sparse files.
+        sequence: That of the `Backup`, for those who restore without lxd-node.
     """
 
     instance: SavedInstance | None = None
@@ -114,6 +115,7 @@ class Manifest(msgspec.Struct):
     image: SavedImage | None = None
     cluster: SavedCluster | None = None
     sparse: dict[str, list[str]] = {}
+    sequence: int = 0
     version: int = _VERSION
 
 
@@ -160,7 +162,7 @@ def entries(snapshots: Sequence[Snapshot]) -> list[Entry]:
             entry = msgspec.json.decode(base64.urlsafe_b64decode(tag_of(snapshot, "entry")), type=Entry)
             if all((entry.backup.id, part) in present for part in entry.parts):
                 found[entry.backup.id] = entry
-    return sorted(found.values(), key=lambda entry: entry.backup.created_at)
+    return sorted(found.values(), key=lambda entry: entry.backup.order)
 
 
 def encode_names(names: Iterable[str]) -> list[str]:

@@ -44,11 +44,13 @@ class TargetState(Record, frozen=True):
 
     Attributes:
         damage: The errors that the last complete verification has found, or "". No backup expires meanwhile.
+        sequence: The last sequence number that a backup to this target was given.
     """
 
     verification: Outcome = Outcome()
     pruning: Outcome = Outcome()
     damage: str = ""
+    sequence: int = 0
 
 
 class Series(Record, frozen=True):
@@ -93,7 +95,9 @@ class Backup(Record, frozen=True):
     """Database record of a complete backup, keyed by its series' key and its ID.
 
     Attributes:
-        created_at: When the data was captured.
+        sequence: Higher than that of each backup that the repository or the cluster had before. It is 0 in a backup
+            from before release 0.1.0.
+        created_at: When the data was captured, by the clock of its member, which may have been wrong.
         location: Name of the member that had the object.
         size: Bytes in all files, without the holes of sparse ones.
         added: Bytes that the repository did not have yet, before compression.
@@ -101,6 +105,7 @@ class Backup(Record, frozen=True):
     """
 
     id: str = ""
+    sequence: int = 0
     created_at: float = 0.0
     location: str = ""
     size: int = 0
@@ -108,6 +113,11 @@ class Backup(Record, frozen=True):
     volumes: list[VolumeRef] = []
     was_running: bool = False
     is_missing: bool = False
+
+    @property
+    def order(self) -> tuple[int, float]:
+        """The sort key that puts older backups first. The clock decides only between equal numbers."""
+        return self.sequence, self.created_at
 
 
 class Job(Record, frozen=True):

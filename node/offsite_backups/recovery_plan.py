@@ -104,7 +104,7 @@ class Planner:
     def plan(self, entries: Sequence[Entry]) -> Plan:
         """Return the plan for a cluster's complete backups, which are ordered oldest first."""
         choices, lost = self._choose(entries)
-        choices.sort(key=lambda choice: choice.entry.backup.created_at, reverse=True)
+        choices.sort(key=lambda choice: choice.entry.backup.order, reverse=True)
         volumes = [choice for choice in choices if choice.object.kind == "volume"]
         self._volumes = {id: choice for choice in volumes for id in (choice.object.id, choice.saved_id)}
         images = [self._image_step(choice) for choice in choices if choice.object.kind == "image"]
@@ -131,8 +131,8 @@ class Planner:
         newest = {_identity(one): _Choice(one, entry, one.id) for entry in entries for one in _objects_in(entry)}
         choices = []
         deleted: dict[tuple[str, ...], _Choice] = {}
-        for identity, choice in sorted(newest.items(), key=lambda item: item[1].entry.backup.created_at):
-            if choice.entry.backup.created_at > self._configuration.created_at:
+        for identity, choice in sorted(newest.items(), key=lambda item: item[1].entry.backup.order):
+            if choice.entry.backup.order > self._configuration.order:
                 choices.append(choice)
             elif identity in known:
                 choices.append(_Choice(known[identity], choice.entry, choice.saved_id))

@@ -16,13 +16,13 @@ def kept(target: Target, backups: Iterable[Backup], *, deleted_as_of: float = 0.
     """Return the IDs of the backups to keep. They always include the newest one that is not missing.
 
     Only periods that have a backup count, so a long outage expires nothing. Missing backups stay until there is a newer
-    one, so that their loss is reported.
+    one, so that their loss is reported. A backup with a wrong time occupies one period, until newer ones displace it.
 
     Args:
         deleted_as_of: The present Unix time, if the object no longer exists. No new backups displace its old ones,
             which therefore expire by age.
     """
-    newest_first = sorted(backups, key=lambda backup: backup.created_at, reverse=True)
+    newest_first = sorted(backups, key=lambda backup: backup.order, reverse=True)
     present = [backup for backup in newest_first if not backup.is_missing]
     chosen = present[: int(setting(target, "keep.last"))]
     for key, (period_format, _days) in _PERIODS.items():

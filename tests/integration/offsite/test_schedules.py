@@ -9,7 +9,7 @@ import pytest
 
 from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.metrics import HttpsClient, Scrape, add_certificate, scrape
-from tests.harness.offsite import TARGETS, add_target, backup, backups_of, refused, status_of
+from tests.harness.offsite import KEY, TARGETS, add_target, backup, backups_of, refused, status_of
 from tests.harness.programs import patched_daemon
 from tests.harness.programs.backup_clock import due_at_times_in
 from tests.harness.receivers import receivers
@@ -84,6 +84,28 @@ def test_missed_backup_is_overdue_and_made_up_once(cluster: Cluster) -> None:
         api.patch("/1.0", {"config": {"cluster.offline_threshold": ""}})
     assert not wait_for_status(api, "db", "OK")["next_backup_at"]
     assert len(backups_of(api, "db")) == before + 1
+
+
+def test_backup_from_the_future_is_older_than_the_later_ones(cluster: Cluster, directory: Path) -> None:
+    api = cluster[1]
+    api.lxc("storage", "volume", "create", "default", "orders", "--target=m2")
+    (directory / "times.ahead").write_text(str(30 * 86400))
+    early = backup(api, "run", "default/orders").split()[-1]
+    (directory / "times.ahead").unlink()
+    api.delete(VAULT)  # Only the repository still has the last number.
+    target = {"name": "vault", "location": str(directory / "vault"), "key": KEY}
+    api.post(
+        TARGETS, target | {"config": {"keep.last": "100", "verify.schedule": "@never", "prune.schedule": "@never"}}
+    )
+    api.lxc("storage", "volume", "set", "default", "orders", "backups.schedule=@yearly", "--target=m2")
+    within(60, "the schedule makes up for it", lambda: len(backups_of(api, "orders")) == 2)
+    later, first = backups_of(api, "orders")
+    assert first["id"] == early
+    assert later["created_at"] < first["created_at"]
+    assert later["id"] in backup(api, "restore", "default/orders", "--name", "restored")
+    assert not wait_for_status(api, "orders", "OK")["next_backup_at"]
+    for name in ("orders", "restored"):
+        api.lxc("storage", "volume", "delete", "default", name, "--target=m2")
 
 
 @pytest.mark.release

@@ -2,6 +2,9 @@
 
 from datetime import datetime, timedelta
 
+import pytest
+from msgspec.structs import replace
+
 from lxdnode.drivers.storage.snapshot_keys import local_zone
 from lxdnode.node.offsite_backups.records import Backup, Target
 from lxdnode.node.offsite_backups.retention import kept
@@ -45,3 +48,13 @@ def test_backups_of_a_deleted_object_expire_by_age_except_for_the_last() -> None
     assert kept(target, backups) == {"1", "2", "4"}
     assert kept(target, backups, deleted_as_of=SUNDAY.timestamp()) == {"1", "2"}
     assert kept(target, backups, deleted_as_of=SUNDAY.timestamp() + 10**9) == {"1"}
+
+
+@pytest.mark.parametrize("wrong_age", [-30, 20000])
+def test_sequence_decides_which_backups_are_newest(wrong_age: int) -> None:
+    numbered = [replace(one, sequence=number) for number, one in enumerate(aged(3, wrong_age, 2, 1), 1)]
+    unnumbered = aged(-40, 5)
+    assert kept(keeping(), numbered + unnumbered) == {"1"}
+    assert kept(keeping(daily=2), numbered + unnumbered) == {"1", "2"}
+    assert kept(keeping(), numbered[:2]) == {str(wrong_age)}
+    assert kept(keeping(last=5), numbered + unnumbered) == {one.id for one in numbered} | {"-40"}
