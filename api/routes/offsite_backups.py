@@ -368,4 +368,5 @@ def _render_coverage(view: View, state: Coverage, grants: Grants) -> BackupSubje
         next_backup_at=optional_datetime(state.due),
         tested_at=optional_datetime(state.series.test.succeeded_at),
         operation=state.job.operation if state.job else "",
+        uncovered=list(subject.uncovered),
     )

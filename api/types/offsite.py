@@ -126,7 +126,12 @@ class OffsiteTestPost(msgspec.Struct):
 
 
 class BackupSubject(msgspec.Struct):
-    """The state of an object's backups on one target. `operation` is the URL of a running backup, or ""."""
+    """The state of an object's backups on one target.
+
+    Attributes:
+        operation: The URL of a running backup, or "".
+        uncovered: Describes the data of an instance that no backup covers, such as directories of the host.
+    """
 
     kind: Kind
     project: str
@@ -141,6 +146,7 @@ class BackupSubject(msgspec.Struct):
     next_backup_at: datetime | None
     tested_at: datetime | None
     operation: str
+    uncovered: list[str]
 
 
 class BackupStatus(msgspec.Struct):

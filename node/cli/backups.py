@@ -46,11 +46,16 @@ def _label(row: dict[str, Any]) -> str:
 @format_option
 @_some_project
 def status(directory: str | None, style: str, project: str | None) -> None:
-    """Show whether each object has a recent backup. The exit code is 1 if one has none and has not opted out."""
+    """Show whether each object has a recent backup, and name the data that no backup covers.
+
+    The exit code is 1 if an object has no recent backup and has not opted out.
+    """
     rows = Client(state_directory(directory)).request("GET", f"/1.0/backup-status?{urlencode(_scope(project))}")
     rows = rows["subjects"]
     columns = ("project", "kind", "name", "target", "schedule", "status", "last_backup_at", "next_backup_at")
     show(with_short_times(rows, style), columns, style)
+    for line in dict.fromkeys(f"{_label(row)} uses {data}" for row in rows for data in row["uncovered"]):
+        click.echo(f"Not in any backup: {escape_unprintable(line)}", err=True)
     problems: dict[str, list[str]] = {}
     for row in rows:
         if row["status"] not in _PROTECTED:

@@ -2,11 +2,11 @@
 
 import math
 import time
-from collections.abc import AsyncIterator, Collection, Iterator
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Literal
 
-from lxdnode.drivers.devices.disk import volume_name
+from lxdnode.drivers.devices.disk import attaches_volume, volume_name
 from lxdnode.drivers.storage.snapshot_keys import find_next_due, is_never
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.records import INSTANCES, Devices, Instance, devices_of, expanded_value, local_instances
@@ -33,7 +33,7 @@ from lxdnode.node.projects.records import (
 )
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.records import POOLS, Volume
 from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
@@ -63,6 +63,8 @@ class Subject:
         project: "" for the configuration.
         member: ID of the member that backs it up, or 0 if none can.
         schedule: Its own schedule, or else that of its project or of the server. "" if there is none.
+        volumes: The disks of an instance whose volumes have no schedule of their own, and rely on its backups.
+        uncovered: Describes each part of an instance's data that its backups leave out, and that no others have.
     """
 
     kind: Kind
@@ -72,6 +74,8 @@ class Subject:
     member: int
     schedule: str
     pool: str = ""
+    volumes: tuple[disks.Disk, ...] = ()
+    uncovered: tuple[str, ...] = ()
 
     @property
     def label(self) -> str:
@@ -133,7 +137,27 @@ def instance_subject(view: View, id: str, instance: Instance) -> Subject:
     """Return an instance as a subject. An ephemeral one inherits no schedule."""
     inherited = "@never" if instance.ephemeral else inherited_schedule(view, instance.project)
     schedule = expanded_value(view, instance, SCHEDULE) or inherited
-    return Subject("instance", id, instance.project, instance.name, instance.member, schedule)
+    subject = Subject("instance", id, instance.project, instance.name, instance.member, schedule)
+    if is_never(schedule):
+        return subject
+    devices = devices_of(view, instance)
+    uncovered = [f"{path} of the host" for path in map(_host_path, devices.values()) if path]
+    volumes = []
+    for disk in disks.resolve(view, instance.project, instance.member, devices):
+        own = volumes_db.locate(view, disk.volume)[1].config.get(SCHEDULE, "") if disk.volume else ""
+        if is_never(own):
+            uncovered.append(f"volume {disk.pool}/{disk.name}, which has opted out")
+        elif disk.volume and disk.member == instance.member and not own:
+            volumes.append(disk)
+    return replace(subject, volumes=tuple(volumes), uncovered=tuple(sorted(set(uncovered))))
+
+
+def _host_path(device: Mapping[str, str]) -> str:
+    """Return the directory, file or block device of the host that a device gives to an instance, or ""."""
+    if device.get("type") == "unix-block":
+        return device.get("source") or device.get("path", "")
+    source = device.get("source", "")
+    return source if device.get("type") == "disk" and source.startswith("/") else ""
 
 
 def volume_subject(view: View, id: str, pool: str, volume: Volume) -> Subject:
@@ -157,29 +181,25 @@ def configuration_subject(view: View, node: Node) -> Subject:
 
 def attached_volumes(devices: Devices) -> dict[str, tuple[str, str]]:
     """Return the (pool, volume name) of each disk device that is a custom volume, by device name."""
-    disks = ((name, one) for name, one in devices.items() if one.get("type") == "disk" and one.get("pool"))
-    return {name: (disk["pool"], volume_name(disk)) for name, disk in disks if disk.get("source")}
+    return {name: (disk["pool"], volume_name(disk)) for name, disk in devices.items() if attaches_volume(disk)}
 
 
 def all_subjects(view: View, node: Node, *, only_local: bool = False) -> Iterator[Subject | None]:
     """Yield the subjects, with None for each object that is skipped, so that the loop can be sliced.
 
-    A volume without a schedule of its own is skipped if it is backed up with an instance.
+    A volume that relies on an instance's backups is skipped. That instance is pending until its backup has the volume.
     """
     covered = set()
     instances = local_instances(node.log).items() if only_local else view.all(INSTANCES)
     for id, instance in instances:
-        subject = instance_subject(view, id, instance)
-        if not is_never(subject.schedule):
-            owner = effective_project(view, instance.project, VOLUMES_FEATURE)
-            disks = attached_volumes(devices_of(view, instance)).values()
-            if subject.schedule or not inherited_schedule(view, owner):
-                covered |= {(instance.member, owner, pool, name) for pool, name in disks}
-        yield subject if instance.phase in ("created", "moving") else None
+        subject = instance_subject(view, id, instance) if instance.phase in ("created", "moving") else None
+        owner = effective_project(view, instance.project, VOLUMES_FEATURE)
+        if subject and (subject.schedule or not inherited_schedule(view, owner)):
+            covered |= {disk.volume for disk in subject.volumes}
+        yield subject
     for pool_id, pool in view.all(POOLS):
         for id, volume in volumes_db.all_volumes(view, pool_id):
-            is_covered = (volume.member, volume.project, pool.name, volume.name) in covered
-            is_skipped = volume.kind != "custom" or volume.reserved_by or (is_covered and SCHEDULE not in volume.config)
+            is_skipped = volume.kind != "custom" or volume.reserved_by or id in covered
             yield None if is_skipped else volume_subject(view, id, pool.name, volume)
     for project in project_names(view):
         for fingerprint, image in image_db.all_images(view, project):
@@ -208,11 +228,12 @@ async def _after_failure(due: float, schedule: str, seed: str, outcome: Outcome)
 
 
 class Coverages:
-    """Computes the state of all subjects. It remembers since when it has known those without a backup."""
+    """Computes the state of all subjects. It remembers since when it has known those that lack a backup."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._waiting_since: dict[str, float] = {}
+        self._waiting_since: dict[str, tuple[Backup | None, float]] = {}
+        """By the key of a series, its insufficient last backup, and the Unix time at which that was noticed."""
 
     async def scan(
         self, view: View, projects: Collection[str] | None = None, *, only_local: bool = False
@@ -249,14 +270,7 @@ class Coverages:
     ) -> Coverage:
         last = catalog.newest(view, series)
         now = time.time()
-        if last is None and subject.schedule and not is_never(subject.schedule):
-            since = min(self._waiting_since.get(series.key, now), now)
-            self._waiting_since[series.key] = since
-            first = await find_next_due(subject.schedule, subject.id, since)
-            slot = first if first == math.inf else min(first, since + _FIRST_BACKUP_WITHIN)
-        else:
-            self._waiting_since.pop(series.key, None)
-            slot = await next_attempt(subject.schedule, subject.id, last.created_at if last else now, Outcome())
+        slot = await self._next_slot(subject, series, last, now)
         if subject.kind == "configuration" and not is_never(subject.schedule):
             slot = min(slot, await _after_other_backups(view, series.target, last))
         due = await _after_failure(slot, subject.schedule, subject.id, series.backup)
@@ -265,6 +279,27 @@ class Coverages:
         )
         state, message = _state(view, subject, series, last, is_late and job is None)
         return Coverage(subject, target, series, last, state, message, math.inf if is_paused(view) else due, job)
+
+    async def _next_slot(self, subject: Subject, series: Series, last: Backup | None, now: float) -> float:
+        """Return the Unix time of the next backup, which is early if the last one is incomplete or from the future."""
+        is_misdated = last is not None and _is_in_future(last.created_at)
+        regular = await find_next_due(subject.schedule, subject.id, last.created_at) if last else math.inf
+        is_scheduled = subject.schedule and not is_never(subject.schedule)
+        if not is_scheduled or (last and not is_misdated and not _unsaved_volumes(subject, last)):
+            self._waiting_since.pop(series.key, None)
+            return regular
+        known, since = self._waiting_since.get(series.key, (last, now))
+        since = min(since, now) if known == last else now
+        self._waiting_since[series.key] = (last, since)
+        first = await find_next_due(subject.schedule, subject.id, since)
+        early = since if is_misdated else since + _FIRST_BACKUP_WITHIN
+        return regular if first == math.inf else min(regular, first, early)
+
+
+def _unsaved_volumes(subject: Subject, last: Backup) -> list[str]:
+    """Return POOL/NAME for each volume that relies on a subject's backups, but is not in its last one."""
+    saved = {volume.id for volume in last.volumes}
+    return sorted({f"{disk.pool}/{disk.name}" for disk in subject.volumes if disk.volume not in saved})
 
 
 async def _after_other_backups(view: View, target: str, last: Backup | None) -> float:
@@ -296,4 +331,8 @@ def _state(view: View, subject: Subject, series: Series, last: Backup | None, is
         return "Pending", "Backups are paused until the disaster recovery is confirmed"
     if is_late:
         return "Overdue", "The scheduled backup has not run. Check that the object's member is online"
-    return ("OK", "") if last else ("Pending", "The first backup has not finished yet")
+    if last is None:
+        return "Pending", "The first backup has not finished yet"
+    if unsaved := _unsaved_volumes(subject, last):
+        return "Pending", f'The last backup lacks these volumes: {", ".join(unsaved)}. Run "lxd-node backup run"'
+    return "OK", ""

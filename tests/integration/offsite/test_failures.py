@@ -128,6 +128,16 @@ def test_expiry_and_refused_commands_do_not_abort_a_backup(server: Daemon, vault
     server.delete(volume)
 
 
+def test_sequence_continues_from_the_repository(server: Daemon, vault: Path) -> None:
+    backup(server, "run", "db")
+    server.delete(VAULT)
+    config = {"verify.schedule": "@never", "prune.schedule": "@never"}
+    server.post(TARGETS, {"name": "vault", "location": str(vault), "key": KEY, "config": config})
+    id = backup(server, "run", "db").split()[-1]
+    manifest = restic(vault, "dump", "latest", "--tag", f"backup={id},part=manifest", "manifest.json")
+    assert json.loads(manifest)["sequence"] == 2
+
+
 @pytest.mark.release
 def test_backup_without_its_manifest_is_never_listed(server: Daemon, vault: Path) -> None:
     with closed_gate(server.directory, ["--stdin-filename=manifest.json"]) as reached:

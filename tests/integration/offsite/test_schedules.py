@@ -9,7 +9,7 @@ import pytest
 
 from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.metrics import HttpsClient, Scrape, add_certificate, scrape
-from tests.harness.offsite import KEY, TARGETS, add_target, backup, backups_of, refused, status_of
+from tests.harness.offsite import TARGETS, add_target, backup, backups_of, refused, status_of
 from tests.harness.programs import patched_daemon
 from tests.harness.programs.backup_clock import due_at_times_in
 from tests.harness.receivers import receivers
@@ -92,20 +92,44 @@ def test_backup_from_the_future_is_older_than_the_later_ones(cluster: Cluster, d
     (directory / "times.ahead").write_text(str(30 * 86400))
     early = backup(api, "run", "default/orders").split()[-1]
     (directory / "times.ahead").unlink()
-    api.delete(VAULT)  # Only the repository still has the last number.
-    target = {"name": "vault", "location": str(directory / "vault"), "key": KEY}
-    api.post(
-        TARGETS, target | {"config": {"keep.last": "100", "verify.schedule": "@never", "prune.schedule": "@never"}}
-    )
-    api.lxc("storage", "volume", "set", "default", "orders", "backups.schedule=@yearly", "--target=m2")
+    api.lxc("storage", "volume", "set", "default", "orders", "backups.schedule=0 0 29 2 *", "--target=m2")
     within(60, "the schedule makes up for it", lambda: len(backups_of(api, "orders")) == 2)
     later, first = backups_of(api, "orders")
     assert first["id"] == early
     assert later["created_at"] < first["created_at"]
     assert later["id"] in backup(api, "restore", "default/orders", "--name", "restored")
-    assert not wait_for_status(api, "orders", "OK")["next_backup_at"]
+    assert "-02-2" in wait_for_status(api, "orders", "OK")["next_backup_at"]
     for name in ("orders", "restored"):
         api.lxc("storage", "volume", "delete", "default", name, "--target=m2")
+
+
+def test_status_names_the_data_that_no_backup_has(cluster: Cluster) -> None:
+    api = cluster[1]
+
+    def attach(name: str, *config: str) -> None:
+        api.lxc("storage", "volume", "create", "default", name, "--target=m2", *config)
+        api.lxc("config", "device", "add", "db", name, "disk", "pool=default", f"source={name}", f"path=/{name}")
+
+    def remove(name: str) -> None:
+        api.lxc("config", "device", "remove", "db", name)
+        api.lxc("storage", "volume", "delete", "default", name, "--target=m2")
+
+    attach("cache", "backups.schedule=@never")
+    api.lxc("config", "device", "add", "db", "www", "disk", "source=/usr/share", "path=/www")
+    state = wait_for_status(api, "db", "OK")
+    assert state["uncovered"] == ["/usr/share of the host", "volume default/cache, which has opted out"]
+    attach("data")
+    output = refused(api, "status")
+    assert "Not in any backup: instance default/db uses /usr/share of the host" in output
+    assert "instance default/db: The last backup lacks these volumes: default/data" in output
+    backup(api, "run", "db")
+    assert status_of(api, "db")["status"] == "OK"
+    remove("data")
+    attach("data")  # Another volume of the same name.
+    assert status_of(api, "db")["status"] == "Pending"
+    remove("data")
+    remove("cache")
+    api.lxc("config", "device", "remove", "db", "www")
 
 
 @pytest.mark.release

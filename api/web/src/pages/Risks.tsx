@@ -81,8 +81,10 @@ function useCoverage(): Record<string, Coverage | undefined> {
       if (!subjects.some((one) => one.target)) return { text: "Nothing is backed up off-site.", status: "Not set up" };
       const wanted = subjects.filter((one) => one.status !== "Excluded");
       const current = wanted.filter((one) => one.status === "OK").length;
+      const partial = new Set(wanted.filter((one) => one.uncovered.length).map((one) => `${one.project}/${one.name}`));
+      const gaps = partial.size ? ` Some data of ${format.count(partial.size, "instance")} is in no backup.` : "";
       return {
-        text: `Scheduled and up to date: ${current} of ${format.count(wanted.length, "backup")}.`,
+        text: `Scheduled and up to date: ${current} of ${format.count(wanted.length, "backup")}.${gaps}`,
         status: current < wanted.length && "Incomplete",
       };
     }),

@@ -217,6 +217,7 @@ function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject
                   render: (row) => (
                     <>
                       <Badge>{row.status}</Badge> {row.message}
+                      {row.uncovered.length > 0 && <div>Not in any backup: {row.uncovered.join("; ")}</div>}
                     </>
                   ),
                 },
