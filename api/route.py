@@ -11,6 +11,7 @@ from quart.wrappers import Response
 from lxdnode.api import audit, request_events, responses
 from lxdnode.api.permissions import Permission, is_list_hidden
 from lxdnode.api.request import CONTAINERS_URL, INSTANCES_URL, VIRTUAL_MACHINES_URL, ApiRequest, current_request
+from lxdnode.node.store import follow_ups
 from lxdnode.node.store.lifecycle_events import attribute_to
 from lxdnode.node.store.store import reverting
 from lxdnode.node.trio_util import unwrap_exception_groups
@@ -118,7 +119,10 @@ class ApiBlueprint(Blueprint):
                 request = current_request(websocket=route.websocket)
                 attribute_to(request.caller.author, audit.requestor(request))
                 reverting.set((request.caller.author, request.reverts))
+                follow_ups.begin()
                 response = await _run_handler(route, request)
+                if response is not None and response.status_code in (200, 201):  # After 202, the operation does it.
+                    await follow_ups.run()
                 if event is not None and response is not None and response.status_code < 400:
                     await request_events.publish(event, request)
                 return response

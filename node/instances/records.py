@@ -54,6 +54,7 @@ class Instance(Record, frozen=True):
         volume: Configuration of the root volume.
         created_at: Unix timestamp.
         type: The instance type, which selects the driver. It never changes.
+        is_temporary: It is the copy of a restore test, which its member deletes. So it never leaves that member.
     """
 
     name: str
@@ -73,6 +74,7 @@ class Instance(Record, frozen=True):
     created_at: float = 0.0
     project: str = DEFAULT_PROJECT
     type: str = CONTAINER
+    is_temporary: bool = False
 
     @property
     def qualified_name(self) -> str:

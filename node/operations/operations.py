@@ -30,7 +30,7 @@ from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations import cancellation
 from lxdnode.node.operations.journal import Entry, Journal
 from lxdnode.node.operations.turns import Turns, is_client_restricted
-from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store import follow_ups, lifecycle_events
 from lxdnode.node.store.store import in_doubt
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
@@ -197,6 +197,7 @@ class Operation:
         cancellation.current.set(self._cancellation)
         try:
             await (run or _until_cancelled)(self)
+            await follow_ups.run()
             self._end(SUCCESS)
             logger.info("operation ended", **self._summary())
         except Exception as error:

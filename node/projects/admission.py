@@ -57,7 +57,7 @@ def check_transaction(tx: Tx) -> None:
         addresses.check_transaction(tx)
         external_addresses.check_transaction(tx)
         grown += record_budget.check_transaction(tx)
-    trash.make_room(tx, grown)
+    trash.plan_room(tx, grown)
 
 
 def has_policy(view: View, name: str) -> bool:

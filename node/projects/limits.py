@@ -4,7 +4,7 @@ Limits apply to configured values, not to consumption. Objects count while they 
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -16,7 +16,7 @@ from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances.records import INSTANCES, Config, Expanded, expand
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.projects.records import HELD_ALLOCATIONS, Project, find_project
-from lxdnode.node.storage.records import Volume, custom_volumes
+from lxdnode.node.storage.records import POOLS, VOLUMES, Volume, custom_volume_ids
 from lxdnode.node.store.tables import View
 
 DISK = "limits.disk"
@@ -148,18 +148,27 @@ def of_project(view: View, project: str) -> Iterator[Allocation]:
     yield from _of_other_objects(view, project)
 
 
-def _of_other_objects(view: View, project: str) -> Iterator[Allocation]:
-    for pool, volume in custom_volumes(view, project):
-        yield from of_volume(pool.name, volume)
+def _of_other_objects(view: View, project: str, without: Collection[str] = ()) -> Iterator[Allocation]:
+    for pool_id, pool in view.all(POOLS):
+        for id in custom_volume_ids(view, pool_id, project):
+            volume = view.get(VOLUMES, id, pool_id)
+            if volume and id not in without:
+                yield from of_volume(pool.name, volume)
     yield from (of_network(network.name) for _id, network in view.in_project(NETWORKS, project))
 
 
-def usage(view: View, project: str) -> dict[str, int]:
-    """Return the allocated amount of every limit. Objects without a fixed amount are left out."""
+def usage(view: View, project: str, without: Collection[str] = ()) -> dict[str, int]:
+    """Return the allocated amount of every limit. Objects without a fixed amount are left out.
+
+    Args:
+        without: IDs of instances and custom volumes to leave out too.
+    """
     totals = Counter[str]()
     held = {id: record.amounts for id, record in view.all(HELD_ALLOCATIONS)}
     alike: dict[object, list[str]] = {}
     for id, instance in view.in_project(INSTANCES, project):
+        if id in without:
+            continue
         own = tuple(instance.config.get(key) for key in (*_SUMS, _ENFORCE))
         alike.setdefault(
             (instance.type, own, repr(instance.devices), id in held and id, *instance.profiles), []
@@ -167,7 +176,7 @@ def usage(view: View, project: str) -> dict[str, int]:
     for ids in alike.values():  # Each creation in a project with limits comes here, and expanding is the costly part.
         for allocation in with_held(of_instance(expand(view, ids[0])), held.get(ids[0], {})):
             totals[allocation.limit] += len(ids) * (allocation.amount or 0)
-    for allocation in _of_other_objects(view, project):
+    for allocation in _of_other_objects(view, project, without):
         totals[allocation.limit] += allocation.amount or 0
     return {limit: totals[limit] for limit in _limits_of(find_project(view, project))}
 

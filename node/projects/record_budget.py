@@ -1,7 +1,7 @@
 """Measure a project's database records, which every member keeps in memory, and enforce `limits.database`."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from lxdnode.drivers.config import format_size, parse_size
@@ -45,9 +45,9 @@ def exceeded(name: str, budget: Budget, limit: int, needed: int) -> Forbidden:
     )
 
 
-def usage(view: View, project: str) -> int:
-    """Return the bytes that a project's records count."""
-    return sum(map(cost, _records(view, project)))
+def usage(view: View, project: str, without: Collection[str] = ()) -> int:
+    """Return the bytes that a project's records count, apart from the objects with the IDs in `without`."""
+    return sum(map(cost, _records(view, project, without)))
 
 
 def cost(record: RawRecord | None) -> int:
@@ -55,10 +55,12 @@ def cost(record: RawRecord | None) -> int:
     return 0 if record is None else (len(record.value) // RECORDS.overhead + 1) * RECORDS.overhead
 
 
-def _records(view: View, project: str) -> Iterator[RawRecord | None]:
+def _records(view: View, project: str, without: Collection[str]) -> Iterator[RawRecord | None]:
     yield from view.raw_records(IMAGES.name, image_group(project)).values()
     for table in (NETWORKS, ACLS, PROFILES, ALIASES, REGISTRIES, PLACEMENT_GROUPS, INSTANCES):
         for _name, entry in view.all(NAMES, names_group(table.kind, project)):
+            if entry.id in without:
+                continue
             yield view.raw_record(table.name, "", entry.id)
             if table is INSTANCES:
                 yield view.raw_record(STATUS.name, "", entry.id)
@@ -67,8 +69,9 @@ def _records(view: View, project: str) -> Iterator[RawRecord | None]:
                 yield from _children(view, entry.id, FORWARDS, LOAD_BALANCERS)
     for pool_id in view.raw_records(POOLS.name, ""):
         for id in custom_volume_ids(view, pool_id, project):
-            yield view.raw_record(VOLUMES.name, pool_id, id)
-            yield from _children(view, id, VOLUME_SNAPSHOTS, VOLUME_BACKUPS)
+            if id not in without:
+                yield view.raw_record(VOLUMES.name, pool_id, id)
+                yield from _children(view, id, VOLUME_SNAPSHOTS, VOLUME_BACKUPS)
 
 
 def _children(view: View, id: str, *tables: Table[Any]) -> Iterator[RawRecord]:

@@ -21,7 +21,7 @@ from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.node.budgets import RECORDS
 from lxdnode.node.errors import Invalid, NotFound
-from lxdnode.node.instances.records import SNAPSHOTS, Instance, Status
+from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, Instance, Status
 from lxdnode.node.projects import limits, record_budget
 from lxdnode.node.projects.records import (
     PROJECTS,
@@ -35,7 +35,15 @@ from lxdnode.node.projects.records import (
 from lxdnode.node.projects.restrictions import is_restricted
 from lxdnode.node.settings.keys import TRASH_RETENTION
 from lxdnode.node.settings.settings import value_of
-from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, Volume, to_driver_snapshot, volume_prefix
+from lxdnode.node.storage.records import (
+    POOLS,
+    VOLUME_SNAPSHOTS,
+    VOLUMES,
+    Volume,
+    custom_volume_ids,
+    to_driver_snapshot,
+    volume_prefix,
+)
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Record, Table, Tx, View, in_batches
 
@@ -43,7 +51,7 @@ EntryType = Literal["instance", "volume"]
 RESTRICTED_ENTRIES = 500
 """The most entries that a restricted project keeps. Each can cost its member a mounted file system."""
 _MAX_DISCARDS = 200
-"""Entries that one transaction discards to make room. Deleting their records causes the next round."""
+"""Entries that one transaction discards to make room."""
 _STORED_NAME = "trashed"
 """Name index from the name of an entry's volume on the host to the entry's ID."""
 _NAME_PREFIX = "trash-"
@@ -343,22 +351,33 @@ def _event(tx: Tx, action: str, id: str, entry: Entry, **context: str) -> None:
 # Limits
 
 
-def make_room(tx: Tx, grown: Iterable[str]) -> None:
-    """Discard the entries that no longer fit into their project's limits beside its live objects.
+def plan_room(tx: Tx, grown: Iterable[str]) -> None:
+    """Have `make_room` follow the client's request, for each project whose trash may no longer fit after a transaction.
 
     Args:
         grown: The projects to which the transaction adds allocations or records.
     """
-    if not tx.peek.raw_records(TRASH.name, ""):
+    added = [id for table, _group, id in tx.written_keys if table == TRASH.name and not tx.peek.get(TRASH, id)]
+    if not added and not tx.peek.raw_records(TRASH.name, ""):
         return
     view = tx.preview()
     changed = {id for table, _group, id in tx.written_keys if table == PROJECTS.name}
-    for table, _group, id in tx.written_keys:
-        if table == TRASH.name and (entry := view.get(TRASH, id) or tx.peek.get(TRASH, id)):
-            changed.add(entry.project)
-    for project in sorted({*grown, *names_of_ids(view, changed)}):
-        if has_bounds(view, project):
-            discard_settled(tx, list(_excess(view, project))[-_MAX_DISCARDS:], "limit")
+    changed |= {entry.project for entry in map(partial(view.get, TRASH), added) if entry}
+    for project in {*grown, *names_of_ids(view, changed)}:
+        if has_bounds(view, project) and any(in_project(view, project)):
+            _follow_up(tx, project)
+
+
+def _follow_up(tx: Tx, project: str) -> None:
+    tx.follow_ups[f"make room in the trash of project {project}"] = partial(make_room, project=project)
+
+
+def make_room(tx: Tx, project: str) -> None:
+    """Discard the entries that do not fit into a project's limits beside its live objects."""
+    excess = list(_excess(tx.peek, project))
+    discard_settled(tx, excess[-_MAX_DISCARDS:], "limit")
+    if len(excess) > _MAX_DISCARDS:
+        _follow_up(tx, project)
 
 
 def has_bounds(view: View, name: str) -> bool:
@@ -374,10 +393,11 @@ def _excess(view: View, name: str) -> Iterator[str]:
         return
     project = get_project(view, name)
     room: dict[str, float] = {key: most for key, most in limits.configured(project).items() if limits.DISK in key}
-    used = limits.usage(view, name) if room else {}
+    transient = _transient_objects(view, name)
+    used = limits.usage(view, name, transient) if room else {}
     room = {key: most - used[key] for key, most in room.items()}
     if (most := record_budget.limit_of(view, name, RECORDS)) is not None:
-        room[RECORDS.key] = most - record_budget.usage(view, name)
+        room[RECORDS.key] = most - record_budget.usage(view, name, transient)
     if is_restricted(project):
         room["entries"] = RESTRICTED_ENTRIES
     for id, entry in entries:
@@ -387,3 +407,17 @@ def _excess(view: View, name: str) -> Iterator[str]:
             yield id
         else:
             room = {key: left - needs.get(key, 0) for key, left in room.items()}
+
+
+def _transient_objects(view: View, project: str) -> set[str]:
+    """Return the IDs of the instances and custom volumes that other work in progress may still remove."""
+    records: dict[str, Instance | Volume | None] = dict(view.in_project(INSTANCES, project))
+    copies = {id: one.name for id, one in view.in_project(INSTANCES, project) if one.is_temporary}
+    prefixes = tuple(f"{name}-" for name in copies.values())  # A restore test names its volumes after its instance.
+    for pool in view.raw_records(POOLS.name, ""):
+        records |= {id: view.get(VOLUMES, id, pool) for id in custom_volume_ids(view, pool, project)}
+    return copies.keys() | {
+        id
+        for id, one in records.items()
+        if one and (one.phase in ("pending", "deleting") or one.name.startswith(prefixes))
+    }

@@ -15,7 +15,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.node import budgets
 from lxdnode.node.errors import AlreadyDone, Invalid, NodeError, TooLarge, Unavailable
 from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.store import lifecycle_events
+from lxdnode.node.store import follow_ups, lifecycle_events
 from lxdnode.node.store.commit_markers import CommitMarkers, marker_index
 from lxdnode.node.store.evaluation import Evaluator
 from lxdnode.node.store.schema_version import outdated_message, unreleased_peer_message
@@ -265,10 +265,16 @@ class Store:
             if not isinstance(outcome, Conflict | Expired):
                 if account := origin.get().account:
                     self.history_allowance.spend(account, _history_size(tx.state, change))
+                self._add_follow_ups(tx, requestor)
                 return result
             # Nothing was written. Expired is also safe to retry: the ID was new, and this member was far behind.
             await trio.sleep(random.uniform(0, _BACKOFF_STEP * attempt))
         raise NodeError(f"{request}: gave up after {_ATTEMPTS} conflicts with other changes, try again")
+
+    def _add_follow_ups(self, tx: Tx, requestor: str) -> None:
+        if not requestor.startswith("member:"):  # Members send requests too.
+            for request, func in tx.follow_ups.items():
+                follow_ups.add(request, partial(self.transact, func, requestor=requestor, request=request, pure=True))
 
     def _build(self, tx: Tx, requestor: str, request: str, id: str | None) -> Transaction:
         """Build the Raft transaction for `tx`, with its lifecycle events and their origin."""

@@ -12,6 +12,7 @@ from tests.harness import failover
 from tests.harness.crash.paused_steps import at
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.metrics import scrape
+from tests.harness.offsite import TARGETS, add_target, status_of
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.projects import SHARED_IMAGES, create, delete_containers, lxc, read_note, write_note
 from tests.harness.restricted import Client
@@ -270,6 +271,33 @@ def test_entries_give_way_to_the_limits_of_their_project(api: Daemon) -> None:
     assert names(api, "green") == ["d", "c"]
     api.patch("/1.0/profiles/default?project=green", {"config": {"user.large": "x" * 25_000}})
     assert names(api, "green") == ["d"]
+
+
+def test_only_a_request_that_succeeds_takes_room(api: Daemon, tmp_path: Path) -> None:
+    url = "/1.0/instances/live?project=blue"
+    add_project(api, "blue", {"limits.disk": "50MiB"})
+    create(api, "blue", "live", target="m1")
+    discard(api, "blue", "deleted")
+    orphan = api.mounted / "storage-pools/default/containers/blue_refused"
+    orphan.mkdir()
+    with pytest.raises(ApiError):  # After it has reserved its space.
+        create(api, "blue", "refused", target="m1")
+    orphan.rmdir()
+    assert names(api, "blue") == ["deleted"]
+
+    add_target(api, "vault", tmp_path / "vault")
+    api.command("backup", "run", "live", "--project", "blue")
+    api.patch(url, {"config": {"backups.test.command": "true"}})
+    within(
+        90,
+        "the scheduled test has ended",
+        lambda: (one := status_of(api, "live"))["tested_at"] or one["status"] == "Failed",
+    )
+    api.delete(f"{TARGETS}/vault")
+    assert names(api, "blue") == ["deleted"]
+
+    api.post(f"{VOLUMES}?project=blue&target=m1", {"name": "data", "config": {"size": "20MiB"}})
+    assert names(api, "blue") == []
 
 
 @pytest.mark.release
