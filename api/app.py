@@ -197,8 +197,11 @@ async def _admit(app: App, incoming: BaseRequestWebsocket) -> Response | None:
     request = ApiRequest(app.services, scope, incoming.view_args or {}, app.limiter, app.shutting_down)
     scope[SCOPE_KEY] = request
     path = scope["raw_path"].decode("latin1")  # Percent-encoded, and without the secrets in a query.
+    is_update = request.method in ("PUT", "PATCH")
     cpu_work.origin.set(
-        cpu_work.Origin(request.caller.author, f"{request.method} {path}", account=request.caller.account())
+        cpu_work.Origin(
+            request.caller.author, f"{request.method} {path}", account=request.caller.account(), is_update=is_update
+        )
     )
     if incoming.endpoint is None:
         return None  # Quart raises the routing error next.

@@ -28,6 +28,8 @@ class Origin(NamedTuple):
     """Whether the request's body is too large to be processed in the event loop."""
     account: Hashable = None
     """What the restricted clients that share a queue have in common. A client can renew its certificate at will."""
+    is_update: bool = False
+    """Whether the request asks only for new values of an object's fields, as PUT and PATCH do."""
 
 
 BACKGROUND = Origin()

@@ -10,6 +10,8 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES
 from lxdnode.node.errors import Invalid, NotFound, PreconditionFailed
 from lxdnode.node.images.records import IMAGES
@@ -65,7 +67,7 @@ _KINDS = {
         _Kind(SETTINGS, "server configuration", "", ("value",)),
     )
 }
-_IDENTITY = ("name", "project", "member", "pool", "phase", "profiles")
+_IDENTITY = ("name", "project", "member", "pool", "phase", "profiles", "architecture")
 """Fields whose change makes a transaction more than a configuration change, unless they are in `_Kind.fields`."""
 _ONLY_UPDATES = "only configuration changes can be reverted"
 
@@ -101,7 +103,7 @@ def edits_of(transaction: Transaction, before: Iterable[bytes | None]) -> list[E
         Invalid: The transaction did something else. The message is the reason why it cannot be reverted.
     """
     for event in transaction.events:
-        if not event.action.endswith("-updated"):
+        if not event.action.endswith("-updated") or event.action == "cluster-group-updated":
             raise Invalid(f"it is an event of type {event.action}, and {_ONLY_UPDATES}")
     edits: list[Edit] = []
     for write, old in zip(transaction.writes, before, strict=True):
@@ -113,6 +115,8 @@ def edits_of(transaction: Transaction, before: Iterable[bytes | None]) -> list[E
         raise Invalid(f"it records state, and {_ONLY_UPDATES}")
     if len({edit.key for edit in edits if edit.key[0] != SETTINGS.name}) > 1:
         raise Invalid("it changed several objects")
+    if not transaction.is_update:
+        raise Invalid(f"it is a step of other work, such as a rebuild, restore or move, and {_ONLY_UPDATES}")
     return edits
 
 
@@ -127,12 +131,26 @@ def _edits(key: Key, old_value: bytes | None, new_value: bytes | None) -> list[E
     for field in _IDENTITY:
         if field not in kind.fields and old.get(field) != new.get(field):
             raise Invalid(f"it changes the {field} of the {kind.noun}, and {_ONLY_UPDATES}")
-    edits = (edit for field in kind.fields for edit in _compare(key, (field,), old.get(field), new.get(field)))
+    edits = [edit for field in kind.fields for edit in _compare(key, (field,), old.get(field), new.get(field))]
+    for edit in edits:
+        if kind.table is INSTANCES and edit.path[0] == "config" and edit.path[-1].startswith("image."):
+            raise Invalid(
+                f"{edit.path[-1]} describes the instance's files, which would stay. Restore a snapshot instead"
+            )
+        if edit.path[-1] == "size" and _can_only_grow(kind, new, edit):
+            raise Invalid(f"the disk of the {kind.noun} cannot shrink again")
     return [
         edit
         for edit in edits
         if (edit.path[0] != "parts" or edit.path[2:3] == ("config",)) and not edit.path[-1].startswith("volatile.")
     ]
+
+
+def _can_only_grow(kind: _Kind, record: Fields, size: Edit) -> bool:
+    """Return whether an edited size is that of a pool, a block volume or the root disk of a virtual machine."""
+    if kind.table is INSTANCES:
+        return record["type"] == VIRTUAL_MACHINE and is_root(_at(record, size.path[:-1]))
+    return kind.table is POOLS or (kind.table is VOLUMES and record["content_type"] == "block")
 
 
 def _compare(key: Key, path: tuple[str, ...], old: Any, new: Any) -> Iterator[Edit]:

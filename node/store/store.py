@@ -285,7 +285,8 @@ class Store:
         events = (*lifecycle_events.derive(tx), *change.events)
         location = lifecycle_events.location_of(tx.preview(), self.member) if events else ""
         client = lifecycle_events.requestor_of(requestor)
-        return msgspec.structs.replace(change, events=events, location=location, requestor=client)
+        is_update = origin.get().is_update and not tx.is_mandatory
+        return msgspec.structs.replace(change, events=events, location=location, requestor=client, is_update=is_update)
 
     def new_id(self) -> str:
         """Generate a transaction ID for a request that may need to be retried."""

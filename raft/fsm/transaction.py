@@ -71,6 +71,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
         level: Schema version required to apply it. A value above the cluster's version raises that version.
         location: Name of the member that caused the events.
         requestor: The client that caused the change, or {} if there is none.
+        is_update: A client has asked for just this change. It is neither a step of other work nor a rollback.
     """
 
     id: str
@@ -85,6 +86,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     events: tuple[Event, ...] = ()
     location: str = ""
     requestor: dict[str, str] = {}
+    is_update: bool = False
 
     @property
     def attributed_events(self) -> list[Event]:

@@ -59,6 +59,23 @@ def test_revert_keeps_later_changes_and_follows_renames(cluster: Cluster) -> Non
     assert [refusal(first, {"id": id})[0] for id in ("0", "99999999", f"{changed['id']}.7", "x")] == [404] * 4
 
 
+def test_steps_of_other_work_offer_no_revert(cluster: Cluster, cluster_fingerprint: str) -> None:
+    first = cluster[1]
+    url = "/1.0/instances/rebuilt"
+    first.post("/1.0/instances?target=m1", {"name": "rebuilt", "source": {"type": "none"}})
+    try:
+        first.post(f"{url}/rebuild", {"source": {"type": "image", "fingerprint": cluster_fingerprint}})
+        first.post(f"{url}/snapshots", {"name": "before"})
+        first.patch(url, {"config": {"user.lost": "true"}})
+        change = last_update(first, url)
+        first.put(url, {"restore": "before"})
+        first.post(f"{url}?target=m2", {"migration": True, "config": {"user.moved": "true"}})
+        assert first.get(url)["config"]["user.moved"] == "true"
+        assert [entry["id"] for entry in entries(first, url) if entry["revertible"]] == [change["id"]]
+    finally:
+        first.delete(url)
+
+
 @pytest.mark.release
 def test_revert_applies_to_running_container_on_other_member(cluster: Cluster, cluster_fingerprint: str) -> None:
     first, url = cluster[1], "/1.0/instances/reverted"
