@@ -5,6 +5,7 @@ from urllib.parse import quote
 
 import click
 
+from lxdnode.node.cli.arguments import current_project
 from lxdnode.node.cli.client import ApiError, Client
 
 IDENTITIES = "/1.0/auth/identities"
@@ -12,7 +13,9 @@ _PROVIDER_GROUP = "provider-group/"
 _SHORT_ID = 12
 
 on_project = click.option("--project", help="On this project, instead of the whole server.")
-on_instance = click.option("--instance", help="On this instance of the project, which is then by default `default`.")
+on_instance = click.option(
+    "--instance", help="On this instance of the project, which is by default the current one of lxc."
+)
 
 
 def object_url(collection: str, name: str) -> str:
@@ -24,7 +27,7 @@ def scope(project: str | None, instance: str | None) -> dict[str, str]:
     """Return the `project` and `instance` that the options of those names select, each "" if there is none."""
     if "" in (project, instance):  # An unset shell variable must not widen a grant.
         raise click.UsageError("--project and --instance cannot be empty: give a name, or leave the option out")
-    return {"project": project or ("default" if instance else ""), "instance": instance or ""}
+    return {"project": project or (current_project() if instance else ""), "instance": instance or ""}
 
 
 def permission(entitlement: str, project: str | None, instance: str | None) -> dict[str, str]:

@@ -70,8 +70,9 @@ def delete(directory: str | None, name: str) -> None:
 @click.argument("entitlement")
 def allow(directory: str | None, project: str | None, instance: str | None, name: str, entitlement: str) -> None:
     """Add one of `auth entitlements` to a group."""
-    body = {"permissions": [arguments.permission(entitlement, project, instance)]}
-    Client(state_directory(directory)).request("PATCH", object_url(_GROUPS, name), body)
+    permission = arguments.permission(entitlement, project, instance)
+    Client(state_directory(directory)).request("PATCH", object_url(_GROUPS, name), {"permissions": [permission]})
+    click.echo(f'Group "{name}" now has {_describe(permission)}')
 
 
 @group.command()
@@ -91,6 +92,7 @@ def disallow(directory: str | None, project: str | None, instance: str | None, n
         return {"description": old["description"], "permissions": kept}
 
     Client(state_directory(directory)).update(object_url(_GROUPS, name), change)
+    click.echo(f'Group "{name}" no longer has {unwanted}')
 
 
 @group.command()

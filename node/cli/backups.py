@@ -8,7 +8,7 @@ from urllib.parse import quote, urlencode
 import click
 
 from lxdnode.drivers.config import format_size
-from lxdnode.node.cli.arguments import project_option
+from lxdnode.node.cli.arguments import current_project, project_option
 from lxdnode.node.cli.backup_recovery import recover
 from lxdnode.node.cli.backup_targets import follow, run_operation, target, with_short_times
 from lxdnode.node.cli.client import ApiError, Client, state_directory
@@ -73,10 +73,13 @@ def status(directory: str | None, style: str, project: str | None) -> None:
 @click.option("--target", "member", default="", help="The member that has the named volumes.")
 @click.argument("names", nargs=-1)
 def run(directory: str | None, project: str | None, destination: str, member: str, names: tuple[str, ...]) -> None:
-    """Back up everything that has not opted out now, or only NAMES: instances, POOL/VOLUME or `configuration`."""
+    """Back up everything that has not opted out now, or only NAMES: instances, POOL/VOLUME or `configuration`.
+
+    NAMES are in the current project of lxc, unless --project is given.
+    """
     client = Client(state_directory(directory))
     subjects = [
-        _named_subject(client, name, project or "default") | {"location": member} for name in names
+        _named_subject(client, name, project or current_project()) | {"location": member} for name in names
     ] or _all_subjects(client, project)
     is_clustered = client.request("GET", "/1.0/cluster")["enabled"]
     # The configuration comes last, so that it has whatever the other backups need.
@@ -279,7 +282,7 @@ def test(
     result = run_operation(client, f"testing {escape_unprintable(name)}", "POST", f"{_BACKUPS}/{row['id']}/test", body)
     for line in result["output"].splitlines():
         click.echo(escape_unprintable(line))
-    click.echo(f"Backup {row['id']} has passed the test")
+    click.echo(f"Backup {row['id']} of {_label(row)} has passed the test")
 
 
 @backup.command()
@@ -294,3 +297,4 @@ def delete(directory: str | None, yes: bool, id: str) -> None:
     if not yes:
         click.confirm(f"Delete this backup of {_label(row)} for good?", abort=True)
     run_operation(client, "deleting", "DELETE", url)
+    click.echo(f"Deleted backup {row['id']} of {_label(row)}")

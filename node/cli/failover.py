@@ -7,7 +7,7 @@ from urllib.parse import quote
 import click
 
 from lxdnode.node.cli.addresses import ADDRESSES
-from lxdnode.node.cli.arguments import project_option
+from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import escape_unprintable, format_option, progress, show
@@ -45,6 +45,7 @@ def replicate(directory: str | None, project: str, name: str) -> None:
     """Update the replica of the instance NAME now, and wait until it is complete."""
     with progress("replicating"):
         Client(state_directory(directory)).request("POST", _url(project, name, "replica"))
+    report_change(f"Replicated {name}", project)
 
 
 @failover.command()
@@ -70,12 +71,14 @@ def force(directory: str | None, project: str, yes: bool, name: str) -> None:
             "will be missing. They then stay on that member as diverged data."
         )
     if not yes:
-        click.confirm(f"Stop {name} on {status['location']}, and start it on another member?", abort=True)
+        click.confirm(
+            f"Stop {name} of project {project} on {status['location']}, and start it on another member?", abort=True
+        )
     with progress(f"waiting until {name} has certainly stopped, and failing over"):
         client.request("POST", _url(project, name, "failover"), {"accept_loss": True})
     status = client.request("GET", _url(project, name, "state"))["failover"]
     data = "the replica's data" if status["last_failover"]["lost_since"] else "all of its data"
-    click.echo(f"{name} is now on {status['location']}, with {data}")
+    click.echo(f"{name} of project {project} is now on {status['location']}, with {data}")
 
 
 @failover.command()

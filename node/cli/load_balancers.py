@@ -8,10 +8,12 @@ from urllib.parse import quote
 import click
 import yaml
 
-from lxdnode.node.cli.arguments import parse_settings, project_option
+from lxdnode.node.cli.arguments import parse_settings, project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import format_option, show
+
+_CHANGES = {"POST": "Created", "PATCH": "Updated", "DELETE": "Deleted"}
 
 
 class _Balancer:
@@ -20,13 +22,17 @@ class _Balancer:
     def __init__(self, directory: str | None, project: str, network: str, address: str) -> None:
         self.client = Client(state_directory(directory))
         self.address = address
+        self._project = project
         self._collection = f"/1.0/networks/{quote(network, safe='')}/load-balancers"
         self._query = f"?project={quote(project, safe='')}"
         self.collection_url = self._collection + self._query
 
     def request(self, method: str, body: object = None, suffix: str = "") -> Any:
         url = f"{self._collection}/{quote(self.address, safe='')}{suffix}{self._query}"
-        return self.client.request(method, url, body)
+        result = self.client.request(method, self.collection_url if method == "POST" else url, body)
+        if method in _CHANGES:
+            report_change(f"{_CHANGES[method]} load balancer {self.address}", self._project)
+        return result
 
     def remove(self, field: str, **wanted: str) -> None:
         items = self.request("GET")[field]
@@ -73,7 +79,7 @@ def list_balancers(directory: str | None, project: str, style: str, network: str
 def create(balancer: _Balancer, settings: tuple[str, ...]) -> None:
     """Create a load balancer that listens on ADDRESS. With healthcheck=true, it probes its backends."""
     body = {"listen_address": balancer.address, "config": parse_settings(settings)}
-    balancer.client.request("POST", balancer.collection_url, body)
+    balancer.request("POST", body)
 
 
 @load_balancer.command("show")

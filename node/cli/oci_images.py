@@ -8,7 +8,7 @@ import click
 
 from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.oci.reference import Reference
-from lxdnode.node.cli.arguments import parse_settings, project_option
+from lxdnode.node.cli.arguments import parse_settings, project_option, report_change
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import format_option, show
@@ -48,7 +48,7 @@ def launch(
     }
     query = {"project": project} | ({"target": target} if target else {})
     _post_with_progress(directory, f"/1.0/instances?{urlencode(query)}", body)
-    click.echo(f"{'Created' if no_start else 'Launched'} {name}")
+    report_change(f"{'Created' if no_start else 'Launched'} {name}", project)
 
 
 @click.command()
@@ -66,7 +66,7 @@ def pull(directory: str | None, project: str, aliases: tuple[str, ...], auto_upd
     """
     body = {"source": _source(reference), "aliases": [{"name": name} for name in aliases], "auto_update": auto_update}
     result = _post_with_progress(directory, f"/1.0/images?{urlencode({'project': project})}", body)
-    click.echo(f"Image imported with fingerprint: {result['fingerprint']}")
+    click.echo(f"Image imported into project {project} with fingerprint: {result['fingerprint']}")
 
 
 def _source(text: str) -> dict[str, str]:
@@ -107,6 +107,7 @@ def login(directory: str | None, project: str, username: str, ca_file: TextIO | 
     elif username:
         body["password"] = sys.stdin.read().rstrip("\r\n")
     Client(state_directory(directory)).request("PUT", _url(project, host), body)
+    report_change(f"Stored the login for {host}", project)
 
 
 @registry.command()
@@ -116,6 +117,7 @@ def login(directory: str | None, project: str, username: str, ca_file: TextIO | 
 def logout(directory: str | None, project: str, host: str) -> None:
     """Delete the credentials and the certificate for HOST."""
     Client(state_directory(directory)).request("DELETE", _url(project, host))
+    report_change(f"Deleted the login for {host}", project)
 
 
 @registry.command("list")

@@ -4,7 +4,7 @@ from urllib.parse import quote
 
 import click
 
-from lxdnode.node.cli.arguments import parse_settings, project_option
+from lxdnode.node.cli.arguments import parse_settings, project_option, report_change
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import format_option, show
@@ -36,6 +36,7 @@ def create(directory: str | None, project: str, name: str, settings: tuple[str, 
     Client(state_directory(directory)).request(
         "POST", _url(project), {"name": name, "config": parse_settings(settings)}
     )
+    report_change(f"Created placement group {name}", project)
 
 
 @placement_group.command("set")
@@ -46,6 +47,7 @@ def create(directory: str | None, project: str, name: str, settings: tuple[str, 
 def set_keys(directory: str | None, project: str, name: str, settings: tuple[str, ...]) -> None:
     """Change keys of the group NAME. No instance is moved."""
     Client(state_directory(directory)).request("PATCH", _url(project, name), {"config": parse_settings(settings)})
+    report_change(f"Updated placement group {name}", project)
 
 
 @placement_group.command()
@@ -55,6 +57,7 @@ def set_keys(directory: str | None, project: str, name: str, settings: tuple[str
 def delete(directory: str | None, project: str, name: str) -> None:
     """Delete the group NAME, which must not be in use."""
     Client(state_directory(directory)).request("DELETE", _url(project, name))
+    report_change(f"Deleted placement group {name}", project)
 
 
 def _url(project: str, name: str = "") -> str:

@@ -7,7 +7,7 @@ from urllib.parse import quote
 import click
 import yaml
 
-from lxdnode.node.cli.arguments import project_option
+from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import escape_unprintable, format_option, show
@@ -67,7 +67,7 @@ def restore(directory: str | None, project: str, entry: str, **body: object) -> 
     result = client.request("POST", _url(project, _find(client, project, entry)), body)
     for volume in result["volumes"]:
         click.echo(escape_unprintable(f"Restored its volume {volume}"))
-    click.echo(escape_unprintable(f"Restored {result['name']}"))
+    report_change(f"Restored {result['name']}", project)
     for warning in result["warnings"]:
         click.echo(escape_unprintable(f"Warning: {warning}"), err=True)
 
@@ -79,8 +79,9 @@ def restore(directory: str | None, project: str, entry: str, **body: object) -> 
 def delete(directory: str | None, project: str, entries: tuple[str, ...]) -> None:
     """Delete each ENTRY permanently."""
     client = Client(state_directory(directory))
-    for id in dict.fromkeys([_find(client, project, entry) for entry in entries]):
+    for id, entry in {_find(client, project, entry): entry for entry in entries}.items():
         client.request("DELETE", _url(project, id))
+        report_change(f"Deleted {entry} from the trash", project)
 
 
 @trash.command()
@@ -92,10 +93,13 @@ def empty(directory: str | None, project: str, all_projects: bool, yes: bool) ->
     """Delete everything in the trash permanently."""
     client = Client(state_directory(directory))
     entries = _entries(client, project, all_projects)
+    projects = sorted({entry["project"] for entry in entries})
     if entries and not yes:
-        click.confirm(f"Permanently delete everything in the trash (entries: {len(entries)})?", abort=True)
-    for name in sorted({entry["project"] for entry in entries}):
+        question = f"Permanently delete everything in the trash of {', '.join(projects)} (entries: {len(entries)})?"
+        click.confirm(escape_unprintable(question), abort=True)
+    for name in projects:
         client.request("DELETE", _url(name))
+        report_change("Emptied the trash", name)
 
 
 def _entries(client: Client, project: str, all_projects: bool = False) -> list[dict[str, Any]]:

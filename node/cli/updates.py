@@ -4,7 +4,7 @@ from urllib.parse import quote
 
 import click
 
-from lxdnode.node.cli.arguments import project_option
+from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import progress
@@ -28,6 +28,7 @@ def update(directory: str | None, project: str, name: str, **options: str | bool
     with progress(f"Updating {name}") as show:
         result = client.wait(operation, lambda metadata: show(metadata.get("update_progress", "")))
     if result["updated"]:
-        click.echo(f"Updated {name}. The old version is in the snapshot {result['snapshot']}")
+        report_change(f"Updated {name}", project)
+        click.echo(f"The old version is in the snapshot {result['snapshot']}")
     else:
         click.echo(f"{name} is up to date")

@@ -128,6 +128,7 @@ def test_expiry_and_refused_commands_do_not_abort_a_backup(server: Daemon, vault
     server.delete(volume)
 
 
+@pytest.mark.release
 def test_sequence_continues_from_the_repository(server: Daemon, vault: Path) -> None:
     backup(server, "run", "db")
     server.delete(VAULT)
@@ -136,6 +137,20 @@ def test_sequence_continues_from_the_repository(server: Daemon, vault: Path) -> 
     id = backup(server, "run", "db").split()[-1]
     manifest = restic(vault, "dump", "latest", "--tag", f"backup={id},part=manifest", "manifest.json")
     assert json.loads(manifest)["sequence"] == 2
+
+
+def test_names_are_in_the_current_project_of_lxc(server: Daemon, vault: Path) -> None:
+    server.lxc("project", "create", "staging", "-c", "features.profiles=false", "-c", "features.images=false")
+    server.lxc("project", "switch", "staging")
+    try:
+        server.lxc("init", "--empty", "db")
+        assert backup(server, "run", "db").startswith("Backed up instance staging/db")
+        assert "instance default/db" in backup(server, "run"), "a backup of everything must not shrink"
+        backup(server, "restore", "db", "--name", "copy")
+        server.lxc("delete", "db", "copy")
+    finally:
+        server.lxc("project", "switch", "default")
+    server.lxc("project", "delete", "staging")
 
 
 @pytest.mark.release

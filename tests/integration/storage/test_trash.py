@@ -122,7 +122,7 @@ def test_one_command_restores_an_instance_with_its_snapshots_and_volume(api: Dae
     assert 'the name "web" is in use' in refusal(api, "restore web")
     assert names(api) == ["data", "web"]
 
-    assert trash(cluster[3], "restore web back") == "Restored its volume data\nRestored back\n"
+    assert trash(cluster[3], "restore web back") == "Restored its volume data\nRestored back in project default\n"
     after = api.get("/1.0/instances/back")
     assert (after["devices"], after["created_at"]) == (before["devices"], before["created_at"])
     for key in ("user.role", "volatile.eth0.hwaddr", "volatile.uuid", "volatile.base_image"):
