@@ -11,6 +11,7 @@ import pytest
 from tests.harness import failover
 from tests.harness.crash.paused_steps import at
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.manual import follow_page
 from tests.harness.metrics import scrape
 from tests.harness.offsite import TARGETS, add_target, status_of
 from tests.harness.programs import faults, patched_daemon
@@ -271,6 +272,23 @@ def test_entries_give_way_to_the_limits_of_their_project(api: Daemon) -> None:
     assert names(api, "green") == ["d", "c"]
     api.patch("/1.0/profiles/default?project=green", {"config": {"user.large": "x" * 25_000}})
     assert names(api, "green") == ["d"]
+
+
+def test_commands_of_the_manual(api: Daemon, tmp_path: Path) -> None:
+    before = {
+        "lxc project set ci": "lxc project create ci",
+        "lxc delete web": "lxc launch $(lxc image list -f csv -c f | head -n 1) web",
+        "--without-profile": """
+            lxc profile create old
+            lxc profile add web old
+            lxc config device add web gpu none
+            lxc config set web security.nesting=true
+            lxc delete web --force
+            lxc profile delete old
+        """,
+    }
+    follow_page(api, tmp_path, "trash.md", before)
+    assert api.get("/1.0/instances/web")["profiles"] == ["default"]
 
 
 def test_only_a_request_that_succeeds_takes_room(api: Daemon, tmp_path: Path) -> None:
