@@ -3,6 +3,7 @@
 import re
 import uuid
 from collections.abc import Iterator, Mapping
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -86,11 +87,20 @@ def all_volumes(view: View, pool_id: str) -> Iterator[tuple[str, Volume]]:
     return ((id, volume) for id, volume in view.all(VOLUMES, pool_id) if volume.phase == "created")
 
 
+_Index = dict[tuple[str, str, str], dict[int, str]]
+_indexes: WeakKeyDictionary[View, dict[str, _Index]] = WeakKeyDictionary()
+"""By snapshot and pool ID, the IDs of volumes by name. Resolving the disks of all instances would be quadratic."""
+
+
 def ids_by_member(view: View, pool_id: str, project: str, name: str, kind: VolumeKind = "custom") -> dict[int, str]:
     """Return the IDs of the volumes with the given name and type in a pool and project, by member ID."""
-    matches = all_volumes(view, pool_id)
-    wanted = (project, kind, name)
-    return {volume.member: id for id, volume in matches if (volume.project, volume.kind, volume.name) == wanted}
+    indexes = _indexes.setdefault(view, {}) if type(view) is View else {}  # The other views change with each write.
+    if pool_id not in indexes:
+        index: _Index = {}
+        for id, volume in all_volumes(view, pool_id):
+            index.setdefault((volume.project, volume.kind, volume.name), {})[volume.member] = id
+        indexes[pool_id] = index
+    return dict(indexes[pool_id].get((project, kind, name), {}))
 
 
 def ids_for_disk(view: View, project: str, disk: Mapping[str, str]) -> dict[int, str]:
