@@ -62,6 +62,7 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         Task("launches", partial(instances.launches.run, raft)),
         Task("listeners", partial(ReconcileLoop(parts.endpoints.reconcilers()).run, raft)),
         node.deletion_retries.task,
+        node.sagas.task,
         on_host("reconcilers", partial(ReconcileLoop(reconcilers).run, raft)),
         on_host("image-updates", partial(parts.updates.run, raft)),
         on_host("abandoned-pool-changes", partial(storage.finalize_abandoned, raft)),

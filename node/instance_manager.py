@@ -149,6 +149,7 @@ class InstanceManager:
         """
         await drop_taken_over_intents(self._node.local_state, self._node.store.view(), self._node.member)
         steps: tuple[Callable[[], Awaitable[None]], ...] = (
+            self._node.sagas.prepare,
             self._storage.recover,
             RootfsShifter(self._node, self._storage).recover,
             self.runner.shifter.recover,
@@ -166,8 +167,9 @@ class InstanceManager:
                 stopped = self._node.unrecovered.difference(self.runner.all())
                 async with self._node.locks.hold_together(stopped, volumes, Action.RECOVER):
                     await finish()
-        with log_recovery_errors():
-            await self.updater.recover(nursery)  # Its tasks take the locks, and keep them beyond the recovery.
+        for resume in (self.updater.recover, self._node.sagas.recover):
+            with log_recovery_errors():
+                await resume(nursery)  # Its tasks take the locks, and keep them beyond the recovery.
         self._node.unrecovered.clear()
 
     async def _recover_volumes(self) -> None:

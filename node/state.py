@@ -17,6 +17,7 @@ from lxdnode.node.members.db import find_member
 from lxdnode.node.members.members import Members
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.operations.operations import Operations
+from lxdnode.node.sagas import Sagas
 from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.applied_index import WatermarkWriter
 from lxdnode.node.store.deletion_retries import DeletionRetries
@@ -106,6 +107,11 @@ class Node:
     def local_state(self) -> LocalState:
         """Durable state of this host that is not replicated."""
         return LocalState(self.directory / "notes", self.watermark.advance)
+
+    @cached_property
+    def sagas(self) -> Sagas:
+        """The runner of work that has several commits."""
+        return Sagas(self.local_state, self.locks, self.ready)
 
     @cached_property
     def watermark(self) -> WatermarkWriter:

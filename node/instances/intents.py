@@ -252,8 +252,9 @@ def readable(node: Node, id: str) -> Instance:
 
 def instances_awaiting_recovery(node: Node) -> set[str]:
     """Return the IDs of the instances that have intent records, or that attach a volume that has any."""
-    ids = instances_with_intents(node.local_state)
-    for volume in volumes_with_intents(node.local_state):
+    instances, volumes = node.sagas.unfinished_objects()
+    ids = instances_with_intents(node.local_state) | set(instances)
+    for volume in {*volumes_with_intents(node.local_state), *volumes}:
         with suppress(NotFound):
             ids.update(user.id for user in disks.users(node.store.view(), volume))
     return ids

@@ -656,14 +656,14 @@ class Lifecycle:
             # No client has asked for a scheduled snapshot or for the cleanup after an exit or a transfer, so none
             # expects "busy". `lxc move` deletes the instance as soon as the other server has it.
             while (
-                (holder := self._node.locks.holder(id)) is Action.SCHEDULED
+                (holder := self._node.locks.other_holder(id)) in (Action.SCHEDULED, Action.RECOVER)
                 or (holder is Action.STOP and id in self._exited)
                 or (holder is Action.MIGRATE and id in self.transfers.delivered)
                 or self._looks_finished(id, holder)
             ):
                 async with self._node.locks.hold(id, action):
                     pass
-        if (holder := self._node.locks.holder(id)) is not None:
+        if (holder := self._node.locks.other_holder(id)) is not None:
             raise instance_busy(holder.text)
         self._check_available(id, action)
         async with AsyncExitStack() as stack:
