@@ -42,6 +42,7 @@ from lxdnode.node.instances.running.runner import NewDrivers, Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
+from lxdnode.node.moves.combined import CombinedMoves
 from lxdnode.node.moves.source import MoveSource
 from lxdnode.node.moves.target import MoveTarget
 from lxdnode.node.networks.manager import Networks
@@ -92,6 +93,7 @@ class InstanceManager:
         self._move_recovery = self.failover.move_recovery
         self.move_source = MoveSource(node, storage, self.lifecycle, self._move_recovery)
         self.move_target = MoveTarget(node, storage, self.lifecycle, self._move_recovery, self._maas)
+        self.combined_moves = CombinedMoves(node, self.lifecycle, self.move_source)
         self.evacuations = Evacuations(node, EvacuationSteps(node, self.lifecycle, self.move_source, self.reports))
         self.undelete = Undelete(node, storage, self.lifecycle, self._maas)
         self.refreshes = Refreshes(node, storage, self.lifecycle, self.reports)

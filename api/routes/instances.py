@@ -50,7 +50,7 @@ from lxdnode.node.instances.volumes import source
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves import volumes as move_volumes
-from lxdnode.node.moves.combined import CombinedMove
+from lxdnode.node.moves.combined import Step
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.operations.turns import waiting_for_guest
@@ -523,25 +523,30 @@ async def _move_in_steps(
     unplaced = [disk for disk in overridden if not (changes_member and disk.namesakes)]  # The plan covers the others.
     disks.check_attachable(view, request.node.locks, unplaced)
 
+    async def delete_snapshots() -> None:
+        for _id, snapshot in snapshot_db.list_snapshots(store.view(), id):
+            await own.snapshots.delete(id, snapshot.name, requestor)
+
     async def move(operation: Operation) -> None:
-        step = CombinedMove(request.node, own.lifecycle, own.move_source, moved, operation.id, requestor).step
+        steps: list[Step] = []
         if changes_pool:
-            async with step():
-                await own.move_source.change_pool(id, pool, operation.id, requestor, container_only=instance_only)
-        point_of_no_return()
+            steps.append(
+                partial(own.move_source.change_pool, id, pool, operation.id, requestor, container_only=instance_only)
+            )
+        else:
+            point_of_no_return()
         if overrides and not changes_project:
-            async with step():
-                await own.lifecycle.update(id, requestor, lambda _old: None, partial(overrides.settings, store.view()))
+            settings = partial(overrides.settings, store.view())
+            steps.append(partial(own.lifecycle.update, id, requestor, lambda _old: None, settings))
         if renames:
-            async with step():
-                await own.lifecycle.rename(id, name, requestor, project, reconfigure if changes_project else None)
+            in_project = reconfigure if changes_project else None
+            steps.append(partial(own.lifecycle.rename, id, name, requestor, project, in_project))
         if instance_only and changes_project:
-            async with step():
-                for _id, snapshot in snapshot_db.list_snapshots(store.view(), id):
-                    await own.snapshots.delete(id, snapshot.name, requestor)
+            steps.append(delete_snapshots)
         if move_to_member:
-            async with step():
-                await move_to_member(operation)
+            steps.append(partial(move_to_member, operation))
+        record = msgspec.structs.replace(moved.record, name=name, pool=pool)
+        await own.combined_moves.run(replace(moved, record=record), steps, operation.id, requestor)
 
     return start_operation(request, "Moving instance", instance.name, move, deferred_cancel=True, heavy=True)
 

@@ -1,7 +1,7 @@
-"""Undo a move that changes several of an instance's pool, project, name, settings and member, if a step fails."""
+"""Undo a move that changes several of an instance's pool, project, name, settings and member, if it is interrupted."""
 
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -9,113 +9,161 @@ import msgspec
 from lxdnode.drivers.config import without_empty
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node.errors import NodeError, error_message
+from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.config import cloud_init
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import STATUS, Devices, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, STATUS, Devices, Expanded, expand
+from lxdnode.node.local_state import StateKind
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.moves.source import MoveSource
+from lxdnode.node.operations.cancellation import shielded
+from lxdnode.node.sagas import Abandoned, NotUndone, Progress, Saga
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 
 T = TypeVar("T")
 _FIRST_BOOT_KEYS = (cloud_init.INSTANCE_ID, "volatile.apply_template")
 """A rename sets these keys, which make the guest configure itself again."""
+Step = Callable[[], Awaitable[None]]
 
 
-class CombinedMove:
-    """Remembers an instance as it was before the first step of a move, in order to return it to that state."""
+class _Intent(msgspec.Struct, frozen=True):
+    """Intent record for a combined move: the instance before it, and as it would be afterwards."""
 
-    def __init__(
-        self, node: Node, lifecycle: Lifecycle, source: MoveSource, planned: Expanded, operation: str, requestor: str
-    ) -> None:
-        """Begin a move, after which the instance would have the settings of `planned`."""
+    old: Expanded
+    planned: Expanded
+    has_snapshots: bool
+    operation: str
+    requestor: str
+
+
+_INTENTS = StateKind("combined-moves", _Intent)
+
+
+class CombinedMoves:
+    """Runs the atomic steps of a move as a saga, which returns the instance to its former state unless all succeed."""
+
+    def __init__(self, node: Node, lifecycle: Lifecycle, source: MoveSource) -> None:
         self._node = node
         self._lifecycle = lifecycle
         self._source = source
-        self._id = planned.id
-        self._planned = planned
-        self._operation = operation
-        self._requestor = requestor
-        self._old = self._current()
-        self._snapshots = lifecycle.root_volumes.snapshot_names(planned.id)
-        self._has_changed = False
+        self._saga = node.sagas.register(Saga(_INTENTS, self._undo, lambda intent: ([intent.old.id], [])))
 
-    @asynccontextmanager
-    async def step(self) -> AsyncIterator[None]:
-        """Run one atomic step of the move in the block.
+    async def run(self, planned: Expanded, steps: Sequence[Step], operation: str, requestor: str) -> None:
+        """Run the steps after which an instance is like `planned`. Only the last may change its member.
 
         Raises:
-            NodeError: A step after the first failed. The message says whether the earlier ones were undone, and where
-                the instance is.
+            NodeError: A step has failed. After the first, the message says whether the earlier ones were undone, and
+                where the instance is.
         """
+        if len(steps) < 2:
+            for step in steps:
+                await step()
+            return
+        await self._node.wait_until_ready()
+        has_snapshots = bool(self._lifecycle.root_volumes.snapshot_names(planned.id))
+        intent = _Intent(self._current(planned.id), planned, has_snapshots, operation, requestor)
+        has_changed = False
         try:
-            yield
+            async with self._node.sagas.run(self._saga, intent) as progress:
+                try:
+                    await steps[0]()
+                except Exception:  # There is nothing to undo, and another request may be the cause.
+                    await progress.end()
+                    raise
+                has_changed = True
+                for step in steps[1:]:
+                    await step()
+                await progress.end()
+        except NotUndone as error:
+            outcome = f"The move could not be undone ({error.obstacle})"
+            raise NodeError(f"{error.failure}. {outcome}: {self._describe(intent)}") from error
         except (NodeError, DriverError, OSError) as error:
-            if not self._has_changed:
+            if not has_changed:
                 raise
-            try:
-                await self._undo()
-                outcome = "The move was undone"
-            except (NodeError, DriverError, OSError) as second:
-                outcome = f"The move could not be undone ({error_message(second)})"
-            raise NodeError(f"{error_message(error)}. {outcome}: {self._describe()}") from error
-        self._has_changed = True
+            raise NodeError(f"{error_message(error)}. The move was undone: {self._describe(intent)}") from error
 
-    async def _undo(self) -> None:
-        id = self._id
-        old = self._old
-        now = self._current()
-        if now.record.member != self._node.member:
-            raise NodeError("the instance has left its member")
-        if now.qualified_name != old.qualified_name:
-            await self._lifecycle.rename(id, old.name, self._requestor, old.project, self._restore_settings)
-        if now.record.pool != old.record.pool:
-            await self._source.change_pool(id, old.record.pool, self._operation, self._requestor)
-        await self._lifecycle.update(id, self._requestor, lambda _now: None, self._old_settings)
-        await self._node.store.transact(
-            self._restore_first_boot_keys, requestor=self._requestor, request=f"undo move of {old.qualified_name}"
-        )
+    async def _undo(self, progress: Progress[_Intent]) -> None:
+        intent = progress.intent
+        await self._node.store.confirm()
+        record = self._node.store.view().get(INSTANCES, intent.old.id)
+        if record is None or record.phase == "deleting":
+            return
+        if record.member != self._node.member:
+            if progress.has_failed:
+                raise Abandoned("the instance has left its member")
+            return  # The last step has committed.
+        if record.phase == "moving":
+            raise Unavailable("the outcome of the instance's move is not known yet")
+        try:
+            with shielded():
+                await self._restore(intent)
+        except Unavailable:
+            raise
+        except (NodeError, DriverError, OSError) as error:
+            raise Abandoned(error_message(error)) from error
 
-    def _old_settings(self, now: Expanded) -> dict[str, Any]:
-        """Return the settings without the move's changes. Other requests may have made edits between its steps."""
-        old = self._old
-        planned = self._planned
-        pool = now.record.pool
-        devices = _revert(*(_in_pool(instance.record.devices, pool) for instance in (old, planned, now)))
-        for name, device in _in_pool(old.devices, pool).items():
-            if is_root(device) and name not in old.record.devices and devices.get(name) == device:
-                del devices[name]  # The change of the pool has copied it from a profile.
-        return {
-            "config": _revert(old.local, planned.local, now.local) | now.status.volatile,
-            "devices": snapshot_db.with_root_pool(devices, old.devices | devices, pool),
-            "profiles": old.profiles if now.profiles == planned.profiles else now.profiles,
-        }
+    async def _restore(self, intent: _Intent) -> None:
+        old = intent.old
+        id = old.id
+        requestor = intent.requestor
+        old_settings = partial(_old_settings, intent)
 
-    def _restore_settings(self, tx: Tx) -> None:
-        db.update(tx, self._id, self._lifecycle.host, **self._old_settings(expand(tx, self._id)))
+        def restore_settings(tx: Tx) -> None:
+            db.update(tx, id, self._lifecycle.host, **old_settings(expand(tx, id)))
 
-    def _restore_first_boot_keys(self, tx: Tx) -> None:
-        status = expand(tx, self._id).status
-        kept = {key: value for key, value in status.volatile.items() if key not in _FIRST_BOOT_KEYS}
-        restored = without_empty({key: self._old.status.volatile.get(key, "") for key in _FIRST_BOOT_KEYS})
-        tx.put(STATUS, self._id, msgspec.structs.replace(status, volatile=kept | restored))
+        # Another request may have renamed or moved it between two steps.
+        if self._current(id).qualified_name == intent.planned.qualified_name != old.qualified_name:
+            await self._lifecycle.rename(id, old.name, requestor, old.project, restore_settings)
+        if self._current(id).record.pool == intent.planned.record.pool != old.record.pool:
+            await self._source.change_pool(id, old.record.pool, intent.operation, requestor)
+        if _has_new_settings(intent, self._current(id)):
+            await self._lifecycle.update(id, requestor, lambda _now: None, old_settings)
+        first_boot = partial(_restore_first_boot_keys, old=old)
+        await self._node.store.transact(first_boot, requestor=requestor, request=f"undo move of {old.qualified_name}")
 
-    def _describe(self) -> str:
+    def _describe(self, intent: _Intent) -> str:
         view = self._node.store.view()
-        now = self._current()
+        now = self._current(intent.old.id)
         text = f'instance "{now.name}" is in project "{now.project}" and pool "{now.record.pool}"'
         if is_clustered(view):
             text += f" on {name_of(view, now.record.member)}"
-        if self._old_settings(now) != {"config": now.local, "devices": now.record.devices, "profiles": now.profiles}:
+        if _has_new_settings(intent, now):
             text += ", with the new settings"
-        if self._snapshots and not self._lifecycle.root_volumes.snapshot_names(self._id):
+        if intent.has_snapshots and not self._lifecycle.root_volumes.snapshot_names(now.id):
             text += ". Its snapshots were deleted as requested"
         return text
 
-    def _current(self) -> Expanded:
-        return expand(self._node.store.view(), self._id)
+    def _current(self, id: str) -> Expanded:
+        return expand(self._node.store.view(), id)
+
+
+def _old_settings(intent: _Intent, now: Expanded) -> dict[str, Any]:
+    """Return the settings without the move's changes. Other requests may have made edits between its steps."""
+    old = intent.old
+    planned = intent.planned
+    pool = now.record.pool
+    devices = _revert(*(_in_pool(instance.record.devices, pool) for instance in (old, planned, now)))
+    for name, device in _in_pool(old.devices, pool).items():
+        if is_root(device) and name not in old.record.devices and devices.get(name) == device:
+            del devices[name]  # The change of the pool has copied it from a profile.
+    return {
+        "config": _revert(old.local, planned.local, now.local) | now.status.volatile,
+        "devices": snapshot_db.with_root_pool(devices, old.devices | devices, pool),
+        "profiles": old.profiles if now.profiles == planned.profiles else now.profiles,
+    }
+
+
+def _has_new_settings(intent: _Intent, now: Expanded) -> bool:
+    return _old_settings(intent, now) != {"config": now.local, "devices": now.record.devices, "profiles": now.profiles}
+
+
+def _restore_first_boot_keys(tx: Tx, old: Expanded) -> None:
+    status = expand(tx, old.id).status
+    kept = {key: value for key, value in status.volatile.items() if key not in _FIRST_BOOT_KEYS}
+    restored = without_empty({key: old.status.volatile.get(key, "") for key in _FIRST_BOOT_KEYS})
+    tx.put(STATUS, old.id, msgspec.structs.replace(status, volatile=kept | restored))
 
 
 def _revert(old: Mapping[str, T], planned: Mapping[str, T], now: Mapping[str, T]) -> dict[str, T]:

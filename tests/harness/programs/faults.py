@@ -33,10 +33,10 @@ from lxdnode.node.instances.records import STOPPED, expand
 from lxdnode.node.instances.running import preflight, status_writer
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
-from lxdnode.node.moves.combined import CombinedMove
 from lxdnode.node.moves.target import MoveTarget
 from lxdnode.node.projects import trash
 from lxdnode.node.reconcile import schedules
+from lxdnode.node.sagas import Sagas
 from lxdnode.node.snapshots import scheduler
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes
@@ -101,8 +101,9 @@ def hold_after_tar() -> None:
 
 
 def hold_volume_restores() -> None:
-    """Provide a flag for `paused_steps.at` before a custom volume's files are replaced."""
-    VolumeSnapshots.restore_locked = held_once(VolumeSnapshots.restore_locked, "replace")
+    """Provide flags for `paused_steps.at` before and after a restore is decided, and between its two commits."""
+    VolumeSnapshots.decide_restore = held_once(VolumeSnapshots.decide_restore, "decided")
+    VolumeSnapshots.clean_up = held_once(VolumeSnapshots.clean_up, "replace")
 
 
 def hold_moves() -> None:
@@ -110,7 +111,7 @@ def hold_moves() -> None:
 
     On the source, `undo` holds a combined move whose step has failed.
     """
-    CombinedMove._undo = held_once(CombinedMove._undo, "undo")
+    Sagas._conclude = held_once(Sagas._conclude, "undo")
     MoveTarget._fetch_custom_volumes = held_once(MoveTarget._fetch_custom_volumes, "copy")
     MoveTarget._commit_move = held_once(MoveTarget._commit_move, "commit")
     PlannedMoves.arrived = held_once(PlannedMoves.arrived, "arrived")

@@ -117,6 +117,21 @@ def test_undone_move_keeps_an_edit_between_its_steps(cluster: Cluster, api: Daem
 
 
 @pytest.mark.release
+def test_combined_move_is_undone_after_its_daemon_was_killed(cluster: Cluster, api: Daemon) -> None:
+    url = "/1.0/instances/halfway"
+    api.post("/1.0/instances?target=m1", {"name": "halfway", "source": {"type": "none"}})
+    before = api.get(url)
+    with at(cluster[2], "commit") as flag:
+        start_operation(cluster[1], f"{url}?target=m2", MOVE | {"pool": "plain", "config": {"user.moved": "true"}})
+        within(60, "the last step is reached", flag.read_text)
+        cluster[1].kill()
+        cluster[1].start().wait_ready()
+    wait_until_gone(cluster, "notes/combined-moves/*")
+    assert cluster[1].get(url) == before
+    failover.wait_for_voters(cluster)
+
+
+@pytest.mark.release
 def test_guest_that_cannot_be_checkpointed_is_evacuated_with_streams(cluster: Cluster, api: Daemon) -> None:
     guest = BootLog(api, "intercepted", "bb", [], {"security.syscalls.intercept.mknod": "true"})
     api.lxc("cluster", "evacuate", "m1", "--force")
