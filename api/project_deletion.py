@@ -1,12 +1,18 @@
-"""Delete the contents of a project, for `DELETE /1.0/projects/NAME?force=1`.
+"""Delete a project with its contents, for `DELETE /1.0/projects/NAME?force=1`.
 
-Each object is deleted by a request of the caller's, so that its rules, events and crash recovery apply unchanged.
+Each object is deleted by a request of the caller's, so that its rules, events and crash recovery apply unchanged. If
+the daemon is killed, or the client leaves, the member repeats the request itself.
 """
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
+from urllib.parse import quote
 
 import msgspec
+import trio
 
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.subrequest import dispatch
@@ -14,13 +20,17 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, Unavailable, error_context
+from lxdnode.node.http import connection
 from lxdnode.node.instances.records import INSTANCES, expand
+from lxdnode.node.local_state import StateKind
 from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects import trash
-from lxdnode.node.projects.records import profile_url, with_project
+from lxdnode.node.projects.records import profile_url, project_id, with_project
+from lxdnode.node.sagas import Abandoned, Progress, Saga
 from lxdnode.node.settings.keys import TRASH_RETENTION
-from lxdnode.node.storage.records import custom_volumes
+from lxdnode.node.state import Node
+from lxdnode.node.storage.records import POOLS, custom_volume_ids, custom_volumes
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced
 
@@ -39,18 +49,69 @@ _USED_BY_PROFILES = frozenset({"placement-groups", "storage-pools", "networks", 
 _ERRORS: dict[int, type[NodeError]] = {400: Invalid, 403: Forbidden, 503: Unavailable}
 
 
-async def delete_contents(request: ApiRequest, project: str) -> None:
-    """Stop a project's instances, and delete all its objects but the default profile.
+class _Intent(msgspec.Struct, frozen=True):
+    """Intent record for a forced deletion: the project's name and ID, and what `_contents` returned at its start."""
+
+    project: str
+    id: str
+    contents: set[str]
+
+
+_INTENTS = StateKind("project-deletions", _Intent)
+
+
+def saga(node: Node) -> Saga[_Intent]:
+    """Return the saga of forced deletions, which the daemon must register before its crash recovery."""
+    return Saga(_INTENTS, partial(_repeat, node))
+
+
+@asynccontextmanager
+async def emptied(request: ApiRequest, project: str) -> AsyncIterator[None]:
+    """Stop a project's instances, and delete all its objects but the default profile. The block deletes the project.
 
     Raises:
         NodeError: A step failed. Entitlements, protection and the trash are checked before anything is changed.
     """
+    view = await request.view()
     with error_context(f'Cannot delete project "{project}"'):
-        steps = await _plan(request, await request.view(), project)
-    with error_context(f'Project "{project}" was deleted only in part. Repeat the command after fixing this'):
-        for method, url, body in steps:
-            await _call(request, method, url, body)
-    await request.view()  # Other members have committed some of the deletions.
+        steps = await _plan(request, view, project)
+    intent = _Intent(project, project_id(view, project) or "", _contents(view, project))
+    async with request.node.sagas.run(saga(request.node), intent) as progress:
+        try:
+            with error_context(f'Project "{project}" was deleted only in part. Repeat the command after fixing this'):
+                for method, url, body in steps:
+                    await _call(request, method, url, body)
+            await request.view()  # Other members have committed some of the deletions.
+            yield
+        except Exception:  # The client hears of it, and decides.
+            await progress.end()
+            raise
+        await progress.end()
+
+
+def _contents(view: View, project: str) -> set[str]:
+    """Return the URLs of a project's objects, and the IDs of those that have data, whose names can be reused."""
+    volumes = (id for pool_id, _pool in view.all(POOLS) for id in custom_volume_ids(view, pool_id, project))
+    return {*project_db.used_by(view, project), *volumes, *(id for id, _one in view.in_project(INSTANCES, project))}
+
+
+async def _repeat(node: Node, progress: Progress[_Intent]) -> None:
+    """Complete an interrupted deletion, which was authorized when it began."""
+    intent = progress.intent
+    await node.store.confirm()
+    view = node.store.view()
+    if project_id(view, intent.project) != intent.id:
+        return
+    if not _contents(view, intent.project) <= intent.contents:
+        raise Abandoned(f'Project "{intent.project}" was deleted only in part, and has got new objects since')
+    async with await trio.open_unix_socket(node.directory / "unix.socket") as stream:
+        response = await connection.request(stream, "DELETE", f"/1.0/projects/{quote(intent.project, safe='')}?force=1")
+    try:
+        response.metadata()
+    except NodeError as error:
+        if response.status < 500:  # Somebody has protected an instance, or enabled the trash.
+            raise Abandoned(str(error)) from None
+        raise
 
 
 async def _plan(request: ApiRequest, view: View, project: str) -> list[tuple[str, str, object]]:

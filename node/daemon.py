@@ -17,7 +17,7 @@ from pathlib import Path
 import structlog
 import trio
 
-from lxdnode.api import devlxd
+from lxdnode.api import devlxd, project_deletion
 from lxdnode.api.app import create_app
 from lxdnode.api.debug import server as debug
 from lxdnode.api.server import http11
@@ -160,6 +160,7 @@ class _Daemon:
                     node.server_keypair, node.client_keypair, node.ca_certificate, node.revoked_serials
                 )
                 parts = self._build_services(node, sessions, network)
+                node.sagas.register(project_deletion.saga(node))
                 server = Server(create_app(parts), http11.serve)
                 sessions.tasks = (parts.instances.lease.run, partial(self._run_tasks, parts, server))
                 await nursery.start(network.run, server, parts.cluster.serve_raft)

@@ -3,13 +3,13 @@
 They ignore `?project`, so that a client can switch away from a current project that has been deleted.
 """
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import trio
 from quart.wrappers import Response
 
 from lxdnode.api.permissions import Permission
-from lxdnode.api.project_deletion import delete_contents
+from lxdnode.api.project_deletion import emptied
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
@@ -139,9 +139,8 @@ async def rename_project(request: ApiRequest) -> Response:
 async def delete_project(request: ApiRequest) -> Response:
     """Delete an empty project or, with `force`, a project and all its objects."""
     name = request.arguments["name"]
-    if is_true(request.query.get("force")) and name != DEFAULT_PROJECT:
-        await delete_contents(request, name)
-    async with request.concurrency_slot():
+    is_forced = is_true(request.query.get("force")) and name != DEFAULT_PROJECT
+    async with emptied(request, name) if is_forced else nullcontext(), request.concurrency_slot():
         await request.transact(lambda tx: project_db.remove(tx, name))
     return empty()
 

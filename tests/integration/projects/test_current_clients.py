@@ -3,6 +3,7 @@
 import base64
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -193,6 +194,21 @@ def test_forced_deletion_stops_instances_and_spares_shared_objects(
     assert "/1.0/projects/busy" not in member.get("/1.0/projects")
     assert member.request("DELETE", "/1.0/projects/default?force=1")[0] == 403
     assert member.get(f"/1.0/images/{cluster_fingerprint}")
+
+
+@pytest.mark.release
+def test_forced_deletion_completes_after_its_daemon_was_killed(cluster: Cluster) -> None:
+    member = cluster[1]
+    fill(cluster, "halved")
+    for number in range(10):
+        create(member, "halved", f"c{number}", target="m3")
+    with ThreadPoolExecutor() as pool:
+        deletion = pool.submit(member.delete, "/1.0/projects/halved?force=1")
+        within(60, "one is deleted", lambda: len(cluster[3].get("/1.0/instances?project=halved")) < 10)
+        member.kill()
+    assert deletion.exception()
+    member.start().wait_ready()
+    within(90, "the project is deleted", lambda: "/1.0/projects/halved" not in member.get("/1.0/projects"))
 
 
 @pytest.mark.extension("explicit_trust_token")
