@@ -32,6 +32,8 @@ from lxdnode.drivers.linux import apparmor
 
 Mounts = Mapping[str, Path]
 """Maps paths inside the sandbox, such as `/source`, to host files or directories, which must not be symlinks."""
+DESCRIPTORS = Path("/proc/self/fd")
+"""In `Mounts`, a path in this directory stands for a file that the caller has opened safely."""
 PATH = "/usr/bin"
 """PATH inside the sandbox."""
 _ENVIRONMENT = {"PATH": PATH, "XZ_DEFAULTS": "--memlimit-decompress=256MiB"}
@@ -213,7 +215,7 @@ def _sandbox_command(
 def _open(path: Path) -> int:
     """Open a path for bind-mounting, so that a later rename cannot change what is mounted."""
     try:
-        return os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+        return os.open(path, os.O_PATH | os.O_CLOEXEC | (0 if path.parent == DESCRIPTORS else os.O_NOFOLLOW))
     except OSError as error:
         raise DriverError(f"Failed to open {path}: {error.strerror}") from None
 

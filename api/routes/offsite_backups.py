@@ -32,13 +32,13 @@ from lxdnode.node.offsite_backups.catalog import Found
 from lxdnode.node.offsite_backups.coverage import Coverage, Subject
 from lxdnode.node.offsite_backups.jobs import PROGRESS, check_not_paused
 from lxdnode.node.offsite_backups.records import TARGETS, VolumeRef, is_paused
-from lxdnode.node.offsite_backups.restore import RestoreOptions
 from lxdnode.node.offsite_backups.restore_files import normalized
+from lxdnode.node.offsite_backups.restore_plan import RestoreOptions
 from lxdnode.node.operations.operations import Operation, Run
 from lxdnode.node.operations.visibility import visible_error
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, project_names
-from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.node.timeutil import optional_datetime, to_datetime
@@ -133,7 +133,8 @@ async def delete_backup(request: ApiRequest) -> Response:
 async def restore_backup(request: ApiRequest) -> Response:
     """Restore an instance with its volumes, one volume, single files or an image, on the member `target`.
 
-    The default is the member that has what is replaced or kept, and otherwise the one that made the backup.
+    The default is the member that has what is replaced or kept, and otherwise the one that made the backup. The
+    operation's metadata gets `plan`, as in the request, and `snapshot`, the name under which the overwritten is kept.
     """
     body = await request.json(OffsiteRestorePost)
     if body.project:
@@ -146,12 +147,13 @@ async def restore_backup(request: ApiRequest) -> Response:
         raise Invalid("A destination needs the path of the file or directory to restore")
     if found.series.kind == "image" and (body.name or body.pool or body.volume or body.path or body.replace):
         raise Invalid("An image is restored as it was. Only its project can be chosen")
-    paths = (normalized(body.path), normalized(body.destination or body.path)) if body.path else ("", "")
-    options = _options(view, found, project, body)
+    if body.no_snapshot and not body.replace:
+        raise Invalid("Only a restore with --replace takes a snapshot. Leave out --no-snapshot")
+    options = _options(request, view, found, project, body)
     member = _choose_member(request, view, found, options, is_in_place=body.replace or bool(body.path))
     if member != request.node.member:
         return forward(request, member)
-    run = partial(request.services.offsite.restore, found, options, path=paths[0], destination=paths[1])
+    run = partial(request.services.offsite.restore, found, options)
     return _start(request, "Restoring off-site backup", run, catalog.backup_url(view, found), heavy=True)
 
 
@@ -266,7 +268,13 @@ def _authorize_restore(request: ApiRequest, found: Found, project: str, body: Of
             request.require_feature(VOLUMES_FEATURE, Entitlement.CREATE_VOLUMES, project)
 
 
-def _options(view: View, found: Found, project: str, body: OffsiteRestorePost) -> RestoreOptions:
+def _may_edit_volumes(request: ApiRequest, project: str) -> bool:
+    """Return whether a client may read the volumes of the request's project, and write those that `project` uses."""
+    projects = (request.project, project, request.project_for(VOLUMES_FEATURE, project))
+    return all(request.may(Entitlement.EDIT_VOLUMES, one) for one in projects)
+
+
+def _options(request: ApiRequest, view: View, found: Found, project: str, body: OffsiteRestorePost) -> RestoreOptions:
     """Return the options of a restore, in which an object that was renamed since the backup has its present name."""
     volumes = found.backup.volumes
     names = {volume.id: catalog.volume_name(view, volume) for volume in volumes}
@@ -277,19 +285,31 @@ def _options(view: View, found: Found, project: str, body: OffsiteRestorePost) -
     is_instance = found.series.kind == "instance" and not body.volume
     present = catalog.name_of(view, found.series)
     is_copy = body.name not in ("", present)
+    prefix = f"{body.name}-" if is_copy and not body.keep_volumes else ""
+    named = [*body.overwrite_volumes]
     if body.name and not is_instance:
         names = dict.fromkeys(names, body.name)
-    elif is_copy and not body.keep_volumes:
-        names = {id: f"{body.name}-{name}" for id, name in names.items()}
+        named += [f"{body.pool or one.pool}/{body.name}" for one in volumes if not body.volume or one.id in chosen]
+    else:
+        names = {id: prefix + name for id, name in names.items()}
     return RestoreOptions(
         project=project,
         name=body.name or present if is_instance else "",
         pool=body.pool,
         replace=body.replace,
+        no_snapshot=body.no_snapshot,
         keep_volumes=body.keep_volumes,
+        is_copy=is_copy or project != catalog.project_of(view, found.series),
         keep_addresses=body.keep_addresses or not is_copy,
         volume=chosen[0] if body.volume else "",
         volume_names=names | body.volume_names,
+        volume_prefix=prefix,
+        overwrite_volumes=named,
+        may_edit_volumes=_may_edit_volumes(request, project),
+        path=body.path and normalized(body.path),
+        destination=body.path and normalized(body.destination or body.path),
+        dry_run=body.dry_run,
+        expected=body.plan,
     )
 
 
@@ -309,17 +329,34 @@ def _choose_member(request: ApiRequest, view: View, found: Found, options: Resto
             restrictions.check_action(view, options.project, restrictions.TARGET)
         return placement.resolve_target(view, node, workload, target)
     original = next((member.number for member in members(view) if member.name == found.backup.location), 0)
-    for volume in found.backup.volumes if is_in_place or options.keep_volumes else ():
-        if options.volume in ("", volume.id):
-            name = options.volume_names[volume.id]
-            holders = volumes_db.ids_for_disk(view, options.project, {"pool": volume.pool, "source": name})
-            own = next((member for member, id in holders.items() if id == volume.id), original)
-            if (member := own if own in holders else _holder(request, view, holders, name)) is not None:
-                return member
+    holders = {_volume_holder(request, view, one, options, original) for one in found.backup.volumes} - {None}
+    if len(holders) > 1:
+        names = " and ".join(sorted(name_of(view, member) for member in holders if member))
+        raise Invalid(f"The volumes of this backup are now on {names}. Move them to one member, or use --name")
+    if holder := next(iter(holders), None):
+        return holder
     is_reachable = original in node.members.reachable() | {node.member}
     if is_reachable and not group and placement.accepts(view, options.project, original):
         return original
     return placement.choose_member(view, node, workload)
+
+
+def _volume_holder(
+    request: ApiRequest, view: View, volume: VolumeRef, options: RestoreOptions, original: int
+) -> int | None:
+    """Return the member with the volume that a restore would meet, so that it makes no second one with older data."""
+    name = options.volume_names.get(volume.id)
+    if not name or options.volume not in ("", volume.id):
+        return None
+    is_reused = options.replace or options.keep_volumes or options.path
+    pool = volume.pool if is_reused else options.pool or volume.pool
+    holders = volumes_db.ids_for_disk(view, options.project, {"pool": pool, "source": f"custom/{name}"})
+    own = next((member for member, id in holders.items() if id == volume.id), original)
+    if own in holders:
+        return own
+    if not is_reused:  # Other instances may have a volume of this name on each member.
+        holders = {member: id for member, id in holders.items() if not any(disks.users(view, id))}
+    return _holder(request, view, holders, name)
 
 
 def _start(request: ApiRequest, description: str, run: Run, resource: str, *, heavy: bool = False) -> Response:

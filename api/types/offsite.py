@@ -8,6 +8,7 @@ import msgspec
 from lxdnode.node.offsite_backups.catalog import Condition
 from lxdnode.node.offsite_backups.coverage import State
 from lxdnode.node.offsite_backups.records import Kind
+from lxdnode.node.offsite_backups.restore_plan import RestoreChange
 
 
 class BackupTargetPatch(msgspec.Struct):
@@ -98,24 +99,33 @@ class OffsiteRestorePost(msgspec.Struct):
 
     Attributes:
         replace: Overwrite an existing, stopped instance and its volumes, or an unused volume.
+        no_snapshot: Do not keep what `replace` overwrites as a snapshot for seven days.
+        overwrite_volumes: Volumes, as POOL/NAME, that may be written although they serve other instances or are not
+            those that were saved.
         keep_volumes: Attach the volumes that exist, instead of restoring them.
         keep_addresses: Keep an instance's MAC and overlay addresses although it gets another `name`.
         volume: Restore only this volume of an instance's backup, by its name or ID.
         volume_names: New names for volumes, by their IDs in the backup.
         path: Restore only this file or directory, into the existing instance or volume.
         destination: Another path for it.
+        dry_run: Change nothing. The operation only checks the request, and reports the plan.
+        plan: The plan of a dry run. The restore fails rather than overwrite anything else.
     """
 
     name: str = ""
     project: str = ""
     pool: str = ""
     replace: bool = False
+    no_snapshot: bool = False
+    overwrite_volumes: list[str] = []
     keep_volumes: bool = False
     keep_addresses: bool = False
     volume: str = ""
     volume_names: dict[str, str] = {}
     path: str = ""
     destination: str = ""
+    dry_run: bool = False
+    plan: list[RestoreChange] | None = None
 
 
 class OffsiteTestPost(msgspec.Struct):

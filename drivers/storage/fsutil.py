@@ -237,6 +237,13 @@ async def merge(source: Path, name: str, target: Path, destination: str) -> None
     await sync(target)
 
 
+async def overwrite(source: Path, name: str, target: Path) -> None:
+    """Copy the regular file with the relative path `name` in `source` into the inode of `target`, and flush it."""
+    argv = ("cp", "--preserve=mode,ownership,timestamps,xattr", "-T", f"/source/{name}", "/target")
+    await sandbox.run(*argv, reads={"/source": source}, writes={"/target": target}, has_proc=False)
+    await sync_device(target)
+
+
 async def prepare_for_rsync(path: Path) -> None:
     """Remove everything from a tree that rsync could not fix when syncing over it.
 

@@ -1,6 +1,7 @@
 """The `lxd-node backup` commands."""
 
 import shlex
+import sys
 from contextlib import suppress
 from typing import Any
 from urllib.parse import quote, urlencode
@@ -8,7 +9,7 @@ from urllib.parse import quote, urlencode
 import click
 
 from lxdnode.drivers.config import format_size
-from lxdnode.node.cli.arguments import current_project, project_option
+from lxdnode.node.cli.arguments import current_project, project_option, report_change
 from lxdnode.node.cli.backup_recovery import recover
 from lxdnode.node.cli.backup_targets import follow, run_operation, target, with_short_times
 from lxdnode.node.cli.client import ApiError, Client, state_directory
@@ -18,6 +19,12 @@ from lxdnode.node.cli.output import escape_unprintable, format_option, show
 _BACKUPS = "/1.0/offsite-backups"
 _SEE_LIST = 'See "lxd-node backup list"'
 _PROTECTED = ("OK", "Excluded")
+_ACTIONS = {
+    "create": "Create",
+    "overwrite": "Overwrite",
+    "attach": "Attach the existing",
+    "create-empty": "Create an empty",
+}
 _some_project = click.option("--project", help="Only this project, instead of all.")
 _backup_option = click.option("--backup", "id", metavar="ID", help="The backup to use, instead of the newest.")
 _from_option = click.option("--from", "source", metavar="TARGET", help="Use only the backups on this target.")
@@ -213,11 +220,21 @@ def _choose(
 @click.option("--target", "member", help="Another cluster member.")
 @click.option("--storage", default="", help="Another storage pool, with any driver.")
 @click.option("--replace", is_flag=True, help="Overwrite the existing, stopped instance and its volumes.")
+@click.option("--no-snapshot", is_flag=True, help="Do not keep what --replace overwrites as a snapshot for 7 days.")
+@click.option(
+    "--overwrite-volume",
+    "volumes",
+    multiple=True,
+    metavar="POOL/VOLUME",
+    help="Write into this volume even if it serves another instance.",
+)
 @click.option("--keep-volumes", is_flag=True, help="Attach the volumes that exist, instead of restoring them.")
 @click.option(
     "--file", "path", default="", metavar="PATH", help="Only this file or directory, into the existing object."
 )
 @click.option("--file-to", "destination", default="", metavar="PATH", help="Another path for --file.")
+@click.option("--dry-run", is_flag=True, help="Only show the plan.")
+@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
 @click.argument("name")
 def restore(
     directory: str | None,
@@ -229,12 +246,19 @@ def restore(
     member: str | None,
     storage: str,
     replace: bool,
+    no_snapshot: bool,
+    volumes: tuple[str, ...],
     keep_volumes: bool,
     path: str,
     destination: str,
+    dry_run: bool,
+    yes: bool,
     name: str,
 ) -> None:
-    """Restore the instance NAME with its volumes, a volume given as POOL/VOLUME, or an image. Nothing is started."""
+    """Restore the instance NAME with its volumes, a volume given as POOL/VOLUME, or an image.
+
+    It shows its plan first. On a terminal, it asks before it overwrites or shares anything. Nothing is started.
+    """
     client = Client(state_directory(directory))
     row, volume = _choose(client, project, name, id, source, member)
     body = {
@@ -242,17 +266,42 @@ def restore(
         "project": target_project,
         "pool": storage,
         "replace": replace,
+        "no_snapshot": no_snapshot,
+        "overwrite_volumes": [*volumes, name] if volume and not new_name else volumes,
         "keep_volumes": keep_volumes,
         "volume": volume,
         "path": path,
         "destination": destination,
     }
-    query = urlencode({"target": member} if member else {})
-    run_operation(
-        client, f"restoring {escape_unprintable(name)}", "POST", f"{_BACKUPS}/{row['id']}/restore?{query}", body
-    )
+    url = f"{_BACKUPS}/{row['id']}/restore?{urlencode({'target': member} if member else {})}"
+    plan = run_operation(client, "planning", "POST", url, body | {"dry_run": True})["plan"]
     taken_at = with_short_times([row], "table")[0]["created_at"]
-    click.echo(escape_unprintable(f"Restored {path or new_name or name} from backup {row['id']} of {taken_at}"))
+    click.echo(f"Backup {row['id']} of {taken_at}:")
+    for change in plan:
+        click.echo(escape_unprintable(f"  {_describe(change)}"))
+    if dry_run:
+        return
+    if not yes and sys.stdin.isatty() and any(one["action"] == "overwrite" or one["used_by"] for one in plan):
+        click.confirm("Continue?", abort=True)
+    done = run_operation(client, f"restoring {escape_unprintable(name)}", "POST", url, body | {"plan": plan})
+    report_change(f"Restored {path or new_name or name}", plan[0]["project"])
+    if done.get("snapshot"):
+        click.echo(f"What it has overwritten is in the snapshots named {done['snapshot']}")
+
+
+def _describe(change: dict[str, Any]) -> str:
+    """Return the line for one change in the plan of a restore."""
+    name = "/".join(filter(None, (change["pool"], change["name"])))
+    parts = [
+        f"{_ACTIONS[change['action']]} ",
+        change["path"] and f"{change['path']} in ",
+        f"{change['kind']} {name} of project {change['project']}",
+        change["location"] and f" on {change['location']}",
+        change["used_by"] and f", which also serves {', '.join(change['used_by'])}",
+        change["keeps_snapshot"] and ", after taking a snapshot",
+        change["action"] == "create-empty" and ", because the backup leaves it out",
+    ]
+    return "".join(filter(None, parts))
 
 
 @backup.command()

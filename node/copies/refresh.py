@@ -25,7 +25,7 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Freezer, Kind, Volume
 from lxdnode.drivers.storage.keys import format_keys
 from lxdnode.drivers.storage.refresh import Stage, delete_replaced_files, stage_for
-from lxdnode.node.errors import Invalid, NodeError, Unavailable
+from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents, snapshot_db
 from lxdnode.node.instances.config import vm_disks
@@ -73,6 +73,8 @@ class Refreshes:
         self._reports = reports
         self._storage = storage
         self._instances = instances
+        self._failures: dict[str, str] = {}
+        """The errors of crash recovery, by instance ID."""
         self.cleanup = Task("refresh-cleanup", self._delete_replaced_files, after=node.ready)
 
     def check_stopped(self, id: str, action: str = "refresh") -> None:
@@ -115,7 +117,6 @@ class Refreshes:
         source: RefreshSource,
         snapshots: Sequence[Snapshot] | None,
         requestor: str,
-        before_commit: Callable[[], Awaitable[None]] | None = None,
         exclude_older: bool = False,
     ) -> None:
         """Make an instance's files and snapshots identical to those of a source.
@@ -123,7 +124,6 @@ class Refreshes:
         Args:
             snapshots: The source's snapshots, oldest first, or None to leave the instance's snapshots as they are.
                 They are matched by name and creation time, because names such as `snap0` are reused.
-            before_commit: Awaited when all data has arrived and passed its checks. A failure still changes nothing.
             exclude_older: See `compare_snapshots`.
         """
         async with self._instances.exclusive(id, Action.REFRESH):
@@ -141,7 +141,32 @@ class Refreshes:
             )
             await source.request(intent.gained.values())
             receive = partial(self._receive, id, instance, intent, source, gained, requestor)
-            await self._replace_files(id, intent, receive, requestor, before_commit)
+            await self._replace_files(id, intent, receive, requestor)
+
+    async def stage(self, id: str, source: RefreshSource, requestor: str) -> None:
+        """Receive an instance's new files, as a step of a saga that holds its lock. `finish` must follow."""
+        async with self._instances.exclusive(id, Action.REFRESH):
+            self.check_stopped(id)
+            await self._finish(id, requestor)
+            self._failures.pop(id, None)
+            intent = RefreshIntent(str(uuid.uuid4()), {}, [], source.disk_idmap)
+            instance = intents.readable(self._node, id)
+            await self._prepare(id, intent, partial(self._receive, id, instance, intent, source, {}, requestor))
+
+    async def decide(self, id: str) -> None:
+        """Record that the staged files of an instance replace its present ones."""
+        if intent := self._node.local_state.get(REFRESHES, id):
+            await self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=True))
+
+    async def finish(self, id: str, requestor: str) -> None:
+        """Give a locked instance its staged files if that is decided, and otherwise delete them.
+
+        Raises:
+            NodeError: Crash recovery has already tried that, and failed.
+        """
+        if failure := self._failures.pop(id, None):
+            raise NodeError(failure)
+        await self._finish(id, requestor)
 
     async def rebuild(self, id: str, origin: InstanceSource, requestor: str) -> None:
         """Replace an instance's files with those of a local image, or with none. Its snapshots are kept."""
@@ -192,14 +217,14 @@ class Refreshes:
         await self._replace_files(id, intent, unpack, requestor)
 
     async def _replace_files(
-        self,
-        id: str,
-        intent: RefreshIntent,
-        stage: Callable[[], Awaitable[None]],
-        requestor: str,
-        before_commit: Callable[[], Awaitable[None]] | None = None,
+        self, id: str, intent: RefreshIntent, stage: Callable[[], Awaitable[None]], requestor: str
     ) -> None:
         """Run `stage` to fill the pending snapshots of an intent record, then make them the instance's."""
+        await self._prepare(id, intent, stage)
+        await self.decide(id)
+        await self._finish(id, requestor)
+
+    async def _prepare(self, id: str, intent: RefreshIntent, stage: Callable[[], Awaitable[None]]) -> None:
         async with Rollback() as undo:
             await self._node.local_state.put(REFRESHES, id, intent)
             undo.add("delete the received data", self._clean_up, id, intent)
@@ -207,10 +232,6 @@ class Refreshes:
             await self._check_commit(id, intent)
             point_of_no_return()
             self._node.store.check_quorum()
-            if before_commit:
-                await before_commit()
-        await self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=True))
-        await self._finish(id, requestor)
 
     async def _check_commit(self, id: str, intent: RefreshIntent) -> None:
         view = self._node.store.view()
@@ -325,7 +346,11 @@ class Refreshes:
         """Finish or roll back the refreshes that a daemon crash interrupted."""
         for id in self._node.local_state.names(REFRESHES):
             with log_recovery_errors(instance=id):
-                await self._finish(id, f"member:{self._node.member}")
+                try:
+                    await self._finish(id, f"member:{self._node.member}")
+                except Exception as error:
+                    self._failures[id] = error_message(error)
+                    raise
 
     async def _delete_replaced_files(self) -> None:
         """Delete the files that refreshes have replaced, also those of an earlier daemon process."""

@@ -72,6 +72,8 @@ def decide(
         planned: Moves that are decided but not done, as for `placement.choose_member`.
     """
     requested = policy.requested_mode(instance, override)
+    if instance.record.is_temporary:
+        return Decision(requested, reason="It is the copy of a restore test")
     if requested in policy.STOP_MODES:
         return Decision(requested, reason=f"{'The mode' if override else 'cluster.evacuate'} is {requested}")
     if requested == policy.AUTO and (reason := policy.host_dependency(view, instance)):

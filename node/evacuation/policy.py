@@ -33,6 +33,8 @@ _PORTABLE_NICS = ("bridged", "macvlan", "overlay")
 
 def requested_mode(instance: Expanded, override: str) -> str:
     """Return the mode of the request, `override`, or else the instance's `cluster.evacuate`."""
+    if instance.record.is_temporary:
+        return FORCE_STOP
     mode = override or instance.config.get("cluster.evacuate", "")
     return mode if mode in MODES else AUTO
 

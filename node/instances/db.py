@@ -117,6 +117,7 @@ class InstanceSpec:
     type: str = CONTAINER
     is_restored: bool = False
     overlay_addresses: Mapping[str, list[str]] = field(default_factory=dict)
+    is_temporary: bool = False
 
 
 def url(project: str, name: str) -> str:
@@ -200,6 +201,7 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
         volume=_volume_config(tx.peek, pool, wanted, root_disk(devices)[1]),
         volume_description=wanted.volume_description,
         created_at=time.time() if wanted.created_at is None else wanted.created_at,
+        is_temporary=wanted.is_temporary,
     )
     tx.register_name(KIND, wanted.name, id, project=project)
     tx.put(INSTANCES, id, instance)

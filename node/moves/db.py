@@ -8,7 +8,7 @@ import msgspec
 
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.keys import known_volume_keys
-from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.failover.records import LEASES
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import name_reservations, snapshot_db
@@ -63,6 +63,8 @@ def begin(
         is_abandoned: The instance's member is offline, so the instance is not treated as running.
     """
     instance = _get(tx, id)
+    if instance.is_temporary:
+        raise Invalid(f'Cannot move "{instance.name}": it is the copy of a restore test, and is deleted afterwards')
     # The member that was moving it may be offline too. Anything that member writes later is rejected.
     if not (is_abandoned and instance.phase == "moving"):
         check_created(instance)

@@ -138,7 +138,9 @@ class Capturer:
         attached = disks.of_instance(view, instance)
         ids = dict.fromkeys(disk.volume for disk in attached if disk.member == self._node.member)
         included = [id for id in ids if id and not is_never(volumes_db.locate(view, id)[1].config.get(SCHEDULE, ""))]
-        return Manifest(instance=_saved_instance(view, instance), volumes=self._saved_volumes(view, included))
+        left_out = [SavedVolume(id, "", *volumes_db.locate(view, id)) for id in ids if id and id not in included]
+        volumes = self._saved_volumes(view, included)
+        return Manifest(instance=_saved_instance(view, instance), volumes=volumes, left_out=left_out)
 
     def _saved_volumes(self, view: View, ids: Sequence[str]) -> list[SavedVolume]:
         saved: list[SavedVolume] = []

@@ -6,10 +6,9 @@ from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from lxdnode.drivers.devices.disk import attaches_volume, volume_name
 from lxdnode.drivers.storage.snapshot_keys import find_next_due, is_never
 from lxdnode.node.images import db as image_db
-from lxdnode.node.instances.records import INSTANCES, Devices, Instance, devices_of, expanded_value, local_instances
+from lxdnode.node.instances.records import INSTANCES, Instance, devices_of, expanded_value, local_instances
 from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.jobs import running_jobs
 from lxdnode.node.offsite_backups.records import (
@@ -177,11 +176,6 @@ def configuration_subject(view: View, node: Node) -> Subject:
     """Return the cluster's database as a subject."""
     leader = node.log.status().leader or 0
     return Subject("configuration", CONFIGURATION, "", CONFIGURATION, leader, value_of(view, 0, SCHEDULE))
-
-
-def attached_volumes(devices: Devices) -> dict[str, tuple[str, str]]:
-    """Return the (pool, volume name) of each disk device that is a custom volume, by device name."""
-    return {name: (disk["pool"], volume_name(disk)) for name, disk in devices.items() if attaches_volume(disk)}
 
 
 def all_subjects(view: View, node: Node, *, only_local: bool = False) -> Iterator[Subject | None]:

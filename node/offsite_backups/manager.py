@@ -25,8 +25,9 @@ from lxdnode.node.offsite_backups.jobs import Jobs
 from lxdnode.node.offsite_backups.maintenance import Maintenance
 from lxdnode.node.offsite_backups.manifest import SavedBackup
 from lxdnode.node.offsite_backups.records import RECOVERY, SERIES, TARGET_STATES, TARGETS, Outcome, Target, is_paused
-from lxdnode.node.offsite_backups.restore import RestoreOptions, Restores
+from lxdnode.node.offsite_backups.restore import Restores
 from lxdnode.node.offsite_backups.restore_files import FileRestores
+from lxdnode.node.offsite_backups.restore_plan import RestoreOptions
 from lxdnode.node.offsite_backups.restore_test import COMMAND, TEST_SCHEDULE, TIMEOUT, RestoreTests
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import CANCELLED, Operation, Run
@@ -80,7 +81,7 @@ class Offsite:
         self.maintenance = Maintenance(node, self.jobs)
         self._restores = Restores(node, storage, instances, images)
         self._file_restores = FileRestores(node, storage)
-        self.tests = RestoreTests(node, storage, instances, self.jobs, self._restores)
+        self.tests = RestoreTests(node, instances, self.jobs, self._restores)
         self.disaster = DisasterRecovery(node, self.jobs, recovery)
         self._scheduler = JobScheduler(
             node, "offsite-backups", (table.name for table in _TABLES), self._list_jobs, self._has_targets
@@ -94,7 +95,11 @@ class Offsite:
     def tasks(self) -> tuple[Task, ...]:
         """Return the background tasks."""
         cleanup = Task(
-            "offsite-cleanup", self._clean_up, after=self._node.ready, tables=[TARGETS.name], interval=_CLEANUP_INTERVAL
+            "offsite-cleanup",
+            self.maintenance.clean_up,
+            after=self._node.ready,
+            tables=[TARGETS.name],
+            interval=_CLEANUP_INTERVAL,
         )
         outcomes = (SERIES.name, TARGET_STATES.name)
         health = Task("offsite-health", self._report_changes, after=self._node.ready, tables=outcomes, pause=lambda: 1)
@@ -116,10 +121,6 @@ class Offsite:
             self._failing = failing
             self._node.diagnostics_due.set()
 
-    async def _clean_up(self) -> None:
-        await self.tests.remove_leftovers()
-        await self.maintenance.clean_up()
-
     def start(
         self, description: str, project: str, run: Run, requestor: str, resource: str = "", *, heavy: bool = False
     ) -> Operation:
@@ -136,16 +137,14 @@ class Offsite:
             project=project or DEFAULT_PROJECT,
         )
 
-    async def restore(
-        self, found: Found, options: RestoreOptions, operation: Operation, path: str = "", destination: str = ""
-    ) -> None:
-        """Restore a backup on this member, or only the file or directory `path` to `destination`."""
+    async def restore(self, found: Found, options: RestoreOptions, operation: Operation) -> None:
+        """Restore a backup, or a file from it, on this member. The operation's metadata gets the plan as `plan`."""
         async with self.jobs.session(found.series.target, "read", operation) as session:
             session.progress("Restoring")
             with interruptible():
                 backup = await SavedBackup.open(session.repository, found.backup.id)
-            if path:
-                await self._file_restores.restore(backup, options, path, destination)
+            if options.path:
+                await self._file_restores.restore(backup, options, operation)
             else:
                 await self._restores.restore(backup, options, operation)
 

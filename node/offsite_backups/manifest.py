@@ -7,22 +7,25 @@ snapshot, which an append-only target cannot delete. Its tag has the catalogue's
 
 import base64
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote, unquote_to_bytes
 
 import msgspec
 
+from lxdnode.drivers.devices.disk import attaches_volume, volume_name
 from lxdnode.drivers.restic import sparse_files
 from lxdnode.drivers.restic.repository import Repository, Snapshot
+from lxdnode.drivers.storage.base import ContentType
 from lxdnode.node.errors import NodeError
 from lxdnode.node.exports.format import BackupInstance
 from lxdnode.node.images.records import Image
 from lxdnode.node.instances.records import Config, Devices
 from lxdnode.node.offsite_backups.records import Backup, Kind, Series
 from lxdnode.node.profiles.records import Profile
-from lxdnode.node.storage.records import Volume
+from lxdnode.node.storage.records import Volume, volume_prefix
+from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 FILE = "manifest.json"
 INSTANCE_TREE = "instance"
@@ -108,6 +111,7 @@ class Manifest(msgspec.Struct):
     Attributes:
         sparse: By tree, the percent-encoded relative paths of the files that are in its archive of sparse files.
         sequence: That of the `Backup`, for those who restore without lxd-node.
+        left_out: The instance's volumes that have opted out of backups. They have no tree.
     """
 
     instance: SavedInstance | None = None
@@ -116,7 +120,33 @@ class Manifest(msgspec.Struct):
     cluster: SavedCluster | None = None
     sparse: dict[str, list[str]] = {}
     sequence: int = 0
+    left_out: list[SavedVolume] = []
     version: int = _VERSION
+
+    def select(self, id: str) -> list[SavedVolume]:
+        """Return the volume that has a saved ID, or all if that is ""."""
+        return [volume for volume in self.volumes if id in ("", volume.id)]
+
+    def disks_of(self, volume: SavedVolume) -> Devices:
+        """Return the saved instance's disks that attached a volume. Within one backup, its name is unique."""
+        devices = self.instance.expanded_devices if self.instance else {}
+        place = (volume.pool, volume.record.name)
+        return {name: one for name, one in devices.items() if attaches_volume(one) and _place(one) == place}
+
+    def missing(self) -> list[SavedVolume]:
+        """Return the instance's volumes whose files the backup lacks. Of some, it may know only the name."""
+        missing = {(one.pool, one.record.name): one for one in self.left_out}
+        for disk in filter(attaches_volume, self.instance.expanded_devices.values() if self.instance else ()):
+            pool, name = _place(disk)
+            content_type: ContentType = "filesystem" if disk.get("path") else "block"
+            record = Volume(name=name, member=0, prefix=volume_prefix(DEFAULT_PROJECT), content_type=content_type)
+            missing.setdefault((pool, name), SavedVolume("", "", pool, record))
+        saved = {(one.pool, one.record.name) for one in self.volumes}
+        return [volume for place, volume in missing.items() if place not in saved]
+
+
+def _place(disk: Mapping[str, str]) -> tuple[str, str]:
+    return disk["pool"], volume_name(disk)
 
 
 class Entry(msgspec.Struct):

@@ -1,96 +1,106 @@
 """Restore instances, custom volumes and images from off-site backups, on this member.
 
+A restore is a saga that holds the locks of its instance and volumes throughout. It first creates what is new, and
+receives the files of what exists into stages. One write of its intent record then decides it: before that, a failure or
+a crash deletes all this, and afterwards the stages replace the present files.
+
 The configuration in a backup is trusted, because only the holders of the key can write one. It is still subject to the
 limits and restrictions of the project that receives it. The files are unpacked in the sandbox.
 """
 
 import os
+import time
 import uuid
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 import trio
 
 from lxdnode.drivers import sandbox
 from lxdnode.drivers.config import is_true, parse_size, without_empty
-from lxdnode.drivers.devices.disk import renamed_source
 from lxdnode.drivers.devices.registry import root_disk
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.rsync import Destination
-from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
-from lxdnode.node.exports import importer
+from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, Unavailable, error_message
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images, UploadOptions
 from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.config import applicability, volatile
-from lxdnode.node.instances.config.validation import find_profiles_for_create
+from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.db import InstanceSpec
-from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, apply_profiles, expand
+from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, expand
 from lxdnode.node.instances.volumes.source import FilesSource
+from lxdnode.node.local_state import StateKind
 from lxdnode.node.locks import Action
-from lxdnode.node.members.db import name_of
 from lxdnode.node.offsite_backups import manifest
-from lxdnode.node.offsite_backups.coverage import attached_volumes
-from lxdnode.node.offsite_backups.manifest import FILES_PART, INSTANCE_TREE, SavedBackup, SavedInstance, SavedVolume
-from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.offsite_backups.manifest import FILES_PART, INSTANCE_TREE, SavedBackup, SavedInstance
+from lxdnode.node.offsite_backups.restore_plan import (
+    Plan,
+    PlannedVolume,
+    Planner,
+    RestoreChange,
+    RestoreOptions,
+    check_expected,
+    location_of,
+)
+from lxdnode.node.operations import cancellation
+from lxdnode.node.operations.cancellation import OperationCancelled, interruptible
 from lxdnode.node.operations.operations import Operation
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
+from lxdnode.node.projects import restrictions
+from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project
+from lxdnode.node.sagas import Abandoned, Objects, Progress, Saga
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.import_checks import validate_volume
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import POOLS, Volume, volume_prefix
+from lxdnode.node.storage.records import POOLS, VolumeSnapshot, to_driver_snapshot
 from lxdnode.node.storage.transfer import Receiver, size_of
 from lxdnode.node.storage.volume_copies import CopyTarget, VolumeContent
+from lxdnode.node.storage.volume_snapshots import RestoreIntent
 from lxdnode.node.store.tables import Tx, View
 
 DISK_IDMAP = "volatile.last_state.idmap"
-Step = Callable[[], Awaitable[None]]
+_PROTECTION = "security.protection.delete"
+_SNAPSHOT_LIFETIME = 7 * 86400
 
 
-@dataclass(frozen=True)
-class RestoreOptions:
-    """Where a backup goes.
+class _Intent(msgspec.Struct, frozen=True, kw_only=True):
+    """Intent record for a restore.
 
     Attributes:
-        name: Name of the instance, or "" if none is restored.
-        pool: Pool for everything that is created, or "" for the saved ones.
-        replace: Replace the files of what exists, and the configuration of an instance.
-        keep_volumes: Attach the volumes that exist as they are.
-        keep_addresses: The instance is no copy, so it keeps its addresses, and may break its placement group.
-        volume: Restore only the volume with this saved ID.
-        volume_names: The name for each volume, by its saved ID.
+        phase: `staging` is rolled back, and the others are completed. With `committing`, the instance and each volume
+            have an intent record of their own, or are done.
+        instance: ID of the instance, or "".
+        settings: The arguments of `instance_db.update` for an instance that is replaced, or None for a new one.
+        old_mark: The value that `volatile.unfinished_restore` had.
+        created: IDs of the new volumes.
+        stages: The pending snapshot that receives the files of each overwritten volume, by their IDs.
+        snapshot: Name of the snapshots of what is overwritten, or "".
     """
 
-    project: str
-    name: str = ""
-    pool: str = ""
-    replace: bool = False
-    keep_volumes: bool = False
-    keep_addresses: bool = False
-    volume: str = ""
-    volume_names: Mapping[str, str] = field(default_factory=dict)
+    phase: Literal["staging", "decided", "committing"] = "staging"
+    backup: str
+    requestor: str
+    instance: str
+    settings: dict[str, Any] | None
+    old_mark: str
+    created: list[str]
+    stages: dict[str, str]
+    snapshot: str
 
 
-@dataclass(frozen=True)
-class PlannedVolume:
-    """A saved volume, the record that it gets in `pool`, and the ID of the volume that has its name, if any."""
-
-    saved: SavedVolume
-    pool: str
-    record: Volume
-    existing: str | None
+_INTENTS = StateKind("backup-restores", _Intent)
 
 
 @dataclass(frozen=True)
@@ -122,148 +132,148 @@ class _Tree:
         await validate_volume(path, None, self.type)
 
 
+def announce(changes: Sequence[RestoreChange], options: RestoreOptions, operation: Operation) -> bool:
+    """Give an operation its plan as `plan`, and return whether to carry that out. Raises like `check_expected`."""
+    check_expected(options, changes)
+    operation.update(metadata={**(operation.metadata or {}), "plan": msgspec.to_builtins(changes)})
+    return not options.dry_run
+
+
 class Restores:
     """Restores backups. Methods raise NodeError, or DriverError if a host operation fails."""
 
     def __init__(self, node: Node, storage: Storage, instances: InstanceManager, images: Images) -> None:
         self._node = node
         self._storage = storage
+        self._volume_snapshots = storage.volumes.snapshots
         self._instances = instances
         self._images = images
+        self._saga = node.sagas.register(Saga(_INTENTS, self._conclude, _objects, self._hand_to_objects))
 
     async def restore(self, backup: SavedBackup, options: RestoreOptions, operation: Operation) -> None:
-        """Restore an instance with its volumes, a volume or an image. Nothing changes until all data has arrived."""
+        """Restore an instance with its volumes, a volume or an image. Nothing changes until all data has arrived.
+
+        The operation's metadata gets the name of the snapshots that have what was overwritten as `snapshot`.
+        """
         if backup.manifest.image:
             await self._restore_image(backup, options, operation)
             return
-        volumes = self.plan_volumes(backup, options)
-        if backup.manifest.instance is None or options.volume:
-            await self._with_volumes(backup, volumes, options, operation, _nothing)
-            return
-        spec = self.plan_instance(backup.manifest.instance, volumes, options)
-        await self.restore_instance(backup, spec, volumes, options, operation)
+        async with AsyncExitStack() as held:
+            plan = self.plan(backup, options)
+            await self._check(plan, options)  # A refusal need not wait for the locks.
+            if not options.dry_run:
+                await self._lock(held, plan, backup, options)
+            location = location_of(self._node.store.view(), self._node.member)
+            if not announce(plan.changes(location, not options.no_snapshot), options, operation):
+                return
+            intent = self._intent(backup, plan, operation, keeps_snapshot=not options.no_snapshot)
+            async with self._node.sagas.run(self._saga, intent) as progress:
+                await self._stage(backup, plan, intent, operation)
+                cancellation.point_of_no_return()
+                await self._mark(intent, intent.backup)
+                await progress.save(msgspec.structs.replace(intent, phase="decided"))
+        operation.update(metadata={**(operation.metadata or {}), "snapshot": intent.snapshot})
 
-    def plan_volumes(self, backup: SavedBackup, options: RestoreOptions) -> list[PlannedVolume]:
-        """Return the volumes that a restore concerns."""
-        view = self._node.store.view()
-        instance = None if options.volume else backup.manifest.instance
-        project = effective_project(view, options.project, VOLUMES_FEATURE)
-        planned = []
-        for saved in select_volumes(backup, options.volume):
-            name = options.volume_names[saved.id]
-            volumes_db.check_new("custom", name)
-            is_kept = options.replace or options.keep_volumes
-            existing = volumes_db.find(view, project, {"pool": saved.pool, "source": name}, self._node.member)
-            pool = saved.pool if existing and is_kept else _pool(view, options, saved.pool)
-            record = _volume_record(view, saved.record, pool, project, name)
-            existing = volumes_db.find(view, project, {"pool": pool, "source": name}, self._node.member)
-            if existing and not is_kept:
-                kept = ", --keep-volumes to attach it as it is" if instance else ""
-                raise AlreadyExists(f'Volume "{name}" exists. Use --replace to overwrite it{kept}, or --name')
-            planned.append(PlannedVolume(saved, pool, record, existing))
-        return planned
+    @asynccontextmanager
+    async def temporary(self, backup: SavedBackup, plan: Plan, operation: Operation) -> AsyncIterator[None]:
+        """Restore a new instance with new volumes for the block. This is a restore that is never decided."""
+        intent = self._intent(backup, plan, operation, keeps_snapshot=False)
+        async with self._node.sagas.run(self._saga, intent):
+            await self._stage(backup, plan, intent, operation)
+            yield
 
-    def plan_instance(
-        self, saved: SavedInstance, volumes: Sequence[PlannedVolume], options: RestoreOptions
-    ) -> InstanceSpec:
-        """Return the specification of the restored instance, with its disks on the planned volumes."""
-        view = self._node.store.view()
-        spec = importer.spec_from_backup(options.project, saved.own.name, saved.own, "")
-        spec = replace(spec, type=saved.type, volume=saved.volume, volume_description=saved.volume_description)
-        spec = _without_missing_profiles(view, spec, saved)
-        if options.keep_addresses:
-            spec = replace(spec, name=options.name)
-        else:  # A copy is a new member of its placement group.
-            spec = replace(importer.with_new_name(spec, options.name), is_restored=False)
-        profiles = [profile for _id, profile in find_profiles_for_create(view, spec.project, spec.profiles or [])]
-        expanded = apply_profiles(profiles, {}, spec.devices)[1]
-        existing = view.get(INSTANCES, view.find(INSTANCES.kind, spec.name, spec.project) or "")
-        pool = existing.pool if existing else _pool(view, options, saved.pool)
-        devices = dict(spec.devices)
-        if not any(disk.get("path") == "/" and disk.get("pool") == pool for disk in expanded.values()):
-            devices = dict(importer.override_root_pool(view, spec, pool))
-        new_places = {(one.saved.pool, one.saved.record.name): (one.pool, one.record.name) for one in volumes}
-        present = attached_volumes(expanded)
-        for name, place in attached_volumes(saved.expanded_devices).items():
-            if (new := new_places.get(place)) and present.get(name) != new:
-                disk = saved.expanded_devices[name]
-                devices[name] = disk | {"pool": new[0], "source": renamed_source(disk, new[1])}
-        return replace(spec, devices=devices)
+    def plan(self, backup: SavedBackup, options: RestoreOptions) -> Plan:
+        """Return what a restore on this member would do now."""
+        return Planner(self._node.store.view(), self._node.member, backup.manifest, options).plan()
 
-    async def restore_instance(
-        self,
-        backup: SavedBackup,
-        spec: InstanceSpec,
-        volumes: Sequence[PlannedVolume],
-        options: RestoreOptions,
-        operation: Operation,
-    ) -> None:
-        """Create or replace an instance and its volumes as planned.
+    async def _lock(self, held: AsyncExitStack, plan: Plan, backup: SavedBackup, options: RestoreOptions) -> None:
+        """Lock what a plan writes, and check that the plan still holds after the wait."""
+        instances = [plan.instance] if plan.instance else []
+        volumes = [volume.id for volume in plan.with_fate("create", "create-empty", "overwrite")]
+        with interruptible():
+            await held.enter_async_context(self._node.locks.hold_together(instances, volumes, Action.RESTORE))
+        now = self.plan(backup, options)
+        if (_overwritten(now), now.changes("", False)) != (_overwritten(plan), plan.changes("", False)):
+            raise NodeError("The instance or its volumes have changed while the restore was waiting. Repeat it")
+        await self._check(plan, options)
 
-        Their commits are separate. From the first to the last, a key keeps the instance from starting on mixed data.
-        """
-        lifecycle = self._instances.lifecycle
-        tree = _Tree(backup, INSTANCE_TREE, spec.config.get(DISK_IDMAP, "[]"), spec.type)
-        existing = self._node.store.view().find(INSTANCES.kind, spec.name, spec.project)
-        id = existing or str(uuid.uuid4())
-        step: Step
-        if existing is None:
-            if not options.keep_volumes and any(volume.existing for volume in volumes):
-                spec = replace(spec, config={**spec.config, volatile.UNFINISHED_RESTORE: backup.id})
-            await self._node.store.dry_run_pure(lambda tx: instance_db.reserve(tx, id, spec, lifecycle.host, ""))
-            origin = FilesSource(files=tree, validate=tree.validate, disk_size=_disk_size(backup.manifest.instance))
-            step = partial(lifecycle.create, id, spec, origin, operation.id, operation.author)
-        elif options.replace:
-            await self._check_replaceable(existing, spec)
-            step = partial(self._replace_instance, existing, spec, tree, operation.author)
-        else:
-            raise AlreadyExists(f'Instance "{spec.name}" exists. Use --replace to overwrite it, or --name')
-        await self._with_volumes(backup, volumes, options, operation, step)
-        await self._node.store.transact_until_committed(
-            partial(_set_unfinished, id=id, backup=""), requestor=operation.author, request=f"restore {spec.name}"
-        )
-
-    async def _check_replaceable(self, id: str, spec: InstanceSpec) -> None:
-        view = self._node.store.view()
-        if (member := expand(view, id).record.member) != self._node.member:
-            raise Invalid(f'Instance "{spec.name}" is on {name_of(view, member)}: replace it there, or use --name')
-        if expand(view, id).type != spec.type:
-            raise Invalid(f'Cannot replace "{spec.name}" with an instance of type "{spec.type}". Use --name')
-        self._instances.refreshes.check_stopped(id, "replace")
-        if is_true(expand(view, id).config.get("security.protection.delete")):
-            raise Invalid(f'Cannot replace "{spec.name}": it is protected by security.protection.delete')
+    async def _check(self, plan: Plan, options: RestoreOptions) -> None:
+        """Raise the errors that the present state and the limits of the project would cause."""
+        node = self._node
         host = self._instances.lifecycle.host
-        await self._node.store.dry_run_pure(
-            lambda tx: instance_db.update(tx, id, host, **_change(spec, expand(tx, id)))
+        if plan.is_replaced:
+            self._instances.refreshes.check_stopped(plan.instance, "replace")
+        for volume in plan.with_fate("overwrite"):
+            self._instances.runner.check_volume_not_in_use(volume.id)
+            present = volumes_db.locate(node.store.view(), volume.id)[1]
+            volumes_db.check_not_reserved(present)
+            if present.content_type != volume.record.content_type:
+                raise Invalid(f'Cannot replace volume "{present.name}" with one of another content type. Use --name')
+        if any(_overwritten(plan)) and not options.no_snapshot:
+            with _keeping_snapshots():
+                owners = {volume.record.project for volume in plan.with_fate("overwrite")}
+                for project in owners | ({options.project} if plan.is_replaced else set()):
+                    restrictions.check_action(node.store.view(), project, restrictions.SNAPSHOTS)
+
+        def rehearse(tx: Tx) -> None:
+            for volume in plan.with_fate("create", "create-empty"):
+                pool_id, pool = tx.get_by_name(POOLS, volume.pool)
+                record = msgspec.structs.replace(volume.record, member=node.member)
+                volumes_db.mark_created(tx, pool_id, volumes_db.reserve(tx, pool_id, pool, record, volume.id))
+            if plan.spec and plan.is_replaced:
+                instance_db.update(tx, plan.instance, host, **_change(_settings(plan.spec), expand(tx, plan.instance)))
+            elif plan.spec:
+                instance_db.reserve(tx, plan.instance, plan.spec, host, "")
+
+        await node.store.dry_run_pure(rehearse)
+
+    def _intent(self, backup: SavedBackup, plan: Plan, operation: Operation, *, keeps_snapshot: bool) -> _Intent:
+        snapshot = f"before-restore-{datetime.now(UTC):%Y%m%d-%H%M%S-%f}"[:-3]
+        return _Intent(
+            backup=backup.id,
+            requestor=operation.author,
+            instance=plan.instance,
+            settings=_settings(plan.spec) if plan.spec and plan.is_replaced else None,
+            old_mark=_mark_of(self._node.store.view(), plan.instance),
+            created=[volume.id for volume in plan.with_fate("create", "create-empty")],
+            stages={volume.id: str(uuid.uuid4()) for volume in plan.with_fate("overwrite")},
+            snapshot=snapshot if keeps_snapshot and any(_overwritten(plan)) else "",
         )
 
-    async def _replace_instance(self, id: str, spec: InstanceSpec, tree: _Tree, requestor: str) -> None:
-        async def mark() -> None:
-            change = partial(_set_unfinished, id=id, backup=tree.backup.id)
-            await self._node.store.transact_until_committed(change, requestor=requestor, request=f"restore {spec.name}")
+    # The steps that can be rolled back
 
-        await self._instances.refreshes.refresh(id, tree, None, requestor, mark)
-        await self._instances.lifecycle.update(id, requestor, lambda _instance: None, partial(_change, spec))
+    async def _stage(self, backup: SavedBackup, plan: Plan, intent: _Intent, operation: Operation) -> None:
+        if intent.snapshot:
+            await self._take_snapshots(intent)
+        for volume in plan.with_fate("create", "create-empty", "overwrite"):
+            with cancellation.step():
+                await self._stage_volume(backup, volume, intent)
+        if (spec := plan.spec) is None:
+            return
+        tree = _Tree(backup, INSTANCE_TREE, spec.config.get(DISK_IDMAP, "[]"), spec.type)
+        with cancellation.step():
+            if plan.is_replaced:
+                await self._instances.refreshes.stage(plan.instance, tree, intent.requestor)
+                return
+            if not spec.is_temporary:
+                spec = replace(spec, config={**spec.config, volatile.UNFINISHED_RESTORE: backup.id})
+            origin = FilesSource(files=tree, validate=tree.validate, disk_size=_disk_size(backup.manifest.instance))
+            await self._instances.lifecycle.create(plan.instance, spec, origin, operation.id, intent.requestor)
 
-    async def _with_volumes(
-        self,
-        backup: SavedBackup,
-        volumes: Sequence[PlannedVolume],
-        options: RestoreOptions,
-        operation: Operation,
-        last: Step,
-    ) -> None:
-        """Restore volumes and run `last`. Each step runs before the previous one commits, so a failure undoes all."""
-        step = last
-        for volume in sorted(volumes, key=lambda one: one.existing or "", reverse=True):  # The order of their locks.
-            if not (volume.existing and options.keep_volumes):
-                step = partial(self._restore_volume, backup, volume, operation.author, step)
-        await step()
+    async def _take_snapshots(self, intent: _Intent) -> None:
+        expiry = time.time() + _SNAPSHOT_LIFETIME
+        with _keeping_snapshots():
+            if intent.settings is not None:
+                with cancellation.step():
+                    await self._instances.snapshots.create(
+                        intent.instance, intent.snapshot, False, intent.requestor, expiry
+                    )
+            for id in intent.stages:
+                await self._volume_snapshots.create(id, intent.snapshot, expiry, intent.requestor)
 
-    async def _restore_volume(self, backup: SavedBackup, planned: PlannedVolume, requestor: str, then: Step) -> None:
+    async def _stage_volume(self, backup: SavedBackup, planned: PlannedVolume, intent: _Intent) -> None:
         copies = self._storage.copies
-        check_idle = self._instances.runner.check_volume_not_in_use
-        target = CopyTarget(planned.pool, planned.record, requestor, check_idle, volume_only=True)
+        target = CopyTarget(planned.pool, planned.record, intent.requestor, id=planned.id)
         is_limited = copies.needs_transfer_quota(target)
 
         async def fill(driver: Driver, _snapshots: Mapping[str, HostVolume], volume: HostVolume) -> None:
@@ -274,13 +284,108 @@ class Restores:
                 undo.add(f"delete {volume}", driver.delete_volume, volume)
                 with interruptible():
                     await receiver.receive({"": volume})
-                await then()
 
-        if planned.existing is None:
+        if planned.fate == "create-empty":
+            await self._storage.volumes.create(planned.pool, planned.record, intent.requestor, planned.id)
+        elif planned.fate == "create":
             await copies.create(target, VolumeContent((), fill))
-            return
-        async with self._storage.volumes.snapshots.locked(planned.existing, Action.RESTORE, consistent=False):
-            await copies.refresh(planned.existing, target, VolumeContent((), fill))
+        else:
+            stage = intent.stages[planned.id]
+            async with self._volume_snapshots.locked(planned.id, Action.RESTORE, consistent=False) as (driver, volume):
+                pending = VolumeSnapshot(name="", config=planned.record.config)
+                await self._volume_snapshots.reserve(planned.id, {stage: pending}, intent.requestor)
+                await fill(driver, {}, to_driver_snapshot(stage, volume.config, volume.content_type))
+                check_idle = self._instances.runner.check_volume_not_in_use
+                await self._volume_snapshots.check_restore(planned.id, RestoreIntent(stage), check_idle)
+
+    async def _mark(self, intent: _Intent, backup: str) -> None:
+        """Keep the instance from starting on data from different times, or with "", allow it again."""
+        if intent.instance and _mark_of(self._node.store.view(), intent.instance) != backup:
+            change = partial(_set_mark, id=intent.instance, backup=backup)
+            await self._node.store.transact(change, requestor=intent.requestor, request=f"restore {intent.backup}")
+
+    # The conclusion
+
+    async def _conclude(self, progress: Progress[_Intent]) -> None:
+        with cancellation.shielded():
+            await self._hand_to_objects(progress)
+            await self._node.store.confirm()
+            await (self._roll_back if progress.intent.phase == "staging" else self._complete)(progress.intent)
+
+    async def _hand_to_objects(self, progress: Progress[_Intent]) -> None:
+        """Write the intent records with which each object of a decided restore gets its staged files."""
+        intent = progress.intent
+        if intent.phase == "decided":
+            for id, stage in intent.stages.items():
+                await self._volume_snapshots.decide_restore(id, RestoreIntent(stage))
+            if intent.settings is not None:
+                await self._instances.refreshes.decide(intent.instance)
+            await progress.save(msgspec.structs.replace(intent, phase="committing"))
+
+    async def _complete(self, intent: _Intent) -> None:
+        is_here = self._is_here(intent.instance)
+        if is_here and intent.settings is not None:
+            try:
+                await self._instances.refreshes.finish(intent.instance, intent.requestor)
+            except (NodeError, DriverError, OSError) as error:  # Its stage is gone.
+                raise Abandoned(_unfinished_error(intent, error_message(error))) from error
+        for id in self._local_volumes(intent.stages):
+            await self._volume_snapshots.clean_up(id)
+        if not is_here or _mark_of(self._node.store.view(), intent.instance) != intent.backup:
+            return  # It has failed over or is deleted, or its user has accepted it as it is.
+        if intent.settings is not None:
+            change = partial(_change, intent.settings)
+            try:
+                await self._instances.lifecycle.update(intent.instance, intent.requestor, lambda _old: None, change)
+            except Unavailable:
+                raise
+            except (NodeError, DriverError) as error:
+                raise Abandoned(_unfinished_error(intent, error_message(error))) from error
+        await self._mark(intent, "")
+
+    async def _roll_back(self, intent: _Intent) -> None:
+        if self._is_here(intent.instance) and intent.settings is None:
+            await self._delete_instance(intent)
+        elif self._is_here(intent.instance):
+            await self._instances.refreshes.finish(intent.instance, intent.requestor)
+            await self._mark(intent, intent.old_mark)
+            if intent.snapshot:
+                with suppress(NotFound):
+                    await self._instances.snapshots.delete(intent.instance, intent.snapshot, intent.requestor)
+        for id in self._local_volumes(intent.stages):
+            await self._volume_snapshots.delete_incomplete(id)
+            if intent.snapshot:
+                with suppress(NotFound):
+                    await self._volume_snapshots.delete(id, intent.snapshot, intent.requestor)
+        for id in self._local_volumes(intent.created):
+            view = self._node.store.view()
+            if not any(disks.users(view, id)):  # Otherwise somebody has taken it into use.
+                await self._storage.volumes.delete(volumes_db.locate(view, id)[0], id, intent.requestor)
+
+    async def _delete_instance(self, intent: _Intent) -> None:
+        id = intent.instance
+        view = self._node.store.view()
+        if not expand(view, id).record.is_temporary and not _mark_of(view, id):
+            return  # Its user has accepted it as it is.
+        if live := self._instances.runner.live(id):
+            await self._instances.lifecycle.stop_temporarily(id, live, 0)
+        if is_true(expand(view, id).config.get(_PROTECTION)):
+            change = partial(_unprotect, id=id)
+            await self._node.store.transact(change, requestor=intent.requestor, request=f"restore {intent.backup}")
+        await self._instances.lifecycle.delete(id, intent.requestor)
+
+    def _is_here(self, instance: str) -> bool:
+        record = self._node.store.view().get(INSTANCES, instance)
+        return record is not None and record.member == self._node.member
+
+    def _local_volumes(self, ids: Collection[str]) -> list[str]:
+        """Return those of the volumes that are complete and on this member."""
+        local = []
+        for id in ids:
+            with suppress(NotFound):
+                if volumes_db.locate_on_member(self._node.store.view(), id, self._node.member)[1].phase == "created":
+                    local.append(id)
+        return local
 
     async def _restore_image(self, backup: SavedBackup, options: RestoreOptions, operation: Operation) -> None:
         saved = backup.manifest.image
@@ -289,6 +394,8 @@ class Restores:
         project = effective_project(view, options.project, IMAGES_FEATURE)
         if project in image_db.projects_with(view, saved.fingerprint):
             raise AlreadyExists("Image with same fingerprint already exists")
+        if not announce([RestoreChange("create", "image", project, saved.fingerprint)], options, operation):
+            return
         image = saved.record
         upload = UploadOptions(
             filename=image.filename,
@@ -309,9 +416,31 @@ class Restores:
             await self._images.import_upload(incoming, upload, operation.author)
 
 
-def select_volumes(backup: SavedBackup, id: str) -> list[SavedVolume]:
-    """Return the volume of a backup that has a saved ID, or all if that is ""."""
-    return [volume for volume in backup.manifest.volumes if id in ("", volume.id)]
+def _overwritten(plan: Plan) -> Objects:
+    return [plan.instance] if plan.is_replaced else [], [volume.id for volume in plan.with_fate("overwrite")]
+
+
+def _objects(intent: _Intent) -> Objects:
+    return [intent.instance] if intent.instance else [], [*intent.stages, *intent.created]
+
+
+@contextmanager
+def _keeping_snapshots() -> Iterator[None]:
+    """Name the way out if the block cannot take the snapshots of what a restore overwrites."""
+    try:
+        yield
+    except (OperationCancelled, Unavailable):
+        raise
+    except (NodeError, DriverError) as error:
+        raise Invalid(
+            f"Cannot keep a snapshot of what the restore overwrites: {error_message(error).rstrip('.')}. "
+            "To restore without one, use --no-snapshot"
+        ) from error
+
+
+def _unfinished_error(intent: _Intent, cause: str) -> str:
+    back = f', or return to the snapshots "{intent.snapshot}"' if intent.snapshot else ""
+    return f"The restore has not finished, and the instance cannot start: {cause}. Repeat it{back}"
 
 
 def _disk_size(saved: SavedInstance | None) -> int:
@@ -321,49 +450,26 @@ def _disk_size(saved: SavedInstance | None) -> int:
     return parse_size(root_disk(saved.expanded_devices)[1].get("size") or saved.volume.get("size", ""))
 
 
-async def _nothing() -> None:
-    pass
+def _mark_of(view: View, instance: str) -> str:
+    status = view.get(STATUS, instance)
+    return status.volatile.get(volatile.UNFINISHED_RESTORE, "") if status else ""
 
 
-def _set_unfinished(tx: Tx, id: str, backup: str) -> None:
-    """Record the ID of the backup that an instance has only in part, or with "", that its restore is complete."""
-    status = tx.get(STATUS, id)
-    if status and status.volatile.get(volatile.UNFINISHED_RESTORE, "") != backup:
+def _set_mark(tx: Tx, id: str, backup: str) -> None:
+    if status := tx.get(STATUS, id):
         changed = without_empty(status.volatile | {volatile.UNFINISHED_RESTORE: backup})
         tx.put(STATUS, id, msgspec.structs.replace(status, volatile=changed))
 
 
-def _pool(view: View, options: RestoreOptions, saved: str) -> str:
-    if options.pool:
-        return view.get_by_name(POOLS, options.pool)[1].name
-    return importer.choose_pool(view, options.project, saved)
+def _unprotect(tx: Tx, id: str) -> None:
+    record = expand(tx, id).record
+    tx.put(INSTANCES, id, msgspec.structs.replace(record, config=record.config | {_PROTECTION: "false"}))
 
 
-def _volume_record(view: View, saved: Volume, pool: str, project: str, name: str) -> Volume:
-    """Return the record of a restored volume, with the keys that its new pool supports."""
-    config = keys.known_volume_keys(saved.keys_of(view.get_by_name(POOLS, pool)[1].driver), saved.config)
-    if saved.is_mapped:  # Volumes from earlier versions are ID-mapped without the key.
-        config.setdefault(keys.SHIFTED, "true")
-    return msgspec.structs.replace(saved, name=name, project=project, prefix=volume_prefix(project), config=config)
-
-
-def _without_missing_profiles(view: View, spec: InstanceSpec, saved: SavedInstance) -> InstanceSpec:
-    """Turn the settings of the profiles that no longer exist into the instance's own."""
-    owner = effective_project(view, spec.project, PROFILES_FEATURE)
-    missing = [profile for profile in saved.profiles if view.find(PROFILES.kind, profile.name, owner) is None]
-    config = {key: saved.expanded_config[key] for profile in missing for key in profile.config}
-    devices = {name: saved.expanded_devices[name] for profile in missing for name in profile.devices}
-    profiles = [profile.name for profile in saved.profiles if profile not in missing]
-    config, devices = applicability.select(spec.type, config, devices)
-    config |= spec.config
-    devices |= saved.own.devices
-    return replace(spec, config=config, devices=devices, profiles=profiles, source_config=(config, devices))
-
-
-def _change(spec: InstanceSpec, current: Expanded) -> dict[str, Any]:
-    """Return the update that gives an existing instance a saved configuration. It keeps its addresses and ID maps."""
+def _settings(spec: InstanceSpec) -> dict[str, Any]:
+    """Return the arguments of `instance_db.update` that give an existing instance a saved configuration."""
     return {
-        "config": volatile.split(spec.config)[0] | current.status.volatile,
+        "config": volatile.split(spec.config)[0],
         "devices": spec.devices,
         "profiles": spec.profiles,
         "description": spec.description,
@@ -371,6 +477,11 @@ def _change(spec: InstanceSpec, current: Expanded) -> dict[str, Any]:
         "architecture": spec.architecture,
         "is_restored": True,
     }
+
+
+def _change(settings: Mapping[str, Any], current: Expanded) -> dict[str, Any]:
+    """Complete `_settings` with what the instance keeps: its addresses and ID maps."""
+    return {**settings, "config": settings["config"] | current.status.volatile}
 
 
 def _has_alias(view: View, project: str, name: str) -> bool:

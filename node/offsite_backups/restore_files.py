@@ -2,13 +2,19 @@
 
 import posixpath
 import subprocess
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+import msgspec
 import trio
 
 from lxdnode.drivers import sandbox
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.devices.disk import attaches_volume, subpath, volume_name
+from lxdnode.drivers.devices.registry import root_disk
+from lxdnode.drivers.devices.source_path import open_in_pool
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.linux import idmap_shift
 from lxdnode.drivers.linux.idmap import decode
@@ -16,18 +22,27 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Driver, Kind, rootfs_of
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.keys import LAST_MAP
-from lxdnode.node.errors import Invalid, NodeError, NotFound, not_found
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents
-from lxdnode.node.instances.records import Devices, expand
+from lxdnode.node.instances.records import Devices, Expanded, expand
 from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
 from lxdnode.node.locks import Action, Effect
-from lxdnode.node.offsite_backups.coverage import attached_volumes
 from lxdnode.node.offsite_backups.manifest import INSTANCE_TREE, SavedBackup
-from lxdnode.node.offsite_backups.restore import DISK_IDMAP, RestoreOptions, select_volumes
+from lxdnode.node.offsite_backups.restore import DISK_IDMAP, announce
+from lxdnode.node.offsite_backups.restore_plan import (
+    Existing,
+    Planner,
+    RestoreChange,
+    RestoreOptions,
+    check_overwritable,
+    describe,
+    location_of,
+)
 from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.operations.operations import Operation
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import to_driver_volume
 from lxdnode.node.storage.transfer import scratch_volume, size_of
@@ -37,20 +52,38 @@ _MAX_PATH = 4000
 
 
 @dataclass(frozen=True)
+class _Source:
+    """A relative path in a tree of a backup, and the ID map of that tree's files."""
+
+    tree: str
+    path: str
+    idmap: str
+
+
+@dataclass(frozen=True)
 class _Place:
     """A path in a volume on this member.
 
     Attributes:
         id: ID of the instance or custom volume.
-        path: Relative to the root file system of an instance, or to a custom volume.
+        subpath: The part of a custom volume that the instance mounts, or "". Nothing outside it is reachable.
+        path: Relative to that, or to the root file system of an instance.
         size: The volume's quota in bytes, or 0.
+        mounts: Where the instance's other disks are mounted, relative to `path`.
     """
 
     id: str
     driver: Driver
     volume: HostVolume
+    subpath: str
     path: str
     size: int
+    change: RestoreChange
+    mounts: Sequence[str] = ()
+
+
+class _ReadOnly(Invalid):
+    """The destination is on a disk that its instance may not write."""
 
 
 def normalized(path: str) -> str:
@@ -64,17 +97,16 @@ def _mount_point(disk: Mapping[str, str]) -> str:
     return posixpath.normpath("/" + disk.get("path", "").strip("/"))
 
 
-def _disk_at(devices: Devices, path: str) -> tuple[tuple[str, str] | None, str]:
-    """Return the (pool, name) of the custom volume that has a guest's path, or None, and the relative path in it."""
-    volumes = attached_volumes(devices)
-    disks = {name: _mount_point(one) for name, one in devices.items() if one.get("type") == "disk"}
-    above = [name for name, point in disks.items() if point != "/" and f"{path}/".startswith(f"{point}/")]
+def _disk_at(devices: Devices, path: str) -> tuple[str, str]:
+    """Return the name of the disk with a custom volume that has a guest's path, or "", and the path relative to it."""
+    points = {name: _mount_point(one) for name, one in devices.items() if one.get("type") == "disk"}
+    above = [name for name, point in points.items() if point != "/" and f"{path}/".startswith(f"{point}/")]
     if not above:
-        return None, path.lstrip("/")
-    name = max(above, key=lambda name: len(disks[name]))
-    if name not in volumes:
+        return "", path.lstrip("/")
+    name = max(above, key=lambda name: len(points[name]))
+    if not attaches_volume(devices[name]):
         raise Invalid(f'{path} is on disk "{name}", a directory of the host, which backups leave out')
-    return volumes[name], path.removeprefix(disks[name]).lstrip("/")
+    return name, path.removeprefix(points[name]).lstrip("/")
 
 
 class FileRestores:
@@ -84,45 +116,59 @@ class FileRestores:
         self._node = node
         self._storage = storage
 
-    async def restore(self, backup: SavedBackup, options: RestoreOptions, path: str, destination: str) -> None:
-        """Copy `path` from a backup to `destination`. Files that only the destination has are kept.
+    async def restore(self, backup: SavedBackup, options: RestoreOptions, operation: Operation) -> None:
+        """Copy `options.path` from a backup to `options.destination`. Files that only the destination has are kept.
 
-        Both paths are normalized, and are as the guest sees them, or start at the top of a volume. An instance's
-        directory includes the volumes that are mounted below it.
+        Both paths are as the guest sees them, or start at the top of a volume. An instance's directory includes the
+        volumes that are mounted below it, except where the destination is read-only.
         """
-        await self._restore(backup, options, path, destination)
-        if (instance := backup.manifest.instance) and not options.volume:
-            saved = {(volume.pool, volume.record.name) for volume in backup.manifest.volumes}
-            disks = (name for name, place in attached_volumes(instance.expanded_devices).items() if place in saved)
-            for point in sorted(_mount_point(instance.expanded_devices[name]) for name in disks):
-                if point.startswith(prefix := path.rstrip("/") + "/"):
-                    await self._restore(backup, options, point, posixpath.join(destination, point.removeprefix(prefix)))
+        copies = [(_locate_saved(backup, options, options.path), self._locate(backup, options, options.destination))]
+        prefix = options.path.rstrip("/") + "/"
+        volumes = [] if options.volume else backup.manifest.volumes
+        for point in sorted(_mount_point(disk) for one in volumes for disk in backup.manifest.disks_of(one).values()):
+            if point != "/" and point.startswith(prefix):
+                with suppress(_ReadOnly):
+                    place = self._locate(backup, options, posixpath.join(options.destination, point[len(prefix) :]))
+                    copies.append((_locate_saved(backup, options, point), place))
+        if announce([place.change for _source, place in copies], options, operation):
+            for source, place in copies:
+                await self._restore(backup, options, source, place)
 
-    async def _restore(self, backup: SavedBackup, options: RestoreOptions, path: str, destination: str) -> None:
-        tree, saved_path, saved_map = _locate_saved(backup, options, path)
-        place = self._locate(backup, options, destination)
+    async def _restore(self, backup: SavedBackup, options: RestoreOptions, source: _Source, place: _Place) -> None:
         limit = self._storage.disk_limit(place.driver.pool, options.project)
         like = HostVolume(Kind.IMAGE, "", {"size": str(place.size)} if place.size else {})
         like = await place.driver.sized_for_copy(like, place.volume, place.driver)
         async with scratch_volume(place.driver, like) as scratch, place.driver.mounted(scratch) as files:
             async with limit.filling(scratch, place.size):
                 with interruptible():
-                    await backup.restore_tree(tree, files, saved_path)
-            kind = await _kind_of(files, saved_path)
+                    await backup.restore_tree(source.tree, files, source.path)
+            kind = await _kind_of(files, source.path)
             if not kind:
-                raise NotFound(f"Backup {backup.id} has no {path}. The path must not lead through a symbolic link")
+                raise NotFound(
+                    f"Backup {backup.id} has no {options.path}. The path must not lead through a symbolic link"
+                )
+            for mount in place.mounts if kind == "d" else ():  # Replacing a mount point would unmount its disk.
+                name = posixpath.join(source.path, mount)
+                if await _kind_of(files, name) not in ("", "d"):
+                    await sandbox.run("rm", f"/tree/{name}", writes={"/tree": files})
             with self._node.locks.session(place.id, (Effect.REPLACES_FILES,)):
                 present_map = await self._disk_idmap(place)
-                if decode(saved_map) != decode(present_map):
-                    await trio.to_thread.run_sync(idmap_shift.shift, files, decode(saved_map), decode(present_map))
-                top = place.driver.path(place.volume)
-                top = top if place.volume.kind is Kind.CUSTOM else rootfs_of(top)
-                await self._check_destination(top, place.path, kind)
-                async with self._node.locks.hold_briefly(f"restored files:{place.id}"):
-                    with interruptible():
-                        await fsutil.merge(files, saved_path, top, place.path)
+                if decode(source.idmap) != decode(present_map):
+                    await trio.to_thread.run_sync(idmap_shift.shift, files, decode(source.idmap), decode(present_map))
+                async with _opened(place) as top, self._node.locks.hold_briefly(f"restored files:{place.id}"):
+                    await self._write(files, source.path, kind, top, place.path)
                 return
             raise NodeError("The restore was interrupted by a move, restore, rename or deletion. Repeat it")
+
+    async def _write(self, files: Path, name: str, kind: str, top: Path, path: str) -> None:
+        if await trio.Path(top).is_dir():
+            await self._check_destination(top, path, kind)
+            with interruptible():
+                await fsutil.merge(files, name, top, path)
+        elif kind == "f" and not path and await trio.Path(top).is_file():
+            await fsutil.overwrite(files, name, top)  # A running guest has mounted this inode.
+        else:
+            raise Invalid("The destination's disk is a single file, which only a regular file can replace")
 
     async def _check_destination(self, top: Path, path: str, kind: str) -> None:
         if await _kind_of(top, posixpath.dirname(path) + "/") != "d":
@@ -135,26 +181,55 @@ class FileRestores:
 
     def _locate(self, backup: SavedBackup, options: RestoreOptions, path: str) -> _Place:
         view = self._node.store.view()
-        saved = backup.manifest.instance
-        if saved is None or options.volume:
-            volume = select_volumes(backup, options.volume)[0]
-            disk: tuple[str, str] | None = (options.pool or volume.pool, options.volume_names[volume.id])
-            path = path.lstrip("/")
-        else:
-            instance = expand(view, instance_db.find(view, options.project, options.name))
-            disk, path = _disk_at(instance.devices, path)
-            if disk is None:
-                _check_has_files(instance.type)
-                driver = self._storage.driver(instance.record.pool)
-                return _Place(instance.id, driver, root_volume(instance.record), path, root_quota(instance))
-        assert disk is not None
-        id = volumes_db.find(view, options.project, {"pool": disk[0], "source": disk[1]}, self._node.member)
-        if id is None:
-            raise not_found("Storage pool volume", disk[1])
-        record = volumes_db.locate(view, id)[1]
+        member = self._node.member
+        if backup.manifest.instance is None or options.volume:
+            saved = backup.manifest.select(options.volume)[0]
+            name = options.volume_names[saved.id]
+            saved = msgspec.structs.replace(saved, pool=options.pool or saved.pool)
+            existing = Planner(view, member, backup.manifest, options).existing(saved, name)
+            if existing is None:
+                raise not_found("Storage pool volume", name)
+            return self._in_volume(existing, options, "", path.lstrip("/"), path)
+        instance = expand(view, instance_db.find(view, options.project, options.name))
+        prefix = path.rstrip("/") + "/"
+        points = (_mount_point(one) for one in instance.devices.values() if one.get("type") == "disk")
+        mounts = [point.removeprefix(prefix) for point in points if point != "/" and point.startswith(prefix)]
+        return replace(self._in_instance(instance, options, path), mounts=mounts)
+
+    def _in_instance(self, instance: Expanded, options: RestoreOptions, path: str) -> _Place:
+        view = self._node.store.view()
+        member = self._node.member
+        device, relative = _disk_at(instance.devices, path)
+        if not device:
+            _check_has_files(instance.type)
+            if is_true(root_disk(instance.devices)[1].get("readonly")):
+                raise _ReadOnly(f"{path} is on the root disk, which is read-only")
+            location = location_of(view, member)
+            change = RestoreChange("overwrite", "instance", instance.project, instance.name, "", location, path)
+            driver = self._storage.driver(instance.record.pool)
+            return _Place(instance.id, driver, root_volume(instance.record), "", relative, root_quota(instance), change)
+        disk = next(disk for disk in disks.of_instance(view, instance) if disk.device == device)
+        if not disk.volume:
+            raise not_found("Storage pool volume", disk.name)
+        if disk.is_readonly:
+            raise _ReadOnly(
+                f'{path} is on disk "{device}", which is read-only. Use --file-to, or restore into the volume '
+                f"{disk.pool}/{disk.name}"
+            )
+        existing = describe(view, member, options.project, disk.volume, instance.id, is_same=False)
+        return self._in_volume(existing, options, disk.subpath, relative, path)
+
+    def _in_volume(self, volume: Existing, options: RestoreOptions, subpath: str, relative: str, path: str) -> _Place:
+        _check_may_use_volumes(options)
+        check_overwritable(volume, options)
+        record = volume.record
         volumes_db.check_mountable(record)
-        host_volume = to_driver_volume(record)
-        return _Place(id, self._storage.driver(disk[0]), host_volume, path, size_of(host_volume))
+        location = location_of(self._node.store.view(), self._node.member)
+        change = RestoreChange(
+            "overwrite", "volume", record.project, record.name, volume.pool, location, path, [*volume.others]
+        )
+        host = to_driver_volume(record)
+        return _Place(volume.id, self._storage.driver(volume.pool), host, subpath, relative, size_of(host), change)
 
     async def _disk_idmap(self, place: _Place) -> str:
         """Return the ID map of a place's files, after checking that they are here and usable."""
@@ -174,24 +249,55 @@ def _check_has_files(kind: str) -> None:
         raise Invalid("Cannot restore single files of a virtual machine's disk. Restore all of it with --name")
 
 
-def _locate_saved(backup: SavedBackup, options: RestoreOptions, path: str) -> tuple[str, str, str]:
-    """Return the tree that has a path, the relative path in it, and the ID map of its files."""
+def _check_may_use_volumes(options: RestoreOptions) -> None:
+    if not options.may_edit_volumes:
+        raise Forbidden(
+            "not authorized: these files are on a custom volume, which needs can_edit_storage_volumes: "
+            "ask an administrator"
+        )
+
+
+def _locate_saved(backup: SavedBackup, options: RestoreOptions, path: str) -> _Source:
+    """Return where a backup has a path."""
     instance = backup.manifest.instance
     if instance is None and not backup.manifest.volumes:
         raise Invalid("Only the backups of instances and volumes have single files")
     relative = path.lstrip("/")
-    volumes = select_volumes(backup, options.volume)
+    volumes = backup.manifest.select(options.volume)
     if instance and not options.volume:
-        disk, relative = _disk_at(instance.expanded_devices, path)
-        if disk is None:
+        device, relative = _disk_at(instance.expanded_devices, path)
+        if not device:
             _check_has_files(instance.type)
-            return INSTANCE_TREE, f"{_ROOTFS}/{relative}".rstrip("/"), instance.own.config.get(DISK_IDMAP, "")
-        volumes = [one for one in volumes if (one.pool, one.record.name) == disk]
+            return _Source(INSTANCE_TREE, f"{_ROOTFS}/{relative}".rstrip("/"), instance.own.config.get(DISK_IDMAP, ""))
+        disk = instance.expanded_devices[device]
+        relative = posixpath.join(subpath(disk), relative).strip("/")
+        volumes = [one for one in volumes if device in backup.manifest.disks_of(one)]
         if not volumes:
-            raise NotFound(f'{path} is on volume "{disk[1]}", which backup {backup.id} leaves out')
+            raise NotFound(f'{path} is on volume "{volume_name(disk)}", which backup {backup.id} leaves out')
+    _check_may_use_volumes(options)
     volume = volumes[0]
     volumes_db.check_mountable(volume.record)
-    return volume.tree, relative, volume.record.config.get(LAST_MAP, "")
+    return _Source(volume.tree, relative, volume.record.config.get(LAST_MAP, ""))
+
+
+@asynccontextmanager
+async def _opened(place: _Place) -> AsyncIterator[Path]:
+    """Yield the top of what the guest sees of a place, for the sandbox. A subpath is opened as at a start."""
+    top = place.driver.path(place.volume)
+    if not place.subpath:
+        yield top if place.volume.kind is Kind.CUSTOM else rootfs_of(top)
+        return
+    with ExitStack() as opened:
+        try:
+            descriptor = await trio.to_thread.run_sync(
+                opened.enter_context, open_in_pool(top, place.subpath.split("/"))
+            )
+        except OSError as error:
+            raise NodeError(
+                f'Cannot open "{place.subpath}" in volume "{place.change.name}": {error.strerror}. '
+                f"Restore into the volume {place.change.pool}/{place.change.name} instead"
+            ) from None
+        yield sandbox.DESCRIPTORS / str(descriptor)
 
 
 async def _kind_of(files: Path, path: str) -> str:

@@ -19,8 +19,8 @@ CANCELLED_MESSAGE = "Operation cancelled by a client"
 class OperationCancelled(NodeError):
     """A client has cancelled the operation that this work belongs to."""
 
-    def __init__(self) -> None:
-        super().__init__(CANCELLED_MESSAGE)
+    def __init__(self, message: str = CANCELLED_MESSAGE) -> None:
+        super().__init__(message)
 
 
 class Cancellation:

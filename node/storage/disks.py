@@ -53,6 +53,11 @@ def resolve(view: View, project: str, member: int, devices: Mapping[str, Mapping
     ]
 
 
+def by_name(view: View, project: str, member: int, pool: str, name: str) -> Disk:
+    """Resolve a volume that a client has named, as a disk of an instance in a project on a member would."""
+    return _resolve(view, project, member, "", {"pool": pool, "source": f"custom/{name}"})
+
+
 def _resolve(view: View, project: str, member: int, name: str, device: Mapping[str, str]) -> Disk:
     pool = view.get(POOLS, view.find(KIND, device["pool"]) or "")
     is_shared = pool is not None and registry.find(pool.driver).is_shared

@@ -79,6 +79,7 @@ class CopyTarget:
         exclude_older: See `transfer.compare_snapshots`.
         replaces: ID of an unused volume on another member, which is deleted by the transaction that completes the copy.
         replaced_revision: Revision of that volume's record before the copy. The move fails if it changes.
+        id: The ID that a new volume gets, or "" for any.
     """
 
     pool: str
@@ -89,6 +90,7 @@ class CopyTarget:
     exclude_older: bool = False
     replaces: str = ""
     replaced_revision: int = 0
+    id: str = ""
 
 
 @dataclass(frozen=True)
@@ -242,7 +244,7 @@ class VolumeCopies:
                 volumes_db.mark_deleting(tx, pool, target.replaces)
             on_confirm(tx)
 
-        await self._volumes.create_with(target.pool, target.volume, target.author, make, confirm)
+        await self._volumes.create_with(target.pool, target.volume, target.author, make, confirm, target.id)
 
     async def refresh(self, id: str, target: CopyTarget, content: VolumeContent) -> None:
         """Replace the files of an existing volume, keeping its configuration. The caller must hold its lock."""

@@ -206,6 +206,13 @@ class VolumeSnapshots:
 
         Instances cannot start with the volume until the restore completes.
         """
+        await self.check_restore(id, restore, check_idle)
+        is_intact = not is_being_restored(self._node.local_state, id)
+        await self.decide_restore(id, restore)
+        await self._finish_restore(id, requestor, is_intact=is_intact)
+
+    async def check_restore(self, id: str, restore: RestoreIntent, check_idle: CheckIdle) -> None:
+        """Raise NodeError or DriverError if a locked volume cannot be restored from a snapshot."""
         (driver, volume), files = self._find(id), to_driver_snapshot(restore.snapshot)
         if not await driver.has_volume(files):
             raise NodeError(f"The snapshot's data is missing from {driver.location(files)}")
@@ -224,9 +231,10 @@ class VolumeSnapshots:
                 else "shorten keys and descriptions"
             )
             raise TooLarge(f"{error}: {advice} first") from None
-        is_intact = not is_being_restored(self._node.local_state, id)
+
+    async def decide_restore(self, id: str, restore: RestoreIntent) -> None:
+        """Write the intent record of a restore that has passed `check_restore`. `clean_up` carries it out."""
         await self._node.local_state.put(_RESTORES, id, restore)
-        await self._finish_restore(id, requestor, is_intact=is_intact)
 
     async def _finish_restore(self, id: str, requestor: str, *, is_intact: bool = False) -> None:
         """Carry out a volume's pending restore, if it has one.

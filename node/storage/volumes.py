@@ -75,7 +75,7 @@ class Volumes:
         self.snapshots = VolumeSnapshots(node, pools)
         self.trash = TrashVolumes(node, pools)
 
-    async def create(self, pool: str, volume: Volume, requestor: str) -> None:
+    async def create(self, pool: str, volume: Volume, requestor: str, new_id: str = "") -> None:
         """Create an empty custom volume.
 
         Raises:
@@ -102,7 +102,7 @@ class Volumes:
                     await trio.to_thread.run_sync(initial_owner.apply, path, volume.config)
                     await fsutil.sync(path)
 
-        await self.create_with(pool, volume, requestor, make)
+        await self.create_with(pool, volume, requestor, make, new_id=new_id)
 
     async def import_disk(self, pool: str, volume: Volume, image: DiskImage, requestor: str) -> None:
         """Create an ISO volume from an ISO image, or a block volume from a disk image, with that image's size."""
@@ -147,12 +147,14 @@ class Volumes:
         requestor: str,
         create_data: Callable[[Driver, str], Awaitable[object]],
         on_confirm: Callable[[Tx, str], None] = lambda tx, id: None,
+        new_id: str = "",
     ) -> None:
         """Create a volume's record and data, rolling both back on failure.
 
         Args:
             create_data: Creates the data, given the driver and the volume ID.
             on_confirm: Runs in the transaction that marks the volume as created, and also receives the volume ID.
+            new_id: The ID that the volume gets, if the caller has chosen one.
         """
         driver = self._pools.driver(pool)
         fresh = msgspec.structs.replace(
@@ -165,7 +167,7 @@ class Volumes:
 
         def reserve(tx: Tx) -> tuple[str, str]:
             pool_id, record = tx.get_by_name(POOLS, pool)
-            return pool_id, volumes_db.reserve(tx, pool_id, record, fresh)
+            return pool_id, volumes_db.reserve(tx, pool_id, record, fresh, new_id)
 
         def confirm(tx: Tx) -> None:
             volumes_db.mark_created(tx, pool_id, id)

@@ -245,11 +245,11 @@ class VolumeShifter:
 
     async def _shift_for(self, instance: str, id: str, wanted: IdMap) -> None:
         volume, path = self._find(id)
-        if volume_snapshots.is_being_restored(self._node.local_state, id):
+        holder = self._node.locks.holder(id)
+        if holder in (Action.RESTORE, Action.RECOVER) or volume_snapshots.is_being_restored(self._node.local_state, id):
             raise DriverError(
                 f'Storage volume "{volume.name}" is being restored: try again when the restore has finished'
             )
-        holder = self._node.locks.holder(id)
         is_shared = self._pools.driver(volumes_db.locate(self._node.store.view(), id)[0]).is_shared
         if disks.is_moving(holder, is_shared=is_shared):
             raise DriverError(f'Storage volume "{volume.name}" is being moved: try again when the move has finished')

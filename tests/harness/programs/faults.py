@@ -34,6 +34,7 @@ from lxdnode.node.instances.running import preflight, status_writer
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
 from lxdnode.node.moves.target import MoveTarget
+from lxdnode.node.offsite_backups.restore import Restores
 from lxdnode.node.projects import trash
 from lxdnode.node.reconcile import schedules
 from lxdnode.node.sagas import Sagas
@@ -102,6 +103,7 @@ def hold_after_tar() -> None:
 
 def hold_volume_restores() -> None:
     """Provide flags for `paused_steps.at` before and after a restore is decided, and between its two commits."""
+    Restores._mark = held_once(Restores._mark, "staged")
     VolumeSnapshots.decide_restore = held_once(VolumeSnapshots.decide_restore, "decided")
     VolumeSnapshots.clean_up = held_once(VolumeSnapshots.clean_up, "replace")
 

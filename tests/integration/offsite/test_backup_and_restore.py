@@ -2,6 +2,7 @@
 
 import json
 import os
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 from lxdnode.node.operations.operations import WAITING
 from tests.harness import guest_files
 from tests.harness.crash.paused_steps import at
-from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.daemons import LXD_NODE, ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.guest_files import Description, GuestFiles
 from tests.harness.offsite import (
     BACKUPS,
@@ -70,6 +71,21 @@ def shell(server: Daemon, name: str, script: str, project: str = "default") -> s
     return server.lxc("exec", name, "--project", project, "--", "sh", "-c", script).stdout.decode().strip()
 
 
+def answer(server: Daemon, text: str, *argv: str) -> int:
+    """Run `lxd-node backup` on a terminal, answer its question, and return its exit status."""
+    primary, secondary = os.openpty()
+    with open(primary, "wb", buffering=0) as keyboard, open(secondary, "rb") as terminal:
+        keyboard.write(f"{text}\n".encode())
+        return subprocess.run([LXD_NODE, "backup", *argv], env=server.environment, stdin=terminal).returncode
+
+
+def remove(server: Daemon, instances: str, volumes: str) -> None:
+    """Delete instances, and volumes of the pool `fast`."""
+    server.lxc("delete", "--force", *instances.split())
+    for name in volumes.split():
+        server.delete(f"{FAST}/volumes/custom/{name}")
+
+
 @pytest.fixture(scope="module")
 def web(cluster: Cluster) -> Expected:
     """The files of the running instance `web` on btrfs, which has one backup."""
@@ -104,9 +120,24 @@ def test_deleted_instance_returns_with_its_volume_and_privileged_devices(cluster
     server.lxc("config", "set", "db", "security.protection.delete=true")
     assert "is protected" in refused(server, "restore", "db", "--replace")
     server.lxc("config", "unset", "db", "security.protection.delete")
-    backup(server, "restore", "db", "--replace")
+    plan = backup(server, "restore", "db", "--replace", "--dry-run")
+    assert plan.splitlines()[1:] == [
+        "  Overwrite instance db of project default on m1, after taking a snapshot",
+        "  Overwrite volume default/db-data of project default on m1, after taking a snapshot",
+    ]
+    assert answer(server, "n", "restore", "db", "--replace") == 130
+    assert server.get("/1.0/instances/db/snapshots") == []
+    assert answer(server, "y", "restore", "db", "--replace") == 0
     assert "user.late" not in server.get("/1.0/instances/db")["config"]
     check(server, "db", expected)
+
+    (kept,) = server.get("/1.0/instances/db/snapshots?recursion=1")
+    assert kept["expires_at"] > kept["created_at"]
+    server.lxc("stop", "--force", "db")
+    server.lxc("restore", "db", kept["name"])
+    server.lxc("storage", "volume", "restore", "default", "db-data", kept["name"])
+    server.lxc("start", "db")
+    assert shell(server, "db", "cat /data/late /srv/late") == "late\nlate"
     server.lxc("delete", "--force", "db")
     server.lxc("storage", "volume", "delete", "default", "db-data")
 
@@ -285,6 +316,23 @@ def test_retention_expires_backups_and_pruning_frees_their_data(cluster: Cluster
 
 
 @pytest.mark.slow
+@pytest.mark.slow
+def test_files_on_a_volume_need_the_permission_for_volumes(cluster: Cluster, web: Expected, tmp_path: Path) -> None:
+    server = cluster[1]
+    client = Client.generate(tmp_path / "editor")
+    entitlements = ("can_view", "instance_manager")
+    permissions = [
+        {"entity_type": "project", "url": "/1.0/projects/default", "entitlement": one} for one in entitlements
+    ]
+    server.post("/1.0/auth/groups", {"name": "editors", "permissions": permissions})
+    server.post("/1.0/auth/identities/tls", {"name": "editor", "certificate": client.pem, "groups": ["editors"]})
+    url = f"{BACKUPS}/{backups_of(server, 'web')[0]['id']}/restore"
+    client.call(server, "POST", url, {"path": "/srv/split", "dry_run": True})
+    for path, destination in (("/data/split", "/srv/x"), ("/srv/split", "/data/x"), ("/", "/old")):
+        with pytest.raises(ApiError, match="needs can_edit_storage_volumes"):
+            client.call(server, "POST", url, {"path": path, "destination": destination})
+
+
 def test_tenant_sees_and_restores_only_its_own_backups(cluster: Cluster, web: Expected, tmp_path: Path) -> None:
     server = cluster[2]
     project = {"name": "tenant", "config": {"features.images": "false", "features.profiles": "false"}}
@@ -499,33 +547,159 @@ def test_restore_that_a_crash_interrupts_leaves_nothing_and_can_be_repeated(clus
     server.lxc("storage", "volume", "delete", "fast", "crash-data")
 
 
-@pytest.mark.release
+@pytest.mark.slow
+@pytest.mark.parametrize("step", ["staged", "decided", "replace"])
 @pytest.mark.parametrize("before", ["stop", "delete"])
-def test_instance_does_not_start_on_partly_replaced_data(cluster: Cluster, before: str) -> None:
+@pytest.mark.ci_cases("stop-decided")
+def test_killed_daemon_leaves_the_old_or_the_restored_data(cluster: Cluster, before: str, step: str) -> None:
     server = cluster[1]
-    name = f"mixed-{before}"
-    expected = launch(server, name, "fast")
+    name = f"{before}-{step}"
+    expected = launch(server, name, "fast", "-c", "security.protection.delete=" + str(before == "delete"))
     backup(server, "run", name)
     id = backups_of(server, name)[0]["id"]
     shell(server, name, "echo late > /data/late; echo late > /srv/late")
+    server.lxc("config", "set", name, "user.late=true", "security.protection.delete=false")
     server.lxc(before, "--force", name)
-    with at(server, "replace") as held:
+    with at(server, step) as held:
         server.request("POST", f"{BACKUPS}/{id}/restore", {"replace": True})
-        within(60, "only the root disk is restored", held.read_text)
+        within(60, "the step is reached", held.read_text)
         server.kill()
     server.start().wait_ready()
-    assert f"--replace --backup {id}" in server.lxc("start", name, check=False).stderr.decode()
-    assert "has not finished" in refused(server, "run", name)
-    if before == "stop":
-        server.lxc("config", "unset", name, "volatile.unfinished_restore")
+    snapshots = f"{FAST}/volumes/custom/{name}-data/snapshots"
+    if step != "staged":
+        check(server, name, expected)  # The start waits for the recovery.
+        assert "user.late" not in server.get(f"/1.0/instances/{name}")["config"]
+        assert len(server.get(snapshots)) == 1
+        server.lxc("config", "unset", name, "security.protection.delete")
+    else:
+        within(30, "the restore is rolled back", lambda: not list(server.mounted.glob("notes/backup-restores/*")))
+        assert server.get(snapshots) == []
+        if before == "delete":
+            server.lxc("init", "busybox", name, "--target", "m1")
+            server.lxc("storage", "volume", "attach", "fast", f"{name}-data", name, "/data")
         server.lxc("start", name)
-        assert shell(server, name, "ls /*/late") == "/data/late"
-        server.lxc("stop", "--force", name)
+        assert server.get(f"/1.0/instances/{name}/snapshots") == []
+        assert shell(server, name, "ls /*/late").split() == ["/data/late", "/srv/late"][: 2 if before == "stop" else 1]
+    remove(server, name, f"{name}-data")
 
-    backup(server, "restore", name, "--replace", "--backup", id)
-    check(server, name, expected)
-    server.lxc("delete", "--force", name)
-    server.lxc("storage", "volume", "delete", "fast", f"{name}-data")
+
+@pytest.mark.slow
+def test_restore_spares_the_volumes_of_other_instances(cluster: Cluster) -> None:
+    server = cluster[1]
+    for name in ("one", "two"):
+        server.lxc("init", "busybox", name, "--target", "m1", "--storage", "fast")
+    for volume, schedule in (("rows", ""), ("media", "@never")):
+        server.post(f"{FAST}/volumes/custom?target=m1", {"name": volume, "config": {"backups.schedule": schedule}})
+        server.lxc("storage", "volume", "attach", "fast", volume, "one", f"/{volume}")
+    id = server.post(BACKUPS, {"name": "one"})["metadata"]["backups"][0]
+    assert "Create an empty volume fast/copy-media of project default" in backup(
+        server, "restore", "one", "--name=copy"
+    )
+    assert server.get("/1.0/instances/copy")["devices"]["media"]["source"] == "copy-media"
+
+    agreed = server.post(f"{BACKUPS}/{id}/restore", {"replace": True, "dry_run": True})["metadata"]["plan"]
+    server.lxc("storage", "volume", "detach", "fast", "rows", "one")
+    server.delete(f"{FAST}/volumes/custom/rows")
+    server.post(f"{FAST}/volumes/custom?target=m1", {"name": "rows"})
+    server.lxc("storage", "volume", "attach", "fast", "rows", "two", "/rows")
+    precious = server.mounted / "storage-pools/fast/custom/default_rows/precious"
+    precious.touch()
+    assert "now serves two" in refused(server, "restore", "one", "--replace")
+    named: dict[str, object] = {"replace": True, "overwrite_volumes": ["fast/rows"]}
+    with pytest.raises(ApiError, match="has changed since it was shown"):
+        server.post(f"{BACKUPS}/{id}/restore", named | {"plan": agreed})
+    assert precious.exists()
+    server.post(f"{BACKUPS}/{id}/restore", named | {"no_snapshot": True})
+    assert not precious.exists()
+    assert server.get("/1.0/instances/one/snapshots") == []
+    remove(server, "one two copy", "rows media copy-rows copy-media")
+
+
+@pytest.mark.release
+def test_restore_finds_the_volume_that_has_moved_on(cluster: Cluster) -> None:
+    server = cluster[1]
+    launch(server, "rover", "fast")
+    backup(server, "run", "rover")
+    server.lxc("stop", "--force", "rover")
+    server.lxc("move", "rover", "--target", "m2")
+    server.lxc("delete", "rover")
+    assert "--keep-volumes" in refused(server, "restore", "rover")
+    assert "is on m2" in refused(server, "restore", "rover", "--keep-volumes", "--target", "m1")
+    backup(server, "restore", "rover", "--keep-volumes")
+    assert server.get("/1.0/instances/rover")["location"] == "m2"
+    remove(server, "rover", "rover-data")
+
+
+@pytest.mark.release
+def test_files_return_only_into_what_the_guest_may_write(cluster: Cluster) -> None:
+    server = cluster[1]
+    server.post(f"{FAST}/volumes/custom?target=m1", {"name": "parts", "config": {"security.shifted": "true"}})
+    top = server.mounted / "storage-pools/fast/custom/default_parts"
+    (top / "a").mkdir()
+    (top / "b").mkdir()
+    names = ("f", "a/f", "b/f", "single")
+    for name in names:
+        (top / name).write_text(f"saved-{name} ")
+    disks = {"/mnt": "parts/a", "/srv": "parts/b", "/one": "parts/single"}
+    devices = {path[1:]: {"type": "disk", "pool": "fast", "source": one, "path": path} for path, one in disks.items()}
+    devices["srv"]["readonly"] = "true"
+    server.lxc("init", "busybox", "part", "--target", "m1")
+    server.patch("/1.0/instances/part", {"devices": devices})
+    server.lxc("start", "part")
+    backup(server, "run", "part")
+    for name in names:
+        (top / name).write_text("new ")
+
+    assert "read-only" in refused(server, "restore", "part", "--file", "/srv/f")
+    backup(server, "restore", "part", "--file", "/")
+    assert shell(server, "part", "cat /mnt/f /srv/f /one") == "saved-a/f new saved-single"
+    assert (top / "f").read_text() == "new "
+    (top / "a").rename(top / "old")
+    (top / "a").symlink_to(".")
+    assert 'Cannot open "a"' in refused(server, "restore", "part", "--file", "/mnt/f")
+    remove(server, "part", "parts")
+
+
+@pytest.mark.release
+def test_replace_names_the_option_if_it_cannot_keep_a_snapshot(cluster: Cluster) -> None:
+    server = cluster[1]
+    config = {"features.images": "false", "features.profiles": "false", "restricted": "true"}
+    server.post("/1.0/projects", {"name": "tight", "config": config})
+    server.lxc("init", "busybox", "c", "--project", "tight")
+    backup(server, "run", "c", "--project", "tight")
+    assert "use --no-snapshot" in refused(server, "restore", "c", "--project", "tight", "--replace")
+    backup(server, "restore", "c", "--project", "tight", "--replace", "--no-snapshot")
+    server.delete("/1.0/projects/tight?force=1")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("event", ["kill", "evacuate"])
+def test_copy_of_an_interrupted_test_is_removed(cluster: Cluster, event: str) -> None:
+    server = cluster[2]
+    server.lxc("init", "busybox", "tried", "--target", "m2", "--storage", "fast", "-c", "backups.test.command=false")
+    server.post(f"{FAST}/volumes/custom?target=m2", {"name": "tried"})
+    server.lxc("storage", "volume", "attach", "fast", "tried", "tried", "/data")
+    id = server.post(BACKUPS, {"name": "tried"})["metadata"]["backups"][0]
+
+    def copies() -> list[str]:
+        instances = server.get("/1.0/instances?recursion=1")
+        volumes = server.get(f"{FAST}/volumes/custom")
+        return [one["status"] for one in instances if "restore-test" in one["name"]] + [
+            "volume" for url in volumes if "restore-test" in url
+        ]
+
+    within(60, "the scheduled test runs", lambda: copies() == ["Running", "volume"])
+    server.lxc("config", "set", "tried", "cluster.evacuate=stop", "backups.test.schedule=@never")
+    if event == "kill":
+        server.kill()
+        server.start().wait_ready()
+    else:
+        server.post("/1.0/cluster/members/m2/state", {"action": "evacuate", "mode": "migrate"})
+    within(60, "the copy is gone", lambda: not copies())
+    assert status_of(server, "tried")["status"] != "Failed"
+    server.post("/1.0/cluster/members/m2/state", {"action": "restore"})
+    remove(server, "tried", "tried")
+    server.delete(f"{BACKUPS}/{id}")
 
 
 @pytest.mark.release

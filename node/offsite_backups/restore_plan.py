@@ -1,0 +1,387 @@
+"""Decide what a restore does to each object. A dry run shows this plan, and the restore carries it out.
+
+A saved volume is matched with a present one by its ID. A volume that merely has its name is somebody else's.
+"""
+
+import uuid
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+import msgspec
+
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.devices.disk import renamed_source
+from lxdnode.drivers.storage import keys
+from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, PreconditionFailed
+from lxdnode.node.exports import importer
+from lxdnode.node.instances.config import applicability
+from lxdnode.node.instances.config.validation import find_profiles_for_create
+from lxdnode.node.instances.db import InstanceSpec
+from lxdnode.node.instances.records import INSTANCES, Expanded, apply_profiles, expand
+from lxdnode.node.members.db import is_clustered, name_of
+from lxdnode.node.offsite_backups.manifest import Manifest, SavedInstance, SavedVolume
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.projects.records import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
+from lxdnode.node.storage import disks, volumes_db
+from lxdnode.node.storage.records import POOLS, Volume, volume_prefix
+from lxdnode.node.store.tables import View
+
+Fate = Literal["create", "overwrite", "attach", "create-empty"]
+
+
+class RestoreChange(msgspec.Struct, frozen=True):
+    """What a restore does to one object.
+
+    Attributes:
+        action: `attach` uses an existing volume as it is. `create-empty` stands in for one that the backup leaves out.
+        pool: That of a volume.
+        location: Name of the cluster member, or "" on a standalone server.
+        path: The only file or directory that is written, as the request names it, or "".
+        used_by: The other instances that attach the volume.
+        keeps_snapshot: What is overwritten is first saved as a snapshot that expires.
+    """
+
+    action: Fate
+    kind: Literal["instance", "volume", "image"]
+    project: str
+    name: str
+    pool: str = ""
+    location: str = ""
+    path: str = ""
+    used_by: list[str] = []
+    keeps_snapshot: bool = False
+
+
+@dataclass(frozen=True)
+class RestoreOptions:
+    """Where a backup goes.
+
+    Attributes:
+        name: Name of the instance, or "" if none is restored.
+        pool: Pool for everything that is created, or "" for the saved ones.
+        replace: Replace the files of what exists, and the configuration of an instance.
+        no_snapshot: Keep no snapshot of what is replaced.
+        keep_volumes: Attach the volumes that exist as they are.
+        keep_addresses: The instance is no copy, so it keeps its addresses, and may break its placement group.
+        is_copy: The instance gets another name or project than its original has.
+        volume: Restore only the volume with this saved ID.
+        volume_names: The name for each volume, by its saved ID.
+        volume_prefix: Prefix for the names of the other volumes, which the backup leaves out.
+        overwrite_volumes: The volumes that the request names, as POOL/NAME. They may serve other instances.
+        may_edit_volumes: The client may read and change custom volumes.
+        path: Restore only this file or directory, to `destination`. Both are normalized.
+        expected: The plan to which the client has agreed, if any.
+    """
+
+    project: str
+    name: str = ""
+    pool: str = ""
+    replace: bool = False
+    no_snapshot: bool = False
+    keep_volumes: bool = False
+    keep_addresses: bool = False
+    is_copy: bool = False
+    volume: str = ""
+    volume_names: Mapping[str, str] = field(default_factory=dict)
+    volume_prefix: str = ""
+    overwrite_volumes: Collection[str] = ()
+    may_edit_volumes: bool = True
+    path: str = ""
+    destination: str = ""
+    dry_run: bool = False
+    expected: Sequence[RestoreChange] | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Existing:
+    """The present volume that stands where a saved one would go.
+
+    Attributes:
+        is_same: It is the volume that was saved.
+        is_own: The instance that is being restored in place attaches it.
+        others: The names of the other instances that attach it.
+        elsewhere: The name of its member if that is not the one of the restore, or "".
+    """
+
+    id: str
+    pool: str
+    record: Volume
+    is_same: bool = False
+    is_own: bool = False
+    others: Sequence[str] = ()
+    elsewhere: str = ""
+    is_shared: bool = False
+
+    @property
+    def label(self) -> str:
+        """The volume's name as the command takes it."""
+        return f"{self.pool}/{self.record.name}"
+
+
+@dataclass(frozen=True)
+class PlannedVolume:
+    """A saved volume, and the ID, pool and record of the volume that it becomes."""
+
+    saved: SavedVolume
+    fate: Fate
+    id: str
+    pool: str
+    record: Volume
+    others: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A restore of whole volumes, and of an instance unless `spec` is None.
+
+    Attributes:
+        instance: ID of the instance, or "".
+        is_replaced: That instance exists.
+    """
+
+    volumes: Sequence[PlannedVolume]
+    spec: InstanceSpec | None = None
+    instance: str = ""
+    is_replaced: bool = False
+
+    def with_fate(self, *fates: Fate) -> list[PlannedVolume]:
+        """Return the volumes that have one of the fates."""
+        return [volume for volume in self.volumes if volume.fate in fates]
+
+    def changes(self, location: str, keeps_snapshot: bool) -> list[RestoreChange]:
+        """Describe the plan for clients."""
+        changes = []
+        if self.spec:
+            fate: Fate = "overwrite" if self.is_replaced else "create"
+            changes.append(RestoreChange(fate, "instance", self.spec.project, self.spec.name))
+        for one in self.volumes:
+            record = one.record
+            changes.append(
+                RestoreChange(one.fate, "volume", record.project, record.name, one.pool, used_by=[*one.others])
+            )
+        return [
+            msgspec.structs.replace(one, location=location, keeps_snapshot=keeps_snapshot and one.action == "overwrite")
+            for one in changes
+        ]
+
+
+def location_of(view: View, member: int) -> str:
+    """Return a member's name for `RestoreChange.location`."""
+    return name_of(view, member) if is_clustered(view) else ""
+
+
+def check_expected(options: RestoreOptions, changes: Sequence[RestoreChange]) -> None:
+    """Raise PreconditionFailed if a restore would touch something that the client has not agreed to."""
+    risky = (one for one in changes if one.action == "overwrite" or one.used_by)
+    if options.expected is not None and any(one not in options.expected for one in risky):
+        raise PreconditionFailed("The plan of the restore has changed since it was shown. Repeat the command")
+
+
+def check_overwritable(existing: Existing, options: RestoreOptions) -> None:
+    """Raise Invalid unless a restore may write into an existing volume."""
+    remedy = f"To overwrite it anyway, add --overwrite-volume {existing.label}"
+    if existing.elsewhere:
+        raise Invalid(f'Volume "{existing.label}" is on {existing.elsewhere}. Restore it there, or use --name')
+    if existing.label in options.overwrite_volumes or (existing.is_same and not options.name):
+        return
+    if existing.others:
+        raise Invalid(f'Volume "{existing.label}" now serves {", ".join(existing.others)}. {remedy}, or use --name')
+    if not (existing.is_same or existing.is_own):
+        raise Invalid(f'Volume "{existing.label}" is not the one in the backup, but has its name. {remedy}')
+
+
+def fate_of(existing: Existing | None, options: RestoreOptions, *, has_data: bool) -> Fate:
+    """Decide what happens to a volume of a backup.
+
+    Args:
+        has_data: The backup has its files. Otherwise it had opted out.
+
+    Raises:
+        AlreadyExists: The options do not say what to do with `existing`.
+        Invalid: They ask for something that is not safe or not possible.
+    """
+    if existing is None:
+        return "create" if has_data else "create-empty"
+    if has_data and options.replace and not options.keep_volumes:
+        check_overwritable(existing, options)
+        return "overwrite"
+    is_rightful = existing.is_own or not existing.others or (existing.is_same and not options.is_copy)
+    if not options.keep_volumes and (has_data or not is_rightful):
+        raise AlreadyExists(_exists_error(existing, options))
+    if existing.elsewhere and not existing.is_shared:
+        raise Invalid(f'Volume "{existing.label}" is on {existing.elsewhere}. Restore the instance there')
+    return "attach"
+
+
+def _exists_error(existing: Existing, options: RestoreOptions) -> str:
+    if existing.others and not existing.is_own and (options.is_copy or not existing.is_same):
+        shared = ", or --keep-volumes to share it" if options.name else ""
+        return f'Volume "{existing.label}" exists and serves {", ".join(existing.others)}. Use --name{shared}'
+    kept = ", --keep-volumes to attach it as it is" if options.name else ""
+    return f'Volume "{existing.label}" exists. Use --replace to overwrite it{kept}, or --name'
+
+
+def describe(view: View, member: int, project: str, id: str, instance: str, *, is_same: bool) -> Existing:
+    """Describe the volume `id` for a restore into a project on a member. `instance` is the restored one's ID, or ""."""
+    pool, record = volumes_db.locate(view, id)
+    users = list(disks.users(view, id))
+    others = {user.name if user.project == project else "another project" for user in users if user.id != instance}
+    return Existing(
+        id=id,
+        pool=pool,
+        record=record,
+        is_same=is_same,
+        is_own=any(user.id == instance for user in users),
+        others=sorted(others),
+        elsewhere="" if record.member == member else name_of(view, record.member),
+        is_shared=disks.by_name(view, project, member, pool, record.name).is_shared,
+    )
+
+
+class Planner:
+    """Plans a restore on a member. Methods raise NodeError if it must be refused."""
+
+    def __init__(self, view: View, member: int, manifest: Manifest, options: RestoreOptions) -> None:
+        self._view = view
+        self._member = member
+        self._manifest = manifest
+        self._options = options
+        self._project = effective_project(view, options.project, VOLUMES_FEATURE)
+        id = view.find(INSTANCES.kind, options.name, options.project) if options.name else None
+        self._present = expand(view, id) if id else None
+
+    def plan(self) -> Plan:
+        """Return the plan for an instance with its volumes, or for volumes alone."""
+        options = self._options
+        saved = None if options.volume else self._manifest.instance
+        if saved and self._present:
+            self._check_replaceable(self._present, saved)
+        volumes = [self._volume(one, has_data=True) for one in self._manifest.select(options.volume)]
+        if saved is None:
+            return Plan(volumes)
+        volumes += [self._volume(one, has_data=False) for one in self._manifest.missing() if self._needs_own(one)]
+        id = self._present.id if self._present else str(uuid.uuid4())
+        return Plan(volumes, self._spec(saved, volumes), id, is_replaced=self._present is not None)
+
+    def _check_replaceable(self, present: Expanded, saved: SavedInstance) -> None:
+        name = present.name
+        if not self._options.replace:
+            raise AlreadyExists(f'Instance "{name}" exists. Use --replace to overwrite it, or --name')
+        if present.record.member != self._member:
+            member = name_of(self._view, present.record.member)
+            raise Invalid(f'Instance "{name}" is on {member}: replace it there, or use --name')
+        if present.type != saved.type:
+            raise Invalid(f'Cannot replace "{name}" with an instance of type "{saved.type}". Use --name')
+        if is_true(present.config.get("security.protection.delete")):
+            raise Invalid(f'Cannot replace "{name}": it is protected by security.protection.delete')
+
+    def _needs_own(self, saved: SavedVolume) -> bool:
+        """Return whether an instance needs a decision about a volume that the backup leaves out."""
+        if saved.record.content_type == "iso":  # It cannot be written, and an empty one is of no use.
+            return False
+        is_written = any(not is_true(disk.get("readonly")) for disk in self._manifest.disks_of(saved).values())
+        return is_written or self._by_name(saved.pool, saved.record.name) != saved.id
+
+    def _volume(self, saved: SavedVolume, *, has_data: bool) -> PlannedVolume:
+        name = self._options.volume_names.get(saved.id) or self._options.volume_prefix + self._last_name(saved)
+        volumes_db.check_new("custom", name)
+        existing = self.existing(saved, name, has_data=has_data)
+        fate = fate_of(existing, self._options, has_data=has_data)
+        if existing:
+            record = _volume_record(self._view, saved.record, existing.pool, self._project, name)
+            return PlannedVolume(saved, fate, existing.id, existing.pool, record, existing.others)
+        pool = self._pool(saved.pool)
+        record = _volume_record(self._view, saved.record, pool, self._project, name)
+        if not has_data:
+            config = {key: value for key, value in record.config.items() if key not in keys.IDMAP_KEYS}
+            record = msgspec.structs.replace(record, config=config)
+        return PlannedVolume(saved, fate, str(uuid.uuid4()), pool, record)
+
+    def existing(self, saved: SavedVolume, name: str, *, has_data: bool = True) -> Existing | None:
+        """Return the volume that a saved one would meet under a name."""
+        options = self._options
+        id = ""
+        # Otherwise the client may want a second volume beside it, in another pool or on another member.
+        if options.replace or options.keep_volumes or options.path or not has_data:
+            id = self._successor(saved, name, is_anywhere=has_data) or self._by_name(saved.pool, name)
+        id = id or self._by_name(self._pool(saved.pool), name)
+        if not id:
+            return None
+        instance = self._present.id if self._present else ""
+        # Backups without `Manifest.left_out` do not know the ID.
+        return describe(self._view, self._member, options.project, id, instance, is_same=saved.id in ("", id))
+
+    def _successor(self, saved: SavedVolume, name: str, *, is_anywhere: bool) -> str:
+        """Return the ID of the saved volume itself, or of what a move to another pool has made of it, or ""."""
+        devices = self._manifest.disks_of(saved)
+        for disk in disks.of_instance(self._view, self._present) if self._present else ():
+            if disk.device in devices and disk.name == name and disk.volume:
+                return disk.volume
+        record = self._record(saved)
+        return saved.id if record and record.name == name and (is_anywhere or record.member == self._member) else ""
+
+    def _record(self, saved: SavedVolume) -> Volume | None:
+        with suppress(NotFound):
+            record = volumes_db.locate(self._view, saved.id)[1]
+            return record if record.project == self._project and record.phase == "created" else None
+        return None
+
+    def _last_name(self, saved: SavedVolume) -> str:
+        return (self._record(saved) or saved.record).name
+
+    def _by_name(self, pool: str, name: str) -> str:
+        return disks.by_name(self._view, self._options.project, self._member, pool, name).volume
+
+    def _pool(self, saved: str) -> str:
+        if self._options.pool:
+            return self._view.get_by_name(POOLS, self._options.pool)[1].name
+        return importer.choose_pool(self._view, self._options.project, saved)
+
+    def _spec(self, saved: SavedInstance, volumes: Iterable[PlannedVolume]) -> InstanceSpec:
+        """Return the specification of the restored instance, with its disks on the planned volumes."""
+        view = self._view
+        options = self._options
+        spec = importer.spec_from_backup(options.project, saved.own.name, saved.own, "")
+        spec = replace(spec, type=saved.type, volume=saved.volume, volume_description=saved.volume_description)
+        spec = _without_missing_profiles(view, spec, saved)
+        if options.keep_addresses:
+            spec = replace(spec, name=options.name)
+        else:  # A copy is a new member of its placement group.
+            spec = replace(importer.with_new_name(spec, options.name), is_restored=False)
+        profiles = [profile for _id, profile in find_profiles_for_create(view, spec.project, spec.profiles or [])]
+        expanded = apply_profiles(profiles, {}, spec.devices)[1]
+        pool = self._present.record.pool if self._present else self._pool(saved.pool)
+        devices = dict(spec.devices)
+        if not any(disk.get("path") == "/" and disk.get("pool") == pool for disk in expanded.values()):
+            devices = dict(importer.override_root_pool(view, spec, pool))
+        present = {
+            one.device: (one.pool, one.name) for one in disks.resolve(view, spec.project, self._member, expanded)
+        }
+        for volume in volumes:
+            for name, disk in self._manifest.disks_of(volume.saved).items():
+                if present.get(name) != (volume.pool, volume.record.name):
+                    devices[name] = disk | {"pool": volume.pool, "source": renamed_source(disk, volume.record.name)}
+        return replace(spec, devices=devices)
+
+
+def _volume_record(view: View, saved: Volume, pool: str, project: str, name: str) -> Volume:
+    """Return the record of a restored volume, with the keys that its new pool supports."""
+    config = keys.known_volume_keys(saved.keys_of(view.get_by_name(POOLS, pool)[1].driver), saved.config)
+    if saved.is_mapped:  # Volumes from earlier versions are ID-mapped without the key.
+        config.setdefault(keys.SHIFTED, "true")
+    return msgspec.structs.replace(saved, name=name, project=project, prefix=volume_prefix(project), config=config)
+
+
+def _without_missing_profiles(view: View, spec: InstanceSpec, saved: SavedInstance) -> InstanceSpec:
+    """Turn the settings of the profiles that no longer exist into the instance's own."""
+    owner = effective_project(view, spec.project, PROFILES_FEATURE)
+    missing = [profile for profile in saved.profiles if view.find(PROFILES.kind, profile.name, owner) is None]
+    config = {key: saved.expanded_config[key] for profile in missing for key in profile.config}
+    devices = {name: saved.expanded_devices[name] for profile in missing for name in profile.devices}
+    profiles = [profile.name for profile in saved.profiles if profile not in missing]
+    config, devices = applicability.select(spec.type, config, devices)
+    config |= spec.config
+    devices |= saved.own.devices
+    return replace(spec, config=config, devices=devices, profiles=profiles, source_config=(config, devices))
