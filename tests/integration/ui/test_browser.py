@@ -336,13 +336,24 @@ def test_offsite_backup_from_the_target_to_the_restore(
     assert ui.accessibility_violations() == []
     id = member.get("/1.0/offsite-backups?recursion=1&name=web")[0]["id"]
     write_note(member, "default", "web", "changed")
-    ui.confirm(f"Restore backup {id} of instance web", {"How": "files", "Path": "/note", "Destination": "/old"})
+
+    def overwrite(fields: dict[str, str], plan: str) -> None:
+        ui.button(f"Restore backup {id} of instance web").click()
+        ui.fill(fields, dialog)
+        dialog.get_by_role("button").last.click()
+        expect(dialog.get_by_role("listitem")).to_have_text(plan)
+        assert read_note(member, "default", "web") == "changed"
+        ui.button("Restore like this").click()
+        expect(dialog).to_have_count(0)
+
+    files = {"How": "files", "Path": "/note", "Destination": "/old"}
+    overwrite(files, "Overwrite /old in instance web of project default on m2")
     assert (read_note(member, "default", "web"), read_note(member, "default", "web", "/old")) == ("changed", "saved")
     ui.go("/backups/stored")
     ui.confirm(f"Restore backup {id} of instance web", {"New name": "copy", "Member": "m3"})
     assert (member.get("/1.0/instances/copy")["location"], read_note(member, "default", "copy")) == ("m3", "saved")
     member.delete("/1.0/instances/copy")
-    ui.confirm(f"Restore backup {id} of instance web", {"How": "replace"})
+    overwrite({"How": "replace"}, "Overwrite instance web of project default on m2, after taking a snapshot")
     assert read_note(member, "default", "web") == "saved"
     ui.button(f"Test backup {id} of instance web").click()
     ui.fill({"Command": "cat /note"}, dialog)

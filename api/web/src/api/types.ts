@@ -35,6 +35,7 @@ export type Pool = Schemas["Pool"];
 export type ProjectState = Schemas["ProjectState"];
 export type ProviderGroup = Schemas["ProviderGroup"];
 export type Registry = Schemas["Registry"];
+export type RestoreChange = Schemas["RestoreChange"];
 export type Role = Schemas["Role"];
 export type Snapshot = Schemas["Snapshot"];
 export type TrashEntry = Schemas["TrashEntry"];

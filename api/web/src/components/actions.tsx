@@ -110,9 +110,9 @@ interface DialogProps extends ActionProps {
   title: string;
   /** The label of the button that confirms. By default, it is `label`. */
   submit?: string;
-  /** Sends the request. If `result` is given, it then shows what this returned. */
+  /** Sends the request. If `result` is given, it then shows what this returned, unless that gives nothing. */
   run: (values: Values) => Promise<unknown>;
-  result?: (value: never) => ReactNode;
+  result?: (value: never, close: () => void) => ReactNode;
   children: ReactNode;
 }
 
@@ -161,8 +161,10 @@ function Dialog({
         if (!dialog.current?.open) notify("bad", messageOf(error));
         throw error;
       });
-      if (result) setShown(result(value as never));
-      else dialog.current?.close();
+      const close = () => dialog.current?.close();
+      const outcome = result?.(value as never, close);
+      if (outcome) setShown(outcome);
+      else close();
     }, done);
   };
 

@@ -4,10 +4,10 @@ import { useEffect, useState } from "react";
 import { Link, Route, Routes } from "react-router-dom";
 import { call, query, start } from "../api/client";
 import { messageOf, refresh, useApi } from "../api/live";
-import type { BackupStatus, BackupSubject, Named, OffsiteBackup, Operation, Server } from "../api/types";
+import type { BackupStatus, BackupSubject, Named, OffsiteBackup, Operation, RestoreChange, Server } from "../api/types";
 import * as urls from "../api/urls";
 import { type Column, Table } from "../components/Table";
-import { Action, Delete, DialogAction, type Values } from "../components/actions";
+import { Action, Delete, DialogAction, type Values, notify } from "../components/actions";
 import { Badge, Check, Empty, Input, Load, Notice, Page, Section, Select, Tabs } from "../components/basics";
 import { useParameter, useScope, useTargets } from "../context";
 import * as format from "../format";
@@ -299,22 +299,65 @@ function Stored({
   );
 }
 
+const ACTIONS = {
+  create: "Create",
+  overwrite: "Overwrite",
+  attach: "Attach the existing",
+  "create-empty": "Create an empty",
+};
+
+function describe(change: RestoreChange): string {
+  return [
+    `${ACTIONS[change.action]} `,
+    change.path && `${change.path} in `,
+    `${nameOf(change)} of project ${change.project}`,
+    change.location && ` on ${change.location}`,
+    change.used_by.length ? `, which also serves ${change.used_by.join(", ")}` : "",
+    change.keeps_snapshot ? ", after taking a snapshot" : "",
+  ].join("");
+}
+
+/** A restore that overwrites or shares something, and so waits for consent. */
+interface Proposal {
+  plan: RestoreChange[];
+  carryOut: () => Promise<unknown>;
+}
+
 function Restore({ backup }: { backup: OffsiteBackup }) {
-  const restore = ({ text, flag }: Values) =>
-    call("POST", backupUrl(backup, urls.offsiteBackups.restore, text("member")), {
+  const restore = async ({ text, flag, form }: Values): Promise<Proposal | undefined> => {
+    const url = backupUrl(backup, urls.offsiteBackups.restore, text("member"));
+    const body = {
       ...Object.fromEntries(
         ["name", "project", "pool", "volume", "path", "destination"].map((key) => [key, text(key)]),
       ),
       replace: text("mode") === "replace",
+      no_snapshot: flag("no_snapshot"),
+      overwrite_volumes: form.getAll("overwrite_volumes"),
       keep_volumes: flag("keep_volumes"),
-    });
+    };
+    const plan = (await call("POST", url, { ...body, dry_run: true })).metadata?.plan as RestoreChange[];
+    const carryOut = () => call("POST", url, { ...body, plan }).then(() => notify("good", "Restored the backup"));
+    if (plan.some((one) => one.action === "overwrite" || one.used_by.length)) return { plan, carryOut };
+    await carryOut();
+  };
+  const ask = (proposal: Proposal | undefined, close: () => void) =>
+    proposal && (
+      <>
+        <ul>
+          {proposal.plan.map((one) => (
+            <li key={describe(one)}>{describe(one)}</li>
+          ))}
+        </ul>
+        <Action label="Restore like this" kind="danger" run={() => proposal.carryOut().then(close)} />
+      </>
+    );
   return (
     <DialogAction
       label="Restore"
       name={`Restore backup ${titleOf(backup)}`}
       title={`Restore ${nameOf(backup)} as of ${format.time(backup.created_at)}`}
-      done="Restored the backup"
       run={restore}
+      result={ask}
     >
       {backup.status === "Suspect" && <Notice kind="warn">The target is damaged, and this backup may be too.</Notice>}
       {backup.kind === "image" ? <p>The image is added to its project again.</p> : <RestoreFields backup={backup} />}
@@ -380,11 +423,24 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
         volumes.length > 0 &&
         !volume && <Check label="Attach the existing volumes instead of restoring them" name="keep_volumes" />
       )}
+      {mode !== "new" &&
+        !volume &&
+        volumes.map((one) => (
+          <Check
+            key={one}
+            label={`Write into volume ${one} even if it serves another instance`}
+            name="overwrite_volumes"
+            value={one}
+          />
+        ))}
       {mode === "replace" && (
-        <strong>
-          Everything that has changed since the backup is lost. The {noun} must be{" "}
-          {noun === "volume" ? "unused" : "stopped"}.
-        </strong>
+        <>
+          <Check label="Keep no snapshot of what is overwritten" name="no_snapshot" />
+          <p>
+            The {noun} must be {noun === "volume" ? "unused" : "stopped"}. Its present state is kept as a snapshot for
+            seven days.
+          </p>
+        </>
       )}
     </>
   );
