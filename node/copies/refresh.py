@@ -89,8 +89,10 @@ class Refreshes:
         """Refresh an instance from an instance or snapshot on this member."""
         if origin.id == id:
             raise Invalid("An instance cannot be refreshed from itself: restore a snapshot of it instead")
-        await self._node.wait_until_ready()
-        async with self._node.locks.hold(origin.id, Action.COPY):
+        self.check_stopped(id)
+        async with self._instances.exclusive(id, Action.REFRESH):
+            pass  # A busy target is an error, whereas the source is waited for.
+        async with self._node.locks.hold_together([origin.id, id], (), Action.COPY):
             view, record = self._node.store.view(), intents.readable(self._node, origin.id)
             instance, snapshots, freezer = expand(view, origin.id), None, None
             if isinstance(origin, SnapshotSource):

@@ -534,6 +534,13 @@ def _trash_contents(view: View, id: str) -> trash.Contents:
     )
 
 
+def check_deletable(instance: Expanded) -> None:
+    """Raise NodeError if an instance has `security.protection.delete`."""
+    if is_true(instance.config.get("security.protection.delete")):
+        message = lxd_message("Container is protected", instance.type)
+        raise NodeError(with_remedy(message, "Unset security.protection.delete first"))
+
+
 def mark_deleting(tx: Tx, id: str) -> None:
     """Mark an instance as being deleted, so that its data is removed even if the daemon crashes.
 
@@ -541,9 +548,7 @@ def mark_deleting(tx: Tx, id: str) -> None:
         NodeError: `security.protection.delete` is set.
     """
     instance = expand(tx, id)
-    if is_true(instance.config.get("security.protection.delete")):
-        message = lxd_message("Container is protected", instance.type)
-        raise NodeError(with_remedy(message, "Unset security.protection.delete first"))
+    check_deletable(instance)
     tx.put(INSTANCES, id, msgspec.structs.replace(instance.record, phase="deleting"))
     for member, replica in list(replicas_of(tx, id)):
         tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="discarded"), id)

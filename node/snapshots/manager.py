@@ -201,13 +201,11 @@ class Snapshots:
             stateful: Start the instance from the snapshot's checkpoint.
         """
         await self._node.wait_until_ready()
+        name = name.removeprefix(f"{self._get_instance(instance).name}/")
+        self._find_restorable(instance, name)  # Before the lock, which aborts a backup of the instance.
         async with self._instances.exclusive(instance, Action.RESTORE):
             owner = self._get_instance(instance)
-            name = name.removeprefix(f"{owner.name}/")
-            try:
-                id = self._find(instance, name)
-            except NotFound:
-                raise NodeError(f"Snapshot {owner.name}/{name} does not exist") from None
+            id = self._find_restorable(instance, name)
             if stateful and not snapshot_db.get(self._node.store.view(), instance, id).stateful:
                 raise NodeError(_NO_STATE)
             if stateful:
@@ -236,6 +234,12 @@ class Snapshots:
                 raise
             await self._clear_intent(id)
         await self._instances.held_allocations.release(instance)
+
+    def _find_restorable(self, instance: str, name: str) -> str:
+        try:
+            return self._find(instance, name)
+        except NotFound:
+            raise NodeError(f"Snapshot {self._get_instance(instance).name}/{name} does not exist") from None
 
     async def restore_stopped(self, instance: str, name: str, requestor: str) -> None:
         """Restore a stopped instance. The caller holds its lock, and must repeat this after a crash."""

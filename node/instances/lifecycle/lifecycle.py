@@ -236,6 +236,7 @@ class Lifecycle:
             async with self._node.locks.hold(id, Action.DELETE):
                 if self._node.store.view().get(INSTANCES, id) is None:
                     return  # The aborted creation has already rolled everything back.
+        db.check_deletable(self._get(id))  # Before the lock, which aborts a backup of the instance.
         if to_trash:
             await self._storage.volumes.trash.wait_for_deletions(self._get(id).project)
         async with self.exclusive(id, Action.DELETE):

@@ -123,6 +123,7 @@ def test_expiry_and_refused_commands_do_not_abort_a_backup(server: Daemon, vault
         within(30, "the snapshot has expired", lambda: not server.get(f"{volume}/snapshots"))
         assert server.request("DELETE", volume)[0] == 400
         assert server.request("POST", volume, {"name": "a/b"})[0] == 400
+        assert b"does not exist" in server.lxc("restore", "db", "absent", check=False).stderr
     assert server.get(f"{operation}/wait")["err"] == ""
     server.lxc("storage", "volume", "detach", "default", "data", "db")
     server.delete(volume)
