@@ -73,6 +73,10 @@ class Unavailable(NodeError):
     """Temporary failure: no quorum, an offline member, or a daemon that is starting or stopping (HTTP 503)."""
 
 
+class Superseded(NodeError):
+    """The object has changed while the work waited, so that it no longer applies here. It may have moved away."""
+
+
 class AlreadyDone(NodeError):
     """The client's transaction ID was already committed, so the repeated request counts as a success."""
 

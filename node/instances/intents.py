@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from lxdnode.node.errors import NodeError, NotFound, Unavailable
+from lxdnode.node.errors import NodeError, NotFound, Superseded, Unavailable
 from lxdnode.node.failover.records import VolumeRef
 from lxdnode.node.instances.records import INSTANCES, Instance, expand
 from lxdnode.node.local_state import LocalState, N, StateKind, log_recovery_errors
@@ -229,11 +229,11 @@ def current(node: Node, id: str) -> Instance:
 
     Raises:
         NotFound: The instance has been deleted.
-        NodeError: The instance is on another member now.
+        Superseded: The instance is on another member now.
     """
     instance = expand(node.store.view(), id).record
     if instance.member != node.member:
-        raise NodeError(f"Instance '{instance.name}' has just moved to another member. Repeat the command")
+        raise Superseded(f"Instance '{instance.name}' has just moved to another member. Repeat the command")
     return instance
 
 

@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 
 import trio
 
-from lxdnode.node.errors import NotFound
+from lxdnode.node.errors import NotFound, Superseded
 from lxdnode.node.operations import turns
 from lxdnode.node.state import Node
 from lxdnode.node.tasks import Task, Wakeup
@@ -116,7 +116,7 @@ class JobScheduler:
     async def _run(self, job: Job) -> None:
         try:
             await job.run(job.id)
-        except NotFound:  # The object has been deleted meanwhile.
+        except (NotFound, Superseded):  # The object has been deleted, moved or changed meanwhile.
             await trio.sleep(_RETRY_INTERVAL)
         except Exception as error:
             self._node.tasks.report(self._name, error, job.subject)

@@ -15,7 +15,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
-from lxdnode.node.errors import NodeError, NotFound, Unavailable
+from lxdnode.node.errors import NodeError, NotFound, Superseded, Unavailable
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.addresses.maas.registration import Registration
@@ -176,7 +176,7 @@ class Snapshots:
             if expired_by is not None:
                 is_own = expand(tx, instance).record.member == self._node.member
                 if not is_own or not 0 < snapshot_db.get(tx, instance, id).expires_at <= expired_by:
-                    raise NodeError(f'Snapshot "{name}" was not deleted: its expiry date or its member has changed')
+                    raise Superseded(f'Snapshot "{name}" was not deleted: its expiry date or its member has changed')
             snapshot_db.mark_deleting(tx, instance, id)
 
         async with self._instances.queued(instance, Action.DELETE_SNAPSHOT if expired_by is None else Action.SCHEDULED):

@@ -9,6 +9,7 @@ import pytest
 import trio
 import trio.testing
 
+from lxdnode.node.errors import NodeError, NotFound, Superseded
 from lxdnode.node.instances.running import runner
 from lxdnode.node.locks import Locks
 from lxdnode.node.operations import turns
@@ -65,3 +66,16 @@ async def test_scheduler_has_a_timer_only_while_it_is_in_use(is_in_use: bool, se
 
     task = JobScheduler(MagicMock(), "jobs", ["table"], never, lambda: is_in_use).task(MagicMock())
     assert (await task.step(), task.interval) == (seconds, math.inf)
+
+
+@pytest.mark.parametrize(("error", "is_reported"), [(NodeError, True), (NotFound, False), (Superseded, False)])
+async def test_job_whose_object_has_left_is_not_reported_as_failed(
+    error: type[NodeError], is_reported: bool, autojump_clock: trio.testing.MockClock
+) -> None:
+    async def due() -> AsyncIterator[Job]:
+        yield Job(AsyncMock(side_effect=error("no")), "id", "subject", 0)
+
+    node = MagicMock(shutdown=trio.Event())
+    async with trio.open_nursery() as nursery:
+        await JobScheduler(node, "jobs", ["table"], due).task(nursery.start_soon).step()
+    assert node.tasks.report.called == is_reported
