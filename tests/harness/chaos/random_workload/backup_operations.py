@@ -1,0 +1,302 @@
+"""Operations on off-site backups: making, scheduling, testing and restoring them."""
+
+import itertools
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from tests.harness.chaos.random_workload.generator import MOST, Backup, Builder, Generator, request
+from tests.harness.chaos.random_workload.instance_operations import configure, guest_directory, mounted_at, visible
+from tests.harness.chaos.random_workload.model import (
+    BEFORE_RESTORE,
+    MEMBERS,
+    UNNAMED,
+    Disk,
+    Effect,
+    Item,
+    Model,
+    need,
+)
+from tests.harness.chaos.random_workload.observer import ROOT_MARKERS
+from tests.harness.chaos.random_workload.operation import Operation
+from tests.harness.chaos.random_workload.site import OFTEN, Site, call
+from tests.harness.daemons import Daemon
+from tests.harness.offsite import BACKUPS
+
+SCHEDULE = "backups.schedule"
+_FATES = ("new", "same", "own", "named")
+"""A saved volume is created, or overwrites itself, the restored instance's volume of its name, or one that is named."""
+
+
+def back_up(g: Generator) -> Operation:
+    g.require(len(g.backups) < MOST + 2)
+    one = g.instance() if g.chance(0.75) else g.volume()
+    number = g.number()
+
+    def effect(model: Model) -> None:
+        now = model.find(one)
+        saved = [replace(item.copy(), snapshots={}, is_running=False) for item in (now, *model.attached(now))]
+        for volume in saved[1:]:
+            volume.data = None if volume.config.get(SCHEDULE) == "@never" else volume.data
+        model.captured[number] = saved
+
+    is_volume = one.kind == "volume"
+    path = f"{BACKUPS}?project={one.project}" + (f"&target={one.member}" if is_volume else "")
+    run = request("POST", path, {"kind": one.kind, "name": one.name, "pool": one.pool if is_volume else ""})
+    return Operation(f"back up {one.label}", run, [effect], members=[one.member], number=number)
+
+
+def recorded(listed: dict[str, Any], captures: Sequence[list[Item]]) -> Backup:
+    """Return a new backup as the API lists it, with those of the possible contents that have its volumes."""
+    ids = {(one["pool"], one["name"]): one["id"] for one in listed["volumes"]}
+    contents: list[list[Item]] = []
+    for items in captures:
+        places = {(one.pool, one.name) for one in items if one.kind == "volume" and one.data is not None}
+        if places == set(ids) and items not in contents:
+            contents.append(items)
+    return Backup(listed["id"], contents, ids)
+
+
+def schedule_backups(g: Generator) -> Operation:
+    """Turn on or off backups that are due all the time, or leave a volume out of its instances' backups."""
+    one = g.item()
+    schedule = g.one_of([OFTEN, "@never"] if one.kind == "volume" else [OFTEN])
+    return replace(configure(one, {SCHEDULE: "" if one.config.get(SCHEDULE) else schedule}), is_alone=True)
+
+
+def delete_backup(g: Generator) -> Operation:
+    g.require(len(g.backups) > MOST // 2)
+    id = g.one_of(g.backups)
+
+    def run(api: Daemon) -> Any:
+        g.backups.pop(id, None)
+        return call(api, "DELETE", f"{BACKUPS}/{id}")
+
+    return Operation(f"delete backup {id}", run, members=MEMBERS)
+
+
+def _pick(g: Generator, kind: str = "") -> tuple[Backup, dict[str, Any]]:
+    """Return a backup, and its entry in the API, which has the present names of its objects."""
+    backup = g.one_of(one for one in g.backups.values() if kind in ("", one.contents[0][0].kind))
+    listed = call(g.site.api, "GET", f"{BACKUPS}/{backup.id}")
+    g.about += [listed["name"], *(volume["name"] for volume in listed["volumes"])]
+    g.require(g.is_near(*g.about))
+    return backup, listed
+
+
+@dataclass(frozen=True)
+class Restore:
+    """A request to restore a backup, and the rules for what it may change. A refusal is always safe.
+
+    Attributes:
+        member: Where it goes, unless it replaces an instance.
+        volume_names: The name for each volume that the backup has, by its saved pool and name.
+        number: Is unique, and makes the IDs of what it creates so.
+        replaces: It restores in place. Otherwise it makes a copy.
+        names_volumes: The request allows it to overwrite whichever volumes have those names.
+    """
+
+    project: str
+    name: str
+    member: str
+    volume_names: dict[tuple[str, str], str]
+    number: int
+    replaces: bool = False
+    names_volumes: bool = False
+    keeps_snapshot: bool = True
+
+    def effects(self, contents: Sequence[Item]) -> Iterator[Effect]:
+        """Yield an effect for each choice of what becomes of the volumes."""
+        volumes = [item for item in contents if item.kind == "volume"]
+        instance = contents[0] if contents[0].kind == "instance" else None
+        for fates in itertools.product(_FATES, repeat=len(volumes)):
+            yield partial(self._apply, instance=instance, volumes=list(zip(volumes, fates, strict=True)))
+
+    def _apply(self, model: Model, instance: Item | None, volumes: Sequence[tuple[Item, str]]) -> None:
+        old = model.instance(self.project, self.name) if instance and self.replaces else None
+        member = old.member if old else self.member
+        places = {}
+        for index, (saved, fate) in enumerate(volumes, 1):
+            volume = self._new(saved, self._volume_name(model, saved), member, index)
+            if fate == "new":
+                model.add(volume)
+            elif saved.data is None:  # It has opted out, and the instance gets an existing volume as it is.
+                need(fate == "same")
+            else:
+                volume = self._overwrite(self._counterpart(model, saved, volume, old, fate), saved)
+            places[saved.pool, saved.name] = volume.pool, volume.name
+        if instance:
+            now = self._overwrite(old, instance) if old else model.add(self._new(instance, self.name, member, 0))
+            for name, disk in instance.disks.items():
+                now.disks[name] = Disk(*places.get(disk[:2], disk[:2]), disk.subpath)
+
+    def _volume_name(self, model: Model, saved: Item) -> str:
+        if saved.data is not None:
+            return self.volume_names[saved.pool, saved.name]
+        now = model.by_id(saved.id)
+        name = now.name if now and not now.is_trashed and (now.project, now.pool) == (self.project, saved.pool) else ""
+        return ("" if self.replaces else f"{self.name}-") + (name or saved.name)
+
+    def _new(self, saved: Item, name: str, member: str, index: int) -> Item:
+        id = -(self.number * 10 + index)
+        data = saved.data or frozenset()
+        return Item(saved.kind, self.project, name, saved.pool, member, data, flavor=saved.flavor, id=id)
+
+    def _counterpart(self, model: Model, saved: Item, new: Item, instance: Item | None, fate: str) -> Item:
+        """Return the existing volume that a saved one may overwrite for one of the reasons in `_FATES`."""
+        need(self.replaces)
+        if fate == "named":
+            need(self.names_volumes)
+            return model.find(new)
+        if fate == "same":
+            volume = need(model.by_id(saved.id))
+            need(not volume.is_trashed and (volume.project, volume.member) == (new.project, new.member))
+        else:
+            volume = need([one for one in model.attached(need(instance)) if one.name == new.name])[0]
+        is_subject = (new.name, len(self.volume_names)) == (self.name, 1)  # The request is for this very volume.
+        need(is_subject or all(user is instance for user in model.users(volume)))
+        return volume
+
+    def _overwrite(self, item: Item, saved: Item) -> Item:
+        if self.keeps_snapshot:
+            item.take_snapshot(f"{BEFORE_RESTORE}{UNNAMED}{self.number}")
+        item.data = saved.data
+        item.disks = {}
+        return item
+
+    def operation(self, backup: Backup) -> Operation:
+        """Return the operation that makes this request. A killed daemon may leave no part of the restore."""
+        body: dict[str, object] = {"name": self.name, "project": self.project}
+        if self.replaces:
+            body |= {"replace": True, "no_snapshot": not self.keeps_snapshot}
+        else:
+            body["volume_names"] = {backup.volume_ids[place]: name for place, name in self.volume_names.items()}
+        if self.names_volumes:
+            body["overwrite_volumes"] = [f"{pool}/{name}" for (pool, _saved), name in self.volume_names.items()]
+        return Operation(
+            f"restore backup {backup.id} of {' + '.join(map(str, backup.contents[0]))} on {self.member} with {body}",
+            request("POST", f"{BACKUPS}/{backup.id}/restore?target={self.member}", body),
+            [effect for contents in backup.contents for effect in self.effects(contents)],
+            members=[self.member],
+        )
+
+
+def copy_restore(g: Generator, backup: Backup, project: str, name: str) -> Operation:
+    """Return the operation that restores a backup under another name."""
+    is_instance = backup.contents[0][0].kind == "instance"
+    names = {place: f"{name}-{index}" if is_instance else name for index, place in enumerate(sorted(backup.volume_ids))}
+    originals = {item.id for item in backup.contents[0]}
+
+    def check(_before: Model, after: Model) -> str:
+        copy = after.instance(project, name) if is_instance else None
+        shared = [volume.label for volume in after.attached(copy) if volume.id in originals] if copy else []
+        return f"the copy attaches the original's {shared}" if shared else ""
+
+    return replace(Restore(project, name, g.member(), names, g.number()).operation(backup), check=check)
+
+
+def restore_copy(g: Generator) -> Operation:
+    backup, listed = _pick(g)
+    new = g.new(listed["kind"], listed["project"], "", "")
+    g.require(new.name != listed["name"])
+    return copy_restore(g, backup, new.project, new.name)
+
+
+def restore_in_place(g: Generator) -> Operation:
+    """Restore a backup under the present names of its objects, which replaces those that exist."""
+    backup, listed = _pick(g)
+    saved = backup.contents[0][0]
+    present = {volume["id"]: volume["name"] for volume in listed["volumes"]}
+    names = {place: present[id] for place, id in backup.volume_ids.items()}
+    key = (listed["project"], listed["name"])
+    same = [one for one in g.model.live(saved.kind) if (one.project, one.name) == key]
+    old = g.pick(one for one in same if one.flavor == saved.flavor and g.is_idle(one)) if same else None
+    g.require(old or len(g.model.live(saved.kind)) < MOST + 2)
+    restore = Restore(
+        *key,
+        member=old.member if old else g.member(),
+        volume_names=names,
+        names_volumes=g.chance(0.25),
+        number=g.number(),
+        replaces=True,
+        keeps_snapshot=not g.chance(0.3),
+    )
+    operation = restore.operation(backup)
+    operation.must_succeed = old is not None and _is_unchanged(g.model, backup, old)
+    return _slowed(g.site, operation) if old and old.is_protected and g.chance(0.5) else operation
+
+
+def _slowed(site: Site, restore: Operation) -> Operation:
+    """Make a restore take longer than the interval of replication."""
+
+    def run(api: Daemon) -> Any:
+        site.limit_downloads("1Mbit")
+        return restore.run(api)
+
+    return replace(restore, text=f"slowly {restore.text}", run=run, after=site.limit_downloads)
+
+
+def _is_unchanged(model: Model, backup: Backup, now: Item) -> bool:
+    """Return whether an instance is the saved one, and has the saved volumes, to itself and in the same places."""
+
+    def places(items: Sequence[Item]) -> list[tuple[int, str, str, str]]:
+        return [(item.id, item.project, item.pool, item.name) for item in items]
+
+    volumes = model.attached(now)
+    is_exclusive = all(len(model.users(volume)) == 1 for volume in volumes)
+    is_same = all(places(items) == places([now, *volumes]) for items in backup.contents)
+    is_usable = all(len(items[0].disks) == len(volumes) for items in backup.contents)
+    return now.kind == "instance" and is_exclusive and is_same and is_usable
+
+
+def restore_file(g: Generator) -> Operation:
+    """Restore one marker into an instance that still has the disk from which it was saved."""
+    backup, listed = _pick(g, "instance")
+    g.require(len(backup.contents) == 1)
+    saved = Model([item for item in backup.contents[0] if item.data is not None])
+    then = saved.items[0]
+    one = g.instance(lambda one: (one.project, one.name, one.id) == (listed["project"], listed["name"], then.id))
+    same = (name for name, disk in sorted(then.disks.items()) if one.disks.get(name) == disk)
+    device = g.one_of(["", *(name for name in same if saved.resolve(then, then.disks[name]))])
+    name = g.one_of(visible(*mounted_at(saved, then, device)))
+    path = f"{guest_directory(device)}/{name}"
+
+    def effect(model: Model) -> None:
+        item, prefix = mounted_at(model, model.find(one), device)
+        item.data = item.markers | {prefix + name}
+
+    run = request("POST", f"{BACKUPS}/{backup.id}/restore", {"path": path})
+    return Operation(f"restore {path} of backup {backup.id} into {one.label}", run, [effect], members=[one.member])
+
+
+def run_restore_test(g: Generator) -> Operation:
+    """Have the daemon test a backup, which may be a scheduled one. The copy must vanish, even after a kill."""
+    everything = call(g.site.api, "GET", f"{BACKUPS}?recursion=1&all-projects=true")
+    listed = g.one_of(one for one in everything if one["kind"] == "instance" and g.is_near(one["name"]))
+    g.about.append(listed["name"])
+    backup = g.backups.get(listed["id"])
+
+    def check(_before: Model, _after: Model) -> str:
+        seen = sorted(name for name in operation.result["output"].split() if name.startswith("m"))
+        wanted = [sorted(items[0].markers) for items in backup.contents] if backup else [seen]
+        return "" if seen in wanted else f"the copy has {seen} instead of {wanted[0]}"
+
+    operation = Operation(
+        f"test backup {listed['id']} of {listed['project']}/{listed['name']}",
+        request("POST", f"{BACKUPS}/{listed['id']}/test", {"command": f"ls {ROOT_MARKERS} || true"}),
+        members=[listed["location"]],
+        check=check,
+    )
+    return operation
+
+
+WEIGHTS: dict[Builder, float] = {
+    back_up: 6,
+    schedule_backups: 2,
+    delete_backup: 1.5,
+    restore_copy: 3,
+    restore_in_place: 9,
+    restore_file: 4,
+    run_restore_test: 1,
+}

@@ -1,0 +1,158 @@
+"""Choose operations and their arguments. A seed fixes the choices for the same answers of the cluster."""
+
+import itertools
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
+from random import Random
+from typing import Any, TypeVar
+
+from tests.harness.chaos.random_workload.model import FAST, MEMBERS, PROJECTS, SLOW, Item, Kind, Model
+from tests.harness.chaos.random_workload.operation import Operation
+from tests.harness.chaos.random_workload.site import Site, call
+from tests.harness.daemons import Daemon
+
+MOST = 6
+"""The usual number of instances, of volumes, of trash entries and of backups. Few objects make conflicts likely."""
+_UNTRIED_FACTOR = 8
+"""Multiplies the weight of a kind that has not been chosen yet, so that a short run has most kinds."""
+T = TypeVar("T")
+Test = Callable[[Item], object]
+Builder = Callable[["Generator"], Operation]
+"""Returns an operation of one kind, or raises `NoCandidate`."""
+
+
+class NoCandidate(Exception):
+    """The model has no object that suits a kind of operation."""
+
+
+@dataclass
+class Backup:
+    """A backup that the workload has asked for.
+
+    Attributes:
+        contents: What it may contain, if it was made beside another operation: the object, followed by its volumes.
+        volume_ids: The IDs that the API gives to the volumes in each of `contents`, by pool and saved name.
+    """
+
+    id: str
+    contents: list[list[Item]]
+    volume_ids: dict[tuple[str, str], str]
+
+
+def request(method: str, path: str, body: object = None) -> Callable[[Daemon], Any]:
+    """Return the `run` of an operation that is one request."""
+    return lambda api: call(api, method, path, body)
+
+
+def other(pair: Iterable[str], one: str) -> str:
+    """Return the pool or project that is not `one`."""
+    return next(item for item in pair if item != one)
+
+
+class Generator:
+    """Chooses operations for the present `model`.
+
+    Attributes:
+        prefix: Begins the names of all instances and volumes.
+        about: The names of the objects that have been chosen for the present operation.
+    """
+
+    def __init__(self, site: Site, seed: int, prefix: str) -> None:
+        self.site = site
+        self.prefix = prefix
+        self.model = Model()
+        self.backups: dict[str, Backup] = {}
+        self.about: list[str] = []
+        self._rng = Random(seed)
+        self._numbers = itertools.count(1)
+        self._near: Collection[str] = ()
+        self._tried: set[Builder] = set()
+
+    def choose(self, weights: Mapping[Builder, float], near: Collection[str] = ()) -> Operation | None:
+        """Return an operation, or None if none is possible. With `near`, it concerns an object of those names."""
+        shares = [weight * (1 if builder in self._tried else _UNTRIED_FACTOR) for builder, weight in weights.items()]
+        self._near = near
+        try:
+            for builder in self._rng.choices(list(weights), shares, k=300):
+                self.about = []
+                try:
+                    operation = builder(self)
+                except NoCandidate:
+                    continue
+                if not (near and operation.is_alone):
+                    self._tried.add(builder)
+                    operation.kind = builder.__name__
+                    operation.about = self.about
+                    return operation
+            return None
+        finally:
+            self._near = ()
+
+    def number(self) -> int:
+        """Return a number that is unique in this run."""
+        return next(self._numbers)
+
+    def chance(self, share: float) -> bool:
+        return self._rng.random() < share
+
+    def one_of(self, values: Iterable[T]) -> T:
+        """Return one of some values, or raise `NoCandidate`."""
+        candidates = list(values)
+        self.require(candidates)
+        return self._rng.choice(candidates)
+
+    def require(self, condition: object) -> None:
+        """Raise `NoCandidate` unless a condition holds."""
+        if not condition:
+            raise NoCandidate
+
+    def is_near(self, *names: str) -> bool:
+        """Return whether an operation on one of these names may be chosen now."""
+        return not self._near or any(name in self._near for name in names)
+
+    def pick(self, items: Iterable[Item]) -> Item:
+        """Return one of some items, and note that the operation concerns it, its volumes and its users."""
+        chosen = self.one_of(item for item in items if self.is_near(item.name))
+        self.about += [chosen.name, *(disk.volume for disk in chosen.disks.values())]
+        self.about += [user.name for user in self.model.users(chosen)]
+        return chosen
+
+    def instance(self, test: Test = bool) -> Item:
+        return self.pick(filter(test, self.model.live("instance")))
+
+    def volume(self, test: Test = bool) -> Item:
+        return self.pick(filter(test, self.model.live("volume")))
+
+    def item(self, test: Test = bool) -> Item:
+        """Return an instance or a volume."""
+        return self.instance(test) if self.chance(0.55) else self.volume(test)
+
+    def is_unused(self, item: Item) -> bool:
+        return not self.model.users(item)
+
+    def is_idle(self, item: Item) -> bool:
+        """Return whether neither an item nor any of its users runs."""
+        return not any(one.is_running for one in (item, *self.model.users(item)))
+
+    def name(self, kind: Kind) -> str:
+        """Return one of a few names, so that they are reused. Sometimes it is taken, perhaps on another member."""
+        names = [f"{self.prefix}{kind[0]}{number}" for number in range(MOST + 2)]
+        is_free = self.chance(0.9 if kind == "instance" else 0.7)
+        taken = {item.name for item in self.model.live(kind) if is_free}
+        contested = [name for name in names if name in self._near and self.chance(0.5)]
+        self.about.append(self.one_of(contested or (name for name in names if name not in taken)))
+        return self.about[-1]
+
+    def new(self, kind: Kind, project: str, pool: str, member: str, flavor: str = "") -> Item:
+        """Return an empty item that is not in the model yet, or raise `NoCandidate` if there are enough."""
+        self.require(len(self.model.live(kind)) < MOST)
+        return Item(kind, project, self.name(kind), pool, member, flavor=flavor, id=self.number())
+
+    def member(self, but: str = "") -> str:
+        return self.one_of(member for member in MEMBERS if member != but)
+
+    def pool(self) -> str:
+        return FAST if self.chance(0.75) else SLOW
+
+    def project(self) -> str:
+        return PROJECTS[self.chance(0.35)]

@@ -1,0 +1,508 @@
+"""Run the steps of the workload, check the cluster after each, and record what a fault's diagnosis needs."""
+
+import itertools
+import json
+import os
+import re
+import time
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from random import Random
+
+from tests.harness import failover
+from tests.harness.chaos.random_workload import (
+    backup_operations,
+    cluster_operations,
+    instance_operations,
+    storage_operations,
+)
+from tests.harness.chaos.random_workload.generator import Generator
+from tests.harness.chaos.random_workload.model import (
+    LIMITED,
+    MEMBERS,
+    PROJECTS,
+    SCHEDULED,
+    Limits,
+    Model,
+    difference,
+)
+from tests.harness.chaos.random_workload.observer import (
+    ROOT_MARKERS,
+    Observation,
+    container_residue,
+    list_items,
+    observe,
+    residue,
+    volume_path,
+)
+from tests.harness.chaos.random_workload.operation import Operation, applied, outcomes
+from tests.harness.chaos.random_workload.site import Site, call, running_site, until, url
+from tests.harness.daemons import ApiError
+from tests.harness.offsite import BACKUPS
+
+WEIGHTS = (
+    instance_operations.WEIGHTS | storage_operations.WEIGHTS | backup_operations.WEIGHTS | cluster_operations.WEIGHTS
+)
+KINDS = sorted(builder.__name__ for builder in WEIGHTS)
+_RAW_ERROR = re.compile(r"Internal error|Traceback|No such file|Errno|exit status|ERROR:|rsync error|^not found$", re.I)
+_BUSY = re.compile("busy|Try again")
+_OVER_LIMIT = re.compile(r"Reached maximum|limits\.(disk|instances)")
+_RECOVERY_SECONDS = 1.5
+"""After a kill, the cluster must stay the same for this long, because no event says that all recovery has ended."""
+_SABOTAGE_STEP = 12
+
+
+@dataclass(frozen=True)
+class Options:
+    """The settings of a run. `scripts/chaos workload --help` describes them."""
+
+    seed: int = 1
+    operations: int = 3000
+    minutes: float = 600
+    round: int = 300
+    pairs: float = 0.4
+    kills: float = 0.1
+    patience: float = 45
+    skip: Collection[str] = ()
+    often: Collection[str] = ()
+    sabotage: str = ""
+    keep_going: bool = False
+
+
+@dataclass
+class Report:
+    """The result of a run.
+
+    Attributes:
+        faults: The kind of each fault, followed by its step and details.
+        succeeded: The number of operations, by kind. `failed` is like it.
+        refusals: The messages of failures that no kill explains. A kind that always fails checks nothing.
+        logged: The errors in the daemons' logs.
+        milliseconds: Where the time went, by the kind of a step's first operation.
+    """
+
+    seed: int
+    faults: list[str] = field(default_factory=list)
+    counts: Counter[str] = field(default_factory=Counter)
+    succeeded: Counter[str] = field(default_factory=Counter)
+    failed: Counter[str] = field(default_factory=Counter)
+    refusals: Counter[str] = field(default_factory=Counter)
+    logged: Counter[str] = field(default_factory=Counter)
+    milliseconds: Counter[str] = field(default_factory=Counter)
+    minutes: float = 0
+
+    @property
+    def operations(self) -> int:
+        return self.succeeded.total() + self.failed.total()
+
+    def __str__(self) -> str:
+        rate = self.operations / self.minutes if self.minutes else 0
+        counts = "".join(f"{count} {name}, " for name, count in sorted(self.counts.items()))
+        return (
+            f"seed {self.seed}: {self.operations} operations ({rate:.0f} per minute, {self.failed.total()} failed), "
+            f"{counts}{len(self.faults)} faults"
+        )
+
+
+class Workload:
+    """One run on a site. `directory` gets `trace.log`, and `fault-N.txt` for each fault."""
+
+    def __init__(self, site: Site, directory: Path, options: Options, report: Report) -> None:
+        self._site = site
+        self._directory = directory
+        self._options = options
+        self._report = report
+        # The cgroups of all containers on the machine share a namespace.
+        self._generator = Generator(site, options.seed, f"w{os.getpid() % 256:02x}")
+        self._rng = Random(f"steps {options.seed}")
+        self._weights = {
+            builder: weight * (6 if builder.__name__ in options.often else 1)
+            for builder, weight in WEIGHTS.items()
+            if builder.__name__ not in options.skip
+        }
+        self._sabotage = options.sabotage
+        self._durations: dict[str, float] = defaultdict(lambda: 1.0)
+        self._log_offsets = dict.fromkeys(MEMBERS, 0)
+        self._steps = 0
+        self._story: list[str] = []
+        self._seen = Observation()
+        self._containers: set[str] = set()
+        self._scheduled_backups: set[str] = set()
+        self._baseline = residue(site)
+
+    @property
+    def _model(self) -> Model:
+        return self._generator.model
+
+    def run(self) -> None:
+        """Run rounds of steps, each of which ends with an empty cluster."""
+        started = time.monotonic()
+
+        def continues() -> bool:
+            self._report.minutes = (time.monotonic() - started) / 60
+            has_budget = self._report.operations < self._options.operations
+            return has_budget and self._report.minutes < self._options.minutes and not self._has_failed
+
+        while continues():
+            end = self._steps + self._options.round
+            is_known = True
+            while is_known and self._steps < end and continues():
+                is_known = self._random_step()
+            if is_known and not self._has_failed:
+                all(self._step([operation]) for operation in self._read_back())
+            if not self._has_failed and not self._empty():
+                break
+            self._trace([str(self._report)])
+
+    @property
+    def _has_failed(self) -> bool:
+        return bool(self._report.faults) and not self._options.keep_going
+
+    def _trace(self, lines: Iterable[str]) -> None:
+        with open(self._directory / "trace.log", "a") as trace:
+            print(f"{datetime.now(UTC):%T.%f}"[:-3], "\n    ".join(lines), file=trace)
+
+    def _fault(self, kind: str, *details: str) -> None:
+        """Record a fault, with the state before and after its step, and what the daemons have logged since."""
+        lines = [f"{kind} in step {self._steps}", *self._story, *details]
+        self._report.faults.append("\n    ".join(lines))
+        self._trace([f"FAULT {kind}", *details])
+        print(f"FAULT {self._report.faults[-1]}", flush=True)
+        sections = {
+            "Fault": lines,
+            "Model before the step": [str(self._model.limits), *map(str, self._model.items)],
+            "Last observation": self._seen.describe(),
+            **{f"Log of {name}": self._new_log(name).decode(errors="replace").splitlines() for name in MEMBERS},
+        }
+        text = "".join(f"== {title}\n" + "\n".join(lines) + "\n\n" for title, lines in sections.items())
+        (self._directory / f"fault-{len(self._report.faults)}.txt").write_text(text)
+
+    def _random_step(self) -> bool:
+        first = self._generator.choose(self._weights)
+        assert first is not None, "no kind of operation is possible: skip fewer"
+        is_paired = self._rng.random() < self._options.pairs and not first.is_alone and first.about
+        second = self._generator.choose(self._weights, first.about) if is_paired else None
+        kills = self._rng.random() < self._options.kills * (0.2 if first.kind == "write" else 1)
+        if self._sabotage and self._steps >= _SABOTAGE_STEP:
+            self._damage()
+        return self._step([first, second] if second else [first], kills and first.can_be_killed)
+
+    def _damage(self) -> None:
+        """Change a pool behind the model's back, to show that the checks notice."""
+        for one in self._model.live("instance"):
+            top = volume_path(self._site, one)
+            if self._sabotage == "leak":
+                (top.parents[1] / "custom-snapshots/leaked").mkdir(parents=True)
+            elif one.markers:
+                (top / f"rootfs{ROOT_MARKERS}" / min(one.markers)).write_text("damaged")
+            else:
+                continue
+            self._trace([f"sabotage: {self._sabotage} at {one.label}"])
+            self._sabotage = ""
+            return
+
+    def _step(self, group: Sequence[Operation], kills: bool = False) -> bool:
+        """Run one or two operations, perhaps with a kill, and check. Return whether the model still holds."""
+        started = time.monotonic()
+        self._steps += 1
+        self._trace([f"step {self._steps} begins"])
+        self._perform(group, kills)
+        self._trace(self._story)
+        for operation in group:
+            self._check_answer(operation, is_paired=len(group) > 1, kills=kills)
+        if kills:
+            self._wait_until_idle()
+        models = self._settle(group, kills)
+        if models:
+            self._record_backups(group, models)
+            if len(group) == 1 and not group[0].error and (problem := group[0].check(self._model, models[0])):
+                self._fault("wrong result", problem)
+            self._adopt(models[0])
+        self._check_logs()
+        self._report.milliseconds["kills" if kills else group[0].kind] += round(1000 * (time.monotonic() - started))
+        return bool(models)
+
+    def _perform(self, group: Sequence[Operation], kills: bool) -> None:
+        first = group[0]
+        apis = self._rng.sample(MEMBERS, len(group))
+        span = self._durations[first.kind]
+        delay = self._rng.random() * span * self._rng.choice([0, 0.3, 1])
+        kill_delay = self._rng.random() * span
+        victim = self._site.members[self._rng.choice([*first.members, *first.members, *first.members, apis[0]])]
+        meets_recovery = self._rng.random() < 0.5 and kills
+
+        def send(operation: Operation, api: str, delay: float) -> None:
+            time.sleep(delay)
+            operation.began = time.monotonic()
+            try:
+                operation.result = operation.run(self._site.members[api]) or {}
+            except ApiError as error:
+                operation.error = error
+            operation.ended = time.monotonic()
+
+        with ThreadPoolExecutor() as threads:
+            sent = [threads.submit(send, first, apis[0], 0)]
+            if len(group) > 1 and not meets_recovery:
+                sent.append(threads.submit(send, group[1], apis[1], delay))
+            if kills:
+                time.sleep(kill_delay)
+                self._report.counts["kills"] += 1
+                self._report.counts["kills in mid-operation"] += not first.ended
+                victim.kill()
+                victim.start()
+            if len(group) > 1 and meets_recovery:
+                victim.wait_ready_without_quorum(120)
+                send(group[1], apis[1], 0)
+            for future in sent:
+                future.result()
+        self._report.counts["pairs"] += len(group) - 1
+        self._story = [
+            f"{one.text} (through {api}, +{one.began - first.began:.2f} s, for {one.ended - one.began:.2f} s): "
+            f"{one.error or 'ok'}"
+            for one, api in zip(group, apis, strict=True)
+        ]
+        if kills:
+            self._story.append(f"kill -9 {victim.name} at +{kill_delay:.2f} s")
+            victim.wait_ready(120)
+
+    def _check_answer(self, operation: Operation, *, is_paired: bool, kills: bool) -> None:
+        """Count an answer. Status 500 is no fault by itself, because ordinary refusals have it, as in LXD."""
+        error = operation.error
+        (self._report.failed if error else self._report.succeeded)[operation.kind] += 1
+        if kills:
+            return
+        if error is None:
+            self._durations[operation.kind] += (operation.ended - operation.began - self._durations[operation.kind]) / 2
+            return
+        text = self._generalized(str(error))
+        self._report.refusals[f"{operation.kind}{' (pair)' if is_paired else ''}: {error.code} {text}"] += 1
+        if error.code == 0 or "Internal error" in text:
+            self._fault("no proper answer")
+        elif is_paired:
+            return
+        elif _BUSY.search(text):
+            self._fault("busy although nothing runs")
+        elif _RAW_ERROR.search(text):
+            self._fault("raw error")
+        elif operation.must_succeed or (_OVER_LIMIT.search(text) and self._fits(operation)):
+            self._fault("refused without a reason")
+
+    def _generalized(self, message: str) -> str:
+        """Replace the names and IDs in a message, so that it can be counted with those of its kind."""
+        names = rf"{self._generator.prefix}[-\w]*|\b[ms]\d+\b|\b[0-9a-f-]{{8,}}\b"
+        return re.sub(names, "X", " ".join(message.split()))[:300]
+
+    def _fits(self, operation: Operation) -> bool:
+        """Return whether an operation would have added to the project's usage, but certainly within its limits."""
+        results = [applied(self._model, effect) for effect in operation.done]
+        grows = all(result and result.usage() != self._model.usage() for result in results)
+        return bool(results) and grows and not operation.borrows
+
+    def _wait_until_idle(self) -> None:
+        """After a kill, wait until all members are online, nothing runs, and each object accepts a change."""
+        api = self._site.api
+        obstacles: list[object] = []
+
+        def is_idle() -> bool:
+            obstacles.clear()
+            try:
+                members = call(api, "GET", "/1.0/cluster/members?recursion=1")
+                obstacles.extend(one["server_name"] for one in members if one["status"] == "Offline")
+                running = call(api, "GET", "/1.0/operations?all-projects=true&recursion=1").get("running", ())
+                # The operations of other classes wait for a peer, and scheduled backups begin at any time.
+                tasks = (one["description"] for one in running if one["class"] == "task")
+                obstacles.extend(task for task in tasks if not task.startswith("Backing up"))
+                protected = call(api, "GET", "/1.0/cluster/failover")
+                obstacles.extend(one for one in protected if one["status"] == "Failing over")
+                for item in () if obstacles else list_items(api):
+                    if not item.is_trashed:
+                        call(api, "PATCH", url(item), {})
+            except ApiError as error:
+                obstacles.append(error)
+            return not obstacles
+
+        if not until(2 * self._options.patience, is_idle):
+            self._fault("stuck after the restart", *map(str, obstacles))
+
+    def _settle(self, group: Sequence[Operation], kills: bool) -> list[Model]:
+        """Wait until the cluster equals a possible model, and return those that it equals."""
+        possible = list(outcomes(self._model, group, is_unsure=kills))
+        api = self._site.members[self._rng.choice(MEMBERS)]
+        obstacle = ""
+
+        def look() -> list[Model]:
+            nonlocal obstacle
+            try:
+                obstacle = "" if all(operation.after() for operation in group) else "the operation is half done"
+                self._seen = observe(self._site, api)
+            except (ApiError, OSError) as error:
+                obstacle = str(error)
+            return [] if obstacle else self._matching(possible)
+
+        def look_twice() -> list[Model]:
+            if look():
+                time.sleep(_RECOVERY_SECONDS)
+                return look()
+            return []
+
+        if models := until(self._options.patience, look_twice if kills else look):
+            return models
+        if obstacle:
+            self._fault("stuck", obstacle, *difference(possible or [self._model], self._seen.items))
+            return []
+        return self._explain(possible, list(outcomes(self._model, group, is_unsure=True)))
+
+    def _matching(
+        self, models: Iterable[Model], *, checks_power: bool = True, checks_trees: bool = True
+    ) -> list[Model]:
+        completed = (model.completed(self._seen.items, checks_power=checks_power) for model in models)
+        trees = self._seen.trees
+        return [model for model in completed if model and not (checks_trees and any(model.tree_faults(trees)))]
+
+    def _explain(self, possible: Sequence[Model], lenient: Sequence[Model]) -> list[Model]:
+        """Record how the cluster differs from the possible models, and return those with which the run can go on."""
+        lines = difference(possible or [self._model], self._seen.items)
+        if not possible:
+            lines.insert(0, "the model allows these answers in no order. Compared with the state before the step:")
+        if models := self._matching(lenient):
+            self._fault("failed, but changed something", *lines)
+        elif models := self._matching(lenient, checks_power=False):
+            self._fault("wrong power state", *lines)
+        elif near := self._matching(lenient, checks_power=False, checks_trees=False):
+            lost, leaked = near[0].tree_faults(self._seen.trees)
+            details = (*(f"lacks {tree}" for tree in lost), *(f"extra {tree}" for tree in leaked))
+            self._fault("lost data" if lost else "leaked data", *details)
+        else:
+            self._fault("wrong content", *lines)
+        return models
+
+    def _record_backups(self, group: Sequence[Operation], models: Sequence[Model]) -> None:
+        """Note the new backups, and check that all that were acknowledged are still good."""
+        backups = self._generator.backups
+        listed = {one["id"]: one for one in call(self._site.api, "GET", f"{BACKUPS}?recursion=1&all-projects=true")}
+        for id in list(backups):
+            if listed.get(id, {}).get("status") != "Good":
+                self._fault("lost data", f"backup {backups.pop(id).id} is {listed.get(id, 'not listed')}")
+        for operation in group:
+            if operation.kind == "back_up" and not operation.error:
+                id = operation.result["backups"][0]
+                captures = [model.captured[operation.number] for model in models]
+                backup = backup_operations.recorded(listed[id], captures) if id in listed else None
+                if backup and backup.contents:
+                    backups[id] = backup
+                elif len(group) == 1 or not backup:
+                    self._fault("lost data", f"backup {id} is {listed.get(id, 'not listed')}")
+        self._scheduled_backups |= {id for id, one in listed.items() if id not in backups and one["project"]}
+        self._report.counts["scheduled or unacknowledged backups"] = len(self._scheduled_backups)
+
+    def _adopt(self, model: Model) -> None:
+        for item in model.items:
+            old = self._model.by_id(item.id)
+            new = item.unmodelled - old.unmodelled if old else ()
+            self._report.counts["scheduled snapshots"] += sum(name.startswith(SCHEDULED) for name in new)
+            if item.config.get("volatile.unfinished_restore") and not (old and old.config == item.config):
+                self._fault("half restored", str(item))
+        for one in model.live("instance"):
+            self._containers.add(one.name if one.project == "default" else f"{one.project}_{one.name}")
+        self._generator.model = replace(model, captured={})
+
+    def _new_log(self, member: str) -> bytes:
+        with open(self._directory / f"{member}.log", "rb") as log:
+            log.seek(self._log_offsets[member])
+            return log.read()
+
+    def _check_logs(self) -> None:
+        logs = {name: self._new_log(name) for name in MEMBERS}
+        for name, member in self._site.members.items():
+            text = logs[name].decode(errors="replace")
+            if "Traceback (most recent call last)" in text:
+                self._fault("traceback", f"in the log of {name}")
+            self._report.logged.update(map(self._generalized, re.findall(r"\[error +\] (.*)", text)))
+            if member.process and member.process.poll() is not None:
+                self._fault("daemon died", name)
+                member.start().wait_ready(120)
+        for name, data in logs.items():
+            self._log_offsets[name] += len(data)
+
+    def _read_back(self) -> Iterator[Operation]:
+        """Yield the restores of what the steps see only indirectly: the trash, volumes' snapshots and backups."""
+        generator = self._generator
+        names = (f"{generator.prefix}r{number}" for number in itertools.count())
+
+        def required(operation: Operation) -> Operation:
+            operation.kind = "read_back"
+            operation.must_succeed = True
+            return operation
+
+        yield required(cluster_operations.limit_change(self._site, Limits(1000, 1000)))
+        for one in self._model.live("instance"):
+            if one.is_running:
+                yield required(instance_operations.change_state(one, "stop", True))
+        for id in [item.id for item in self._model.trash()]:
+            entry = self._model.by_id(id)
+            if entry and entry.is_trashed:
+                yield required(storage_operations.trash_restore(self._model, entry, next(names)))
+        for one in self._model.live("volume"):
+            for name in one.snapshots:
+                yield required(storage_operations.snapshot_restore(one, name))
+        for backup in list(generator.backups.values()):
+            yield required(
+                backup_operations.copy_restore(generator, backup, backup.contents[0][0].project, next(names))
+            )
+
+    def _empty(self) -> bool:
+        """Delete everything, and compare the hosts with what they were at the start. Return whether they are empty."""
+        self._story = ["delete everything"]
+        self._trace(self._story)
+        errors: list[str] = []
+        if not until(self._options.patience, lambda: self._delete_all(errors)):
+            self._fault("undeletable", *errors)
+            return False
+        self._generator.backups.clear()
+        self._generator.model = Model()
+        self._site.set_up_project(LIMITED, self._model.limits)
+
+        def left() -> set[str]:
+            return (residue(self._site) - self._baseline) or container_residue(self._site, self._containers)
+
+        if not until(self._options.patience, lambda: not left()):
+            self._fault("left behind", *sorted(left()))
+            for member in self._site.members.values():
+                with suppress(AssertionError):
+                    failover.forget_orphans(member)
+            self._baseline |= residue(self._site)
+        self._containers.clear()
+        self._check_logs()
+        return not observe(self._site, self._site.api).paths
+
+    def _delete_all(self, errors: list[str]) -> bool:
+        api = self._site.api
+        requests: list[tuple[str, str, object]] = []
+        for item in list_items(api):
+            if item.is_running:
+                requests.append(("PUT", url(item, "/state"), {"action": "stop", "force": True}))
+            if not item.is_trashed:
+                requests.append(("DELETE", url(item), None))
+        errors.clear()
+        for method, path, body in (*requests, *(("DELETE", f"/1.0/trash?project={one}", None) for one in PROJECTS)):
+            try:
+                call(api, method, path, body)
+            except ApiError as error:
+                errors.append(f"{method} {path}: {error}")
+        return not errors and self._site.renew_target()
+
+
+def run_workload(directory: Path, image: bytes, options: Options) -> Report:
+    """Make one run in an empty directory, which keeps the trace, the faults, the daemons' logs and `report.json`."""
+    report = Report(options.seed)
+    try:
+        with running_site(directory, image) as site:
+            Workload(site, directory, options, report).run()
+    finally:
+        (directory / "report.json").write_text(json.dumps(vars(report), indent=1, sort_keys=True))
+    return report

@@ -1,0 +1,253 @@
+"""Operations on custom volumes, and on the snapshots and trash entries of both volumes and instances."""
+
+import itertools
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any
+
+from tests.harness.chaos.random_workload.generator import MOST, Builder, Generator, other, request
+from tests.harness.chaos.random_workload.instance_operations import configure
+from tests.harness.chaos.random_workload.model import POOLS, PROJECTS, SCHEDULED, Item, Model, need, nothing
+from tests.harness.chaos.random_workload.observer import BLOCK_SIZE, volume_path
+from tests.harness.chaos.random_workload.operation import Operation
+from tests.harness.chaos.random_workload.site import OFTEN, SIZE, call, collection, url
+from tests.harness.daemons import Daemon
+
+_NEVER = "0001-01-01T00:00:00Z"
+
+
+def create_volume(g: Generator) -> Operation:
+    beside = g.one_of(g.model.live("instance"))
+    member = beside.member if g.chance(0.7) else g.member()
+    new = g.new("volume", beside.project, g.pool(), member, "block" if g.chance(0.4) else "")
+    body = {"name": new.name, "content_type": new.flavor or "filesystem", "config": {"size": SIZE}}
+    run = request("POST", collection(new), body)
+    return Operation(f"create {new.label} {new.flavor}", run, [lambda model: model.add(new)], members=[member])
+
+
+def write_block(g: Generator) -> Operation:
+    """Add a marker to a block volume, on the host because a container cannot attach it."""
+    one = g.volume(lambda one: one.flavor)
+    name = f"m{g.number()}"
+
+    def run(_api: Daemon) -> None:
+        with open(volume_path(g.site, one) / "root.img", "r+b") as disk:
+            disk.write(" ".join(one.markers | {name}).encode().ljust(BLOCK_SIZE, b"\0"))
+
+    def effect(model: Model) -> None:
+        model.find(one).data = one.markers | {name}
+
+    return Operation(f"write {name} to {one.label}", run, [effect], is_alone=True, can_be_killed=False)
+
+
+def move_volume(g: Generator) -> Operation:
+    """Rename a volume, or move it to another pool, project or member. Only in the first two cases can disks follow."""
+    way = g.one_of(["name", "pool", "project", "member", "member"])
+    disks_follow = way in ("name", "pool")
+    one = g.volume(g.is_idle if disks_follow or g.chance(0.1) else g.is_unused)
+    places = {"pool": other(POOLS, one.pool), "project": other(PROJECTS, one.project), "member": g.member(one.member)}
+    new = one.copy()
+    setattr(new, way, g.name("volume") if way == "name" else places[way])
+
+    def moved(model: Model) -> None:
+        now = model.find(one)
+        need(not model.namesake(new) and (disks_follow or not model.users(now)))
+        for user in model.users(now):
+            for device, disk in user.disks.items():
+                if model.resolve(user, disk) is now:
+                    user.disks[device] = disk._replace(pool=new.pool, volume=new.name)
+        setattr(now, way, getattr(new, way))
+
+    body: dict[str, object] = {"name": new.name}
+    if way in ("pool", "project"):
+        body[way] = places[way]
+    elif way == "member":
+        body["source"] = {"location": one.member}
+    return Operation(
+        f"move {one.label} to {new.label}",
+        request("POST", url(one, target=new.member), body),
+        [moved],
+        members=[one.member, new.member],
+        borrows=1,
+    )
+
+
+def copy_volume(g: Generator) -> Operation:
+    """Copy a volume, or refresh another one from it."""
+    one = g.volume()
+    alike = (peer for peer in g.model.live("volume") if (peer.project, peer.flavor) == (one.project, one.flavor))
+    peers = [peer for peer in alike if peer is not one and g.is_idle(peer)]
+    refreshes = bool(peers) and g.chance(0.5)
+    if refreshes:
+        new = replace(g.one_of(peers), id=g.number())
+        g.about.append(new.name)
+    else:
+        new = g.new("volume", one.project, g.pool(), g.member(), one.flavor)
+
+    def effect(model: Model) -> None:
+        now = model.find(one)
+        target = (refreshes and model.namesake(new)) or model.add(new)
+        target.data = now.data
+        target.snapshots = dict(now.snapshots)
+
+    source = {"type": "copy", "name": one.name, "pool": one.pool, "location": one.member, "refresh": refreshes}
+    return Operation(
+        f"{'refresh' if refreshes else 'copy'} {one.label} into {new.label}",
+        request("POST", collection(new), {"name": new.name, "source": source}),
+        [effect],
+        members=[one.member, new.member],
+    )
+
+
+def snapshot(g: Generator) -> Operation:
+    one = g.item(lambda one: len(one.snapshots) < 3)
+    name = f"s{g.number()}"
+    expires = g.chance(0.1)
+
+    def run(api: Daemon) -> Any:
+        expiry = (datetime.now(UTC) + timedelta(seconds=2)).isoformat() if expires else _NEVER
+        return call(api, "POST", url(one, "/snapshots"), {"name": name, "expires_at": expiry})
+
+    return Operation(
+        f"snapshot {one.label} {name}{' that expires' if expires else ''}",
+        run,
+        [nothing if expires else lambda model: model.find(one).take_snapshot(name)],
+        members=[one.member],
+        is_alone=expires,
+    )
+
+
+def schedule_snapshots(g: Generator) -> Operation:
+    """Turn on or off snapshots that come and expire every few seconds."""
+    one = g.item()
+    config = {
+        "snapshots.schedule": "" if one.config.get("snapshots.schedule") else OFTEN,
+        "snapshots.pattern": f"{SCHEDULED}%d",
+        "snapshots.expiry": "8S",
+    }
+    return configure(one, config | ({"snapshots.schedule.stopped": "true"} if one.kind == "instance" else {}))
+
+
+def snapshot_restore(one: Item, name: str) -> Operation:
+    """Return the operation that restores a snapshot."""
+
+    def restored(model: Model) -> Item:
+        now = model.find(one)
+        saved = need(now.snapshots.get(name))
+        now.data = saved.data
+        now.disks = dict(saved.disks)
+        return now
+
+    def not_started(model: Model) -> None:  # The snapshot may attach a volume that is gone.
+        now = restored(model)
+        need(now.disks and now.is_running)
+        now.is_running = False
+
+    run = request("PUT", url(one), {"restore": name})
+    return Operation(f"restore {one.label} {name}", run, [restored], [not_started], members=[one.member])
+
+
+def restore_snapshot(g: Generator) -> Operation:
+    one = g.item(lambda one: one.snapshots and (one.kind == "instance" or g.is_idle(one)))
+    return snapshot_restore(one, g.one_of(one.snapshots))
+
+
+def delete_snapshot(g: Generator) -> Operation:
+    one = g.item(lambda one: one.snapshots)
+    name = g.one_of(one.snapshots)
+    return Operation(
+        f"delete {one.label} {name}",
+        request("DELETE", url(one, f"/snapshots/{name}")),
+        [lambda model: need(model.find(one).snapshots.pop(name, None))],
+        members=[one.member],
+    )
+
+
+def rename_snapshot(g: Generator) -> Operation:
+    one = g.item(lambda one: one.snapshots)
+    name = g.one_of(one.snapshots)
+    new = f"s{g.number()}"
+
+    def effect(model: Model) -> None:
+        snapshots = model.find(one).snapshots
+        snapshots[new] = need(snapshots.pop(name, None))
+
+    run = request("POST", url(one, f"/snapshots/{name}"), {"name": new})
+    return Operation(f"rename {one.label} {name} to {new}", run, [effect], members=[one.member])
+
+
+def delete(g: Generator) -> Operation:
+    one = g.item(lambda one: not one.is_running and g.is_unused(one))
+
+    def effect(model: Model, find_moved: bool) -> None:
+        now = need(model.by_id(one.id)) if find_moved else model.find(one)
+        need(not now.is_trashed and not model.users(now))
+        model.remove(now)
+        model.items.append(replace(now, is_trashed=True, is_running=False))
+
+    # A request that has waited for a move may delete the object in its new place.
+    effects = [partial(effect, find_moved=find_moved) for find_moved in (False, True)]
+    return Operation(f"delete {one.label}", request("DELETE", url(one)), effects, members=[one.member])
+
+
+def _entry(model: Model, entry: Item) -> Item:
+    return need(next((one for one in model.trash() if one.entry == entry.entry), None))
+
+
+def trash_restore(model: Model, one: Item, name: str) -> Operation:
+    """Return the operation that restores a trash entry under a name. An instance brings back its volumes too."""
+
+    def bring_back(model: Model, entry: Item, name: str) -> None:
+        item = _entry(model, entry)
+        model.remove(item)
+        model.add(replace(item, name=name, is_trashed=False, entry=""))
+
+    def effect(model: Model, volumes: Sequence[Item], is_whole: bool) -> None:
+        need(operation.error or sorted(volume.name for volume in volumes) == sorted(operation.result["volumes"]))
+        for volume in volumes:
+            bring_back(model, volume, volume.name)
+        if is_whole:
+            bring_back(model, one, name)
+
+    beside = ("volume", one.project, one.member)
+    near = [item for item in model.trash() if (item.kind, item.project, item.member) == beside]
+    choices = [chosen for size in range(len(one.disks) + 1) for chosen in itertools.combinations(near, size)]
+    operation = Operation(
+        f"undelete {one.label} as {name}",
+        request("POST", f"/1.0/trash/{one.entry}?project={one.project}", {"name": name}),
+        [partial(effect, volumes=chosen, is_whole=True) for chosen in choices],
+        failed=[partial(effect, volumes=chosen, is_whole=False) for chosen in choices if chosen],
+        members=[one.member],
+    )
+    return operation
+
+
+def undelete(g: Generator) -> Operation:
+    one = g.pick(g.model.trash())
+    g.require(len(g.model.live(one.kind)) < MOST + 2)
+    return trash_restore(g.model, one, g.name(one.kind) if g.chance(0.4) else one.name)
+
+
+def purge(g: Generator) -> Operation:
+    one = g.pick(g.model.trash())
+    g.require(len(g.model.trash()) > MOST // 2 or g.chance(0.2))
+    run = request("DELETE", f"/1.0/trash/{one.entry}?project={one.project}")
+    return Operation(f"purge {one.label}", run, [lambda model: model.remove(_entry(model, one))], members=[one.member])
+
+
+WEIGHTS: dict[Builder, float] = {
+    create_volume: 2,
+    write_block: 2,
+    move_volume: 6,
+    copy_volume: 4,
+    snapshot: 8,
+    schedule_snapshots: 2,
+    restore_snapshot: 5,
+    delete_snapshot: 3,
+    rename_snapshot: 1,
+    delete: 8,
+    undelete: 5,
+    purge: 3,
+}

@@ -1,0 +1,127 @@
+"""The model of `scripts/chaos workload` accepts what the manual allows, and nothing else."""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+
+import pytest
+
+from tests.harness.chaos.random_workload.backup_operations import Restore
+from tests.harness.chaos.random_workload.generator import Backup
+from tests.harness.chaos.random_workload.instance_operations import change_state
+from tests.harness.chaos.random_workload.model import Disk, Item, Limits, Model, Snapshot, Tree, separated
+from tests.harness.chaos.random_workload.operation import Operation, applied, outcomes
+from tests.harness.daemons import ApiError
+
+OLD = frozenset({"m1"})
+NEW = frozenset({"m2"})
+DISKS = {"d0": Disk("fast", "data")}
+WEB = Item("instance", "default", "web", "fast", "m1", NEW, id=1, disks=DISKS)
+DATA = Item("volume", "default", "data", "fast", "m1", NEW, id=2)
+OTHER = replace(WEB, name="other", id=3)
+FAILURE = ApiError("failed", 500)
+
+
+def allows(before: Model, group: Sequence[Operation], seen: Sequence[Item], *, is_killed: bool = False) -> bool:
+    return any(model.completed(seen) for model in outcomes(before, group, is_unsure=is_killed))
+
+
+@pytest.mark.parametrize(
+    ("seen", "is_right"),
+    [
+        ([WEB], True),
+        ([replace(WEB, snapshots={"auto-0": Snapshot(OLD)})], True),
+        ([replace(WEB, snapshots={"s1": Snapshot(NEW)})], False),
+        ([replace(WEB, data=OLD)], False),
+        ([replace(WEB, member="m2")], False),
+        ([replace(WEB, is_running=True)], False),
+        ([replace(WEB, is_trashed=True)], False),
+        ([WEB, DATA], False),
+        ([], False),
+    ],
+)
+def test_only_scheduled_snapshots_may_appear_by_themselves(seen: list[Item], is_right: bool) -> None:
+    assert bool(Model([WEB]).completed(seen)) == is_right
+
+
+@pytest.mark.parametrize(
+    ("unmodelled", "found", "lost", "leaked"),
+    [((), "m2", 0, 0), ((), "", 1, 0), ((), "m2 m2", 0, 1), (("auto-0",), "m2 m1", 0, 0), (("auto-0",), "m2", 1, 0)],
+)
+def test_pools_must_have_exactly_the_listed_trees(unmodelled: list[str], found: str, lost: int, leaked: int) -> None:
+    trees = Counter(Tree("m1", "fast", "volume", (marker,)) for marker in found.split())
+    faults = Model([replace(DATA, unmodelled=frozenset(unmodelled))]).tree_faults(trees)
+    assert [len(lines) for lines in faults] == [lost, leaked]
+
+
+@pytest.mark.parametrize(
+    ("stop_began", "error", "is_killed", "may_run"),
+    [(1, None, False, True), (3, None, False, False), (3, FAILURE, False, True), (3, FAILURE, True, True)],
+)
+def test_only_overlapping_operations_may_be_reordered(
+    stop_began: float, error: ApiError | None, is_killed: bool, may_run: bool
+) -> None:
+    start = replace(change_state(WEB, "start", False), ended=2)
+    stop = replace(change_state(WEB, "stop", True), began=stop_began, ended=4, error=error)
+    assert allows(Model([WEB]), [start, stop], [replace(WEB, is_running=True)], is_killed=is_killed) == may_run
+    assert allows(Model([WEB]), [start, stop], [WEB], is_killed=is_killed) == (error is None or is_killed)
+
+
+def restored(item: Item) -> Item:
+    return replace(item, data=OLD, snapshots={"before-restore-1": Snapshot(NEW)})
+
+
+def restore(*, names_volumes: bool = False, error: ApiError | None = None) -> Operation:
+    backup = Backup("id", [[replace(WEB, data=OLD), replace(DATA, data=OLD)]], {("fast", "data"): "volume-id"})
+    request = Restore("default", "web", "m1", {("fast", "data"): "data"}, 9, True, names_volumes)
+    return replace(request.operation(backup), error=error)
+
+
+@pytest.mark.parametrize(
+    ("seen", "after_success", "after_kill"),
+    [
+        ([restored(WEB), restored(DATA)], True, True),
+        ([WEB, DATA], False, True),
+        ([restored(WEB), DATA], False, False),
+        ([restored(WEB), replace(DATA, data=OLD)], False, False),
+    ],
+    ids=["complete", "rolled back", "half", "without a snapshot"],
+)
+def test_restore_is_all_or_nothing(seen: list[Item], after_success: bool, after_kill: bool) -> None:
+    assert allows(Model([WEB, DATA]), [restore()], seen) == after_success
+    assert allows(Model([WEB, DATA]), [restore(error=FAILURE)], seen, is_killed=True) == after_kill
+
+
+@pytest.mark.parametrize("names_volumes", [False, True])
+@pytest.mark.parametrize("rest", [[DATA, OTHER], [replace(DATA, id=4)]], ids=["serves another", "only has the name"])
+def test_restore_overwrites_a_foreign_volume_only_if_it_is_named(rest: list[Item], names_volumes: bool) -> None:
+    before = Model([replace(WEB, disks={}), *rest])
+    seen = [restored(WEB), restored(rest[0]), *rest[1:]]
+    assert allows(before, [restore(names_volumes=names_volumes)], seen) == names_volumes
+
+
+@pytest.mark.parametrize(
+    ("rest", "is_possible"), [([], True), ([OTHER], False), ([replace(DATA, member="m2", id=4)], False)]
+)
+def test_move_leaves_no_instance_without_its_volume(rest: list[Item], is_possible: bool) -> None:
+    before = Model([WEB, DATA, *rest])
+    after = applied(before, lambda model: model.move(model.find(WEB), "default", "m2"))
+    assert (after is not None and not separated(before, after)) == is_possible
+    assert separated(before, Model([replace(WEB, member="m2"), DATA, *rest]))
+
+
+@pytest.mark.parametrize(
+    ("error", "left", "is_right"),
+    [
+        (None, "newer data", True),
+        (None, "older data", False),
+        (FAILURE, "older newer", True),
+        (FAILURE, "newer", False),
+    ],
+)
+def test_only_a_success_takes_room_from_the_trash(error: ApiError | None, left: str, is_right: bool) -> None:
+    new = replace(DATA, project="p2")
+    trash = [replace(new, name=name, is_trashed=True) for name in ("older", "newer")]
+    create = Operation("create", print, [lambda model: model.add(new)], error=error)
+    seen = [item for item in (*trash, new) if item.name in left.split()]
+    assert allows(Model(trash, Limits(objects=2)), [create], seen) == is_right
