@@ -259,9 +259,10 @@ PARTS = {
     ),
     "endurance": Part(
         "faults, chaos and changes of membership",
-        (*_CLUSTER, *_MOVES, *_STORAGE, *_LIFECYCLE),
+        (*_CLUSTER, *_MOVES, *_STORAGE, *_LIFECYCLE, "node/offsite_backups", "node/projects"),
         _LONG,
         "integration/(faults|cluster)/",
+        commands=("scripts/chaos workload --operations 3000",),
     ),
     "variations": Part("the other variations of tests in CI", PRODUCT, _LONG),
     # All lines would take more than a day. The steps are primes, so that they do not fall in with repeated code.
