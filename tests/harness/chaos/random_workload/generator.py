@@ -1,6 +1,7 @@
 """Choose operations and their arguments. A seed fixes the choices for the same answers of the cluster."""
 
 import itertools
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from random import Random
@@ -15,6 +16,7 @@ MOST = 6
 """The usual number of instances, of volumes, of trash entries and of backups. Few objects make conflicts likely."""
 _UNTRIED_FACTOR = 8
 """Multiplies the weight of a kind that has not been chosen yet, so that a short run has most kinds."""
+_MAX_ATTEMPTS = 5
 T = TypeVar("T")
 Test = Callable[[Item], object]
 Builder = Callable[["Generator"], Operation]
@@ -70,23 +72,31 @@ class Generator:
 
     def choose(self, weights: Mapping[Builder, float], near: Collection[str] = ()) -> Operation | None:
         """Return an operation, or None if none is possible. With `near`, it concerns an object of those names."""
-        shares = [weight * (1 if builder in self._tried else _UNTRIED_FACTOR) for builder, weight in weights.items()]
+        shares = {one: weight * (1 if one in self._tried else _UNTRIED_FACTOR) for one, weight in weights.items()}
+        attempts: Counter[Builder] = Counter()
         self._near = near
+        operation = None
+        while shares and operation is None:
+            [builder] = self._rng.choices(list(shares), list(shares.values()))
+            operation = self._build(builder)
+            attempts[builder] += 1
+            if attempts[builder] == _MAX_ATTEMPTS:
+                del shares[builder]
+        self._near = ()
+        return operation
+
+    def _build(self, builder: Builder) -> Operation | None:
+        self.about = []
         try:
-            for builder in self._rng.choices(list(weights), shares, k=300):
-                self.about = []
-                try:
-                    operation = builder(self)
-                except NoCandidate:
-                    continue
-                if not (near and operation.is_alone):
-                    self._tried.add(builder)
-                    operation.kind = builder.__name__
-                    operation.about = self.about
-                    return operation
+            operation = builder(self)
+        except NoCandidate:
             return None
-        finally:
-            self._near = ()
+        if self._near and operation.is_alone:
+            return None
+        self._tried.add(builder)
+        operation.kind = builder.__name__
+        operation.about = self.about
+        return operation
 
     def number(self) -> int:
         """Return a number that is unique in this run."""
