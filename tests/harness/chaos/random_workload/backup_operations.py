@@ -146,16 +146,16 @@ class Restore:
     def _counterpart(self, model: Model, saved: Item, new: Item, instance: Item | None, fate: str) -> Item:
         """Return the existing volume that a saved one may overwrite for one of the reasons in `_FATES`."""
         need(self.replaces)
+        is_named = new.name == self.name  # The request is for this very volume.
         if fate == "named":
-            need(self.names_volumes)
+            need(is_named or self.names_volumes)
             return model.find(new)
         if fate == "same":
             volume = need(model.by_id(saved.id))
             need(not volume.is_trashed and (volume.project, volume.member) == (new.project, new.member))
         else:
             volume = need([one for one in model.attached(need(instance)) if one.name == new.name])[0]
-        is_subject = (new.name, len(self.volume_names)) == (self.name, 1)  # The request is for this very volume.
-        need(is_subject or all(user is instance for user in model.users(volume)))
+        need(is_named or all(user is instance for user in model.users(volume)))
         return volume
 
     def _overwrite(self, item: Item, saved: Item) -> Item:
