@@ -25,13 +25,13 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Freezer, Kind, Volume
 from lxdnode.drivers.storage.keys import format_keys
 from lxdnode.drivers.storage.refresh import Stage, delete_replaced_files, stage_for
-from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
+from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents, snapshot_db
 from lxdnode.node.instances.config import vm_disks
 from lxdnode.node.instances.intents import REFRESHES, RefreshIntent
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, STOPPED, Instance, Snapshot, expand
+from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, STATUS, STOPPED, Instance, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.source import CopySource, ImageSource, InstanceSource, SnapshotSource
@@ -73,8 +73,6 @@ class Refreshes:
         self._reports = reports
         self._storage = storage
         self._instances = instances
-        self._failures: dict[str, str] = {}
-        """The errors of crash recovery, by instance ID."""
         self.cleanup = Task("refresh-cleanup", self._delete_replaced_files, after=node.ready)
 
     def check_stopped(self, id: str, action: str = "refresh") -> None:
@@ -130,7 +128,7 @@ class Refreshes:
         """
         async with self._instances.exclusive(id, Action.REFRESH):
             self.check_stopped(id)
-            await self._finish(id, requestor)
+            await self.finish(id, requestor)
             instance = intents.readable(self._node, id)
             existing = dict(snapshot_db.list_snapshots(self._node.store.view(), id))
             missing, extra = compare_snapshots(snapshots or (), existing, exclude_older=exclude_older)
@@ -145,30 +143,27 @@ class Refreshes:
             receive = partial(self._receive, id, instance, intent, source, gained, requestor)
             await self._replace_files(id, intent, receive, requestor)
 
-    async def stage(self, id: str, source: RefreshSource, requestor: str) -> None:
-        """Receive an instance's new files, as a step of a saga that holds its lock. `finish` must follow."""
+    async def stage(self, id: str, stage: str, source: RefreshSource, requestor: str) -> Volume:
+        """Receive an instance's new files, as a step of a saga that holds its lock. `finish` must follow.
+
+        Args:
+            stage: A new ID. It is the instance's `Status.last_stage` once it has these files.
+
+        Returns:
+            The volume that has the files until then.
+        """
         async with self._instances.exclusive(id, Action.REFRESH):
             self.check_stopped(id)
-            await self._finish(id, requestor)
-            self._failures.pop(id, None)
-            intent = RefreshIntent(str(uuid.uuid4()), {}, [], source.disk_idmap)
+            await self.finish(id, requestor)
+            intent = RefreshIntent(stage, {}, [], source.disk_idmap)
             instance = intents.readable(self._node, id)
             await self._prepare(id, intent, partial(self._receive, id, instance, intent, source, {}, requestor))
+        return _pending_volume(instance, stage)
 
     async def decide(self, id: str) -> None:
         """Record that the staged files of an instance replace its present ones."""
         if intent := self._node.local_state.get(REFRESHES, id):
             await self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=True))
-
-    async def finish(self, id: str, requestor: str) -> None:
-        """Give a locked instance its staged files if that is decided, and otherwise delete them.
-
-        Raises:
-            NodeError: Crash recovery has already tried that, and failed.
-        """
-        if failure := self._failures.pop(id, None):
-            raise NodeError(failure)
-        await self._finish(id, requestor)
 
     async def rebuild(self, id: str, origin: InstanceSource, requestor: str) -> None:
         """Replace an instance's files with those of a local image, or with none. Its snapshots are kept."""
@@ -179,7 +174,7 @@ class Refreshes:
     async def rebuild_locked(self, id: str, origin: InstanceSource, requestor: str) -> None:
         """Rebuild an instance whose lock the caller holds."""
         self.check_stopped(id, "rebuild")
-        await self._finish(id, requestor)
+        await self.finish(id, requestor)
         record, instance = intents.readable(self._node, id), expand(self._node.store.view(), id)
         if is_true(instance.config.get("security.protection.delete")):
             raise Invalid(f'Cannot rebuild "{instance.name}": it is protected by security.protection.delete')
@@ -224,7 +219,7 @@ class Refreshes:
         """Run `stage` to fill the pending snapshots of an intent record, then make them the instance's."""
         await self._prepare(id, intent, stage)
         await self.decide(id)
-        await self._finish(id, requestor)
+        await self.finish(id, requestor)
 
     async def _prepare(self, id: str, intent: RefreshIntent, stage: Callable[[], Awaitable[None]]) -> None:
         async with Rollback() as undo:
@@ -281,7 +276,7 @@ class Refreshes:
             with interruptible():
                 await receiver.run_pass(stage, "")
 
-    async def _finish(self, id: str, requestor: str) -> None:
+    async def finish(self, id: str, requestor: str) -> None:
         """Finish or roll back an instance's unfinished refresh, if it has one. The caller must hold its lock."""
         if (intent := self._node.local_state.get(REFRESHES, id)) is None:
             return
@@ -309,6 +304,7 @@ class Refreshes:
                 raise Unavailable("an earlier start or stop of the instance has not been recorded in the database yet")
             instance_db.set_disk_idmap(tx, id, intent.disk_idmap)
             instance_db.transition(tx, id, STOPPED, stateful=False, apply_template="copy")
+            tx.put(STATUS, id, msgspec.structs.replace(expand(tx, id).status, last_stage=intent.stage))
             if intent.image_keys is not None:
                 instance_db.record_rebuild(tx, id, intent.image_keys, intent.architecture)
 
@@ -348,11 +344,7 @@ class Refreshes:
         """Finish or roll back the refreshes that a daemon crash interrupted."""
         for id in self._node.local_state.names(REFRESHES):
             with log_recovery_errors(instance=id):
-                try:
-                    await self._finish(id, f"member:{self._node.member}")
-                except Exception as error:
-                    self._failures[id] = error_message(error)
-                    raise
+                await self.finish(id, f"member:{self._node.member}")
 
     async def _delete_replaced_files(self) -> None:
         """Delete the files that refreshes have replaced, also those of an earlier daemon process."""

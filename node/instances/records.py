@@ -115,6 +115,7 @@ class Status(Record, frozen=True):
         evacuated_from: ID of the member from which the instance was evacuated, or 0.
         stopped_for: ID of the member whose evacuation or restore is stopping the instance and must start it again,
             or 0. Any start, and a stop by a client, resets it.
+        last_stage: ID of the stage that a refresh, rebuild or restore has last made the instance's files, or "".
     """
 
     state: str = STOPPED
@@ -125,6 +126,7 @@ class Status(Record, frozen=True):
     schedule: ScheduleCursor | None = None
     evacuated_from: int = 0
     stopped_for: int = 0
+    last_stage: str = ""
 
 
 class Snapshot(Record, frozen=True):

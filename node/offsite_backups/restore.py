@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
+import structlog
 import trio
 
 from lxdnode.drivers import sandbox
@@ -70,6 +71,7 @@ from lxdnode.node.storage.volume_copies import CopyTarget, VolumeContent
 from lxdnode.node.storage.volume_snapshots import RestoreIntent
 from lxdnode.node.store.tables import Tx, View
 
+logger = structlog.get_logger(__name__)
 DISK_IDMAP = "volatile.last_state.idmap"
 _PROTECTION = "security.protection.delete"
 _SNAPSHOT_LIFETIME = 7 * 86400
@@ -86,6 +88,7 @@ class _Intent(msgspec.Struct, frozen=True, kw_only=True):
         old_mark: The value that `volatile.unfinished_restore` had.
         created: IDs of the new volumes.
         stages: The pending snapshot that receives the files of each overwritten volume, by their IDs.
+        root_stage: Likewise for an instance that is replaced.
         snapshot: Name of the snapshots of what is overwritten, or "".
     """
 
@@ -97,6 +100,7 @@ class _Intent(msgspec.Struct, frozen=True, kw_only=True):
     old_mark: str
     created: list[str]
     stages: dict[str, str]
+    root_stage: str
     snapshot: str
 
 
@@ -237,6 +241,7 @@ class Restores:
             old_mark=_mark_of(self._node.store.view(), plan.instance),
             created=[volume.id for volume in plan.with_fate("create", "create-empty")],
             stages={volume.id: str(uuid.uuid4()) for volume in plan.with_fate("overwrite")},
+            root_stage=str(uuid.uuid4()),
             snapshot=snapshot if keeps_snapshot and any(_overwritten(plan)) else "",
         )
 
@@ -253,7 +258,7 @@ class Restores:
         tree = _Tree(backup, INSTANCE_TREE, spec.config.get(DISK_IDMAP, "[]"), spec.type)
         with cancellation.step():
             if plan.is_replaced:
-                await self._instances.refreshes.stage(plan.instance, tree, intent.requestor)
+                await self._instances.refreshes.stage(plan.instance, intent.root_stage, tree, intent.requestor)
                 return
             if not spec.is_temporary:
                 spec = replace(spec, config={**spec.config, volatile.UNFINISHED_RESTORE: backup.id})
@@ -325,10 +330,7 @@ class Restores:
     async def _complete(self, intent: _Intent) -> None:
         is_here = self._is_here(intent.instance)
         if is_here and intent.settings is not None:
-            try:
-                await self._instances.refreshes.finish(intent.instance, intent.requestor)
-            except (NodeError, DriverError, OSError) as error:  # Its stage is gone.
-                raise Abandoned(_unfinished_error(intent, error_message(error))) from error
+            await self._finish_root(intent)
         for id in self._local_volumes(intent.stages):
             await self._volume_snapshots.clean_up(id)
         if not is_here or _mark_of(self._node.store.view(), intent.instance) != intent.backup:
@@ -342,6 +344,19 @@ class Restores:
             except (NodeError, DriverError) as error:
                 raise Abandoned(_unfinished_error(intent, error_message(error))) from error
         await self._mark(intent, "")
+
+    async def _finish_root(self, intent: _Intent) -> None:
+        """Give the instance its staged files. Crash recovery may have done that already, or have failed at it."""
+        cause = "its files could not be replaced. The daemon's log has the cause"
+        try:
+            await self._instances.refreshes.finish(intent.instance, intent.requestor)
+        except Unavailable:
+            raise
+        except (NodeError, DriverError, OSError) as error:
+            cause = error_message(error)
+            logger.warning("failed to finish replacing the files of an instance", id=intent.instance, error=cause)
+        if expand(self._node.store.view(), intent.instance).status.last_stage != intent.root_stage:
+            raise Abandoned(_unfinished_error(intent, cause))
 
     async def _roll_back(self, intent: _Intent) -> None:
         if self._is_here(intent.instance) and intent.settings is None:
