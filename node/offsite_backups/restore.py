@@ -375,7 +375,9 @@ class Restores:
         for id in self._local_volumes(intent.created):
             view = self._node.store.view()
             if not any(disks.users(view, id)):  # Otherwise somebody has taken it into use.
-                await self._storage.volumes.delete(volumes_db.locate(view, id)[0], id, intent.requestor)
+                await self._storage.volumes.delete(
+                    volumes_db.locate(view, id)[0], id, intent.requestor, despite_profiles=True
+                )
 
     async def _delete_instance(self, intent: _Intent) -> None:
         id = intent.instance

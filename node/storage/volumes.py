@@ -315,11 +315,14 @@ class Volumes:
         """Return whether an image's volume exists in a pool on this host."""
         return await self._pools.driver(pool).has_volume(HostVolume(Kind.IMAGE, fingerprint))
 
-    async def delete(self, pool: str, id: str, requestor: str, *, to_trash: bool = False) -> None:
+    async def delete(
+        self, pool: str, id: str, requestor: str, *, to_trash: bool = False, despite_profiles: bool = False
+    ) -> None:
         """Delete an unused volume on this member.
 
         Args:
             to_trash: Keep a custom volume in the trash, if its project has a retention period.
+            despite_profiles: See `volumes_db.mark_deleting`.
         """
         self._pools.driver(pool)  # Fail before the volume is marked if its pool is unavailable.
         record = volumes_db.locate(self._node.store.view(), id)[1]
@@ -327,7 +330,7 @@ class Volumes:
             await self._node.wait_until_ready()
             # Before the lock, which aborts a backup of the volume.
             await self._node.store.dry_run_pure(
-                lambda tx: volumes_db.mark_deleting(tx, tx.get_by_name(POOLS, pool), id)
+                lambda tx: volumes_db.mark_deleting(tx, tx.get_by_name(POOLS, pool), id, despite_profiles)
             )
         if to_trash:
             await self.trash.wait_for_deletions(record.project)
@@ -341,7 +344,7 @@ class Volumes:
                     volumes_db.locate_on_member(tx, id, self._node.member)
                 if to_trash and volume.kind == "custom":
                     trash.add(tx, id, volume, pool, limits.of_volume(pool, volume), requestor)
-                volumes_db.mark_deleting(tx, pool_record, id)
+                volumes_db.mark_deleting(tx, pool_record, id, despite_profiles)
                 return pool_record[0], volumes_db.get(tx, pool_record[0], id)
 
             pool_id, volume = await self._transact(requestor, request, mark_deleting)

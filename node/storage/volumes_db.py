@@ -412,8 +412,11 @@ def _running_instances(view: View, pool: str, volume: Volume) -> list[str]:
     )
 
 
-def mark_deleting(tx: Tx, pool: tuple[str, Pool], id: str) -> None:
+def mark_deleting(tx: Tx, pool: tuple[str, Pool], id: str, despite_profiles: bool = False) -> None:
     """Mark a volume as being deleted, before its data is removed.
+
+    Args:
+        despite_profiles: This undoes its creation, so the profiles that name it did so before it existed.
 
     Raises:
         Invalid: Instances or profiles still use the volume.
@@ -421,7 +424,8 @@ def mark_deleting(tx: Tx, pool: tuple[str, Pool], id: str) -> None:
     pool_id, record = pool
     volume = get(tx, pool_id, id)
     check_not_reserved(volume)
-    if volume.kind == "custom" and used_by(tx, record.name, volume):
+    users = _using_instances if despite_profiles else used_by
+    if volume.kind == "custom" and users(tx, record.name, volume):
         raise Invalid(with_remedy("The storage volume is still in use", "Detach it from its instances and profiles"))
     tx.put(VOLUMES, id, msgspec.structs.replace(volume, phase="deleting"), pool_id)
 

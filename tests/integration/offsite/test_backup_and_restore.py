@@ -616,6 +616,28 @@ def test_restore_spares_the_volumes_of_other_instances(cluster: Cluster) -> None
 
 
 @pytest.mark.release
+def test_rollback_deletes_a_new_volume_that_a_profile_names(cluster: Cluster) -> None:
+    server = cluster[1]
+    disk = {"type": "disk", "pool": "fast", "source": "common", "path": "/data"}
+    server.post(f"{FAST}/volumes/custom?target=m1", {"name": "common"})
+    server.post("/1.0/profiles", {"name": "common", "devices": {"data": disk}})
+    server.lxc("init", "--empty", "heir", "--target", "m1", "-p", "default", "-p", "common")
+    id = server.post(BACKUPS, {"name": "heir"})["metadata"]["backups"][0]
+    server.put("/1.0/profiles/common", {})
+    remove(server, "heir", "common")
+    server.put("/1.0/profiles/common", {"devices": {"data": disk}})
+    with at(server, "staged") as held:
+        server.request("POST", f"{BACKUPS}/{id}/restore", {})
+        within(60, "all is created", held.read_text)
+        server.kill()
+    server.start().wait_ready()
+    within(30, "the restore is rolled back", lambda: not list(server.mounted.glob("notes/backup-restores/*")))
+    backup(server, "restore", "heir")
+    server.put("/1.0/profiles/common", {})
+    remove(server, "heir", "common")
+
+
+@pytest.mark.release
 def test_restore_finds_the_volume_that_has_moved_on(cluster: Cluster) -> None:
     server = cluster[1]
     launch(server, "rover", "fast")
