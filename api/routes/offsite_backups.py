@@ -268,10 +268,9 @@ def _authorize_restore(request: ApiRequest, found: Found, project: str, body: Of
             request.require_feature(VOLUMES_FEATURE, Entitlement.CREATE_VOLUMES, project)
 
 
-def _may_edit_volumes(request: ApiRequest, project: str) -> bool:
-    """Return whether a client may read the volumes of the request's project, and write those that `project` uses."""
-    projects = (request.project, project, request.project_for(VOLUMES_FEATURE, project))
-    return all(request.may(Entitlement.EDIT_VOLUMES, one) for one in projects)
+def _may(request: ApiRequest, entitlement: Entitlement, project: str) -> bool:
+    """Return whether a client has an entitlement for the volumes that a project uses."""
+    return all(request.may(entitlement, one) for one in (project, request.project_for(VOLUMES_FEATURE, project)))
 
 
 def _options(request: ApiRequest, view: View, found: Found, project: str, body: OffsiteRestorePost) -> RestoreOptions:
@@ -305,7 +304,8 @@ def _options(request: ApiRequest, view: View, found: Found, project: str, body: 
         volume_names=names | body.volume_names,
         volume_prefix=prefix,
         overwrite_volumes=named,
-        may_edit_volumes=_may_edit_volumes(request, project),
+        may_edit_volumes=request.may(Entitlement.EDIT_VOLUMES) and _may(request, Entitlement.EDIT_VOLUMES, project),
+        may_create_volumes=_may(request, Entitlement.CREATE_VOLUMES, project),
         path=body.path and normalized(body.path),
         destination=body.path and normalized(body.destination or body.path),
         dry_run=body.dry_run,

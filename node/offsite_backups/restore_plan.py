@@ -14,7 +14,7 @@ import msgspec
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.disk import renamed_source
 from lxdnode.drivers.storage import keys
-from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, PreconditionFailed
+from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NotFound, PreconditionFailed
 from lxdnode.node.exports import importer
 from lxdnode.node.instances.config import applicability
 from lxdnode.node.instances.config.validation import find_profiles_for_create
@@ -70,7 +70,7 @@ class RestoreOptions:
         volume_names: The name for each volume, by its saved ID.
         volume_prefix: Prefix for the names of the other volumes, which the backup leaves out.
         overwrite_volumes: The volumes that the request names, as POOL/NAME. They may serve other instances.
-        may_edit_volumes: The client may read and change custom volumes.
+        may_edit_volumes: The client may read and change custom volumes. Likewise `may_create_volumes`.
         path: Restore only this file or directory, to `destination`. Both are normalized.
         expected: The plan to which the client has agreed, if any.
     """
@@ -88,6 +88,7 @@ class RestoreOptions:
     volume_prefix: str = ""
     overwrite_volumes: Collection[str] = ()
     may_edit_volumes: bool = True
+    may_create_volumes: bool = True
     path: str = ""
     destination: str = ""
     dry_run: bool = False
@@ -201,7 +202,13 @@ def fate_of(existing: Existing | None, options: RestoreOptions, *, has_data: boo
     Raises:
         AlreadyExists: The options do not say what to do with `existing`.
         Invalid: They ask for something that is not safe or not possible.
+        Forbidden: The client may not create the volume.
     """
+    if existing is None and not options.may_create_volumes:
+        raise Forbidden(
+            "not authorized: the instance needs a new volume, which takes can_create_storage_volumes: "
+            "ask an administrator"
+        )
     if existing is None:
         return "create" if has_data else "create-empty"
     if has_data and options.replace and not options.keep_volumes:

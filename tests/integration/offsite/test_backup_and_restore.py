@@ -317,7 +317,7 @@ def test_retention_expires_backups_and_pruning_frees_their_data(cluster: Cluster
 
 @pytest.mark.slow
 @pytest.mark.slow
-def test_files_on_a_volume_need_the_permission_for_volumes(cluster: Cluster, web: Expected, tmp_path: Path) -> None:
+def test_restore_needs_the_permissions_for_volumes(cluster: Cluster, web: Expected, tmp_path: Path) -> None:
     server = cluster[1]
     client = Client.generate(tmp_path / "editor")
     entitlements = ("can_view", "instance_manager")
@@ -331,6 +331,14 @@ def test_files_on_a_volume_need_the_permission_for_volumes(cluster: Cluster, web
     for path, destination in (("/data/split", "/srv/x"), ("/srv/split", "/data/x"), ("/", "/old")):
         with pytest.raises(ApiError, match="needs can_edit_storage_volumes"):
             client.call(server, "POST", url, {"path": path, "destination": destination})
+
+    server.post(f"{FAST}/volumes/custom?target=m1", {"name": "cache", "config": {"backups.schedule": "@never"}})
+    server.lxc("init", "--empty", "cached", "--target", "m1")
+    server.lxc("storage", "volume", "attach", "fast", "cache", "cached", "/cache")
+    id = server.post(BACKUPS, {"name": "cached"})["metadata"]["backups"][0]
+    with pytest.raises(ApiError, match="takes can_create_storage_volumes"):
+        client.call(server, "POST", f"{BACKUPS}/{id}/restore", {"name": "other"})
+    remove(server, "cached", "cache")
 
 
 def test_tenant_sees_and_restores_only_its_own_backups(cluster: Cluster, web: Expected, tmp_path: Path) -> None:

@@ -55,6 +55,7 @@ def test_saved_volume(existing: dict[str, Any] | None, options: dict[str, Any], 
     ("existing", "options", "expected"),
     [
         (None, {}, "create-empty"),
+        (None, {"may_create_volumes": False}, "not authorized"),
         (SAME, REPLACE, "attach"),
         ({}, {}, "attach"),
         (SAME | SERVING, {}, "attach"),
