@@ -408,12 +408,15 @@ class Driver(ABC):
         """Return `target` with the configuration that it needs to hold a file-by-file copy of `source`."""
         return target
 
-    async def check_restore(self, snapshot: Volume, volume: Volume, size: int, deleted: Collection[Volume]) -> None:  # noqa: B027  # Only ZFS refuses.
+    async def check_restore(  # noqa: B027  # Only ZFS refuses.
+        self, snapshot: Volume, volume: Volume, size: int, deleted: Collection[Volume], *, keeps_old: bool = False
+    ) -> None:
         """Raise `RestoreRefused` if a restore, refresh or rebuild must not begin.
 
         Args:
             size: Bytes that the files of `snapshot` must fit in, or 0.
             deleted: The snapshots that are deleted afterwards.
+            keeps_old: A snapshot keeps the present files, and none of their blocks can be reused.
         """
 
     @abstractmethod

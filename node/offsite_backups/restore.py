@@ -42,6 +42,7 @@ from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.db import InstanceSpec
 from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, expand
 from lxdnode.node.instances.volumes.source import FilesSource
+from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.locks import Action
 from lxdnode.node.offsite_backups import manifest
@@ -65,7 +66,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.import_checks import validate_volume
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import POOLS, VolumeSnapshot, to_driver_snapshot
+from lxdnode.node.storage.records import POOLS, VolumeSnapshot, to_driver_snapshot, to_driver_volume
 from lxdnode.node.storage.transfer import Receiver, size_of
 from lxdnode.node.storage.volume_copies import CopyTarget, VolumeContent
 from lxdnode.node.storage.volume_snapshots import RestoreIntent
@@ -258,7 +259,13 @@ class Restores:
         tree = _Tree(backup, INSTANCE_TREE, spec.config.get(DISK_IDMAP, "[]"), spec.type)
         with cancellation.step():
             if plan.is_replaced:
-                await self._instances.refreshes.stage(plan.instance, intent.root_stage, tree, intent.requestor)
+                files = await self._instances.refreshes.stage(plan.instance, intent.root_stage, tree, intent.requestor)
+                present = expand(self._node.store.view(), plan.instance)
+                driver = self._storage.driver(present.record.pool)
+                sizes = (root_quota(present), _root_size(backup.manifest.instance) if spec.type == CONTAINER else 0)
+                await _check_room(
+                    intent, driver, files, root_volume(present.record), min(filter(None, sizes), default=0)
+                )
                 return
             if not spec.is_temporary:
                 spec = replace(spec, config={**spec.config, volatile.UNFINISHED_RESTORE: backup.id})
@@ -299,9 +306,12 @@ class Restores:
             async with self._volume_snapshots.locked(planned.id, Action.RESTORE, consistent=False) as (driver, volume):
                 pending = VolumeSnapshot(name="", config=planned.record.config)
                 await self._volume_snapshots.reserve(planned.id, {stage: pending}, intent.requestor)
-                await fill(driver, {}, to_driver_snapshot(stage, volume.config, volume.content_type))
+                files = to_driver_snapshot(stage, volume.config, volume.content_type)
+                await fill(driver, {}, files)
                 check_idle = self._instances.runner.check_volume_not_in_use
                 await self._volume_snapshots.check_restore(planned.id, RestoreIntent(stage), check_idle)
+                present = to_driver_volume(volume)
+                await _check_room(intent, driver, files, present, 0 if volume.is_block else size_of(present))
 
     async def _mark(self, intent: _Intent, backup: str) -> None:
         """Keep the instance from starting on data from different times, or with "", allow it again."""
@@ -455,6 +465,13 @@ def _keeping_snapshots() -> Iterator[None]:
         ) from error
 
 
+async def _check_room(intent: _Intent, driver: Driver, files: HostVolume, volume: HostVolume, size: int) -> None:
+    """Raise Invalid if staged files do not fit into `size` bytes beside the snapshot that a restore has taken."""
+    if intent.snapshot:
+        with _keeping_snapshots():
+            await driver.check_restore(files, volume, size, (), keeps_old=True)
+
+
 def _unfinished_error(intent: _Intent, cause: str) -> str:
     back = f', or return to the snapshots "{intent.snapshot}"' if intent.snapshot else ""
     return f"The restore has not finished, and the instance cannot start: {cause}. Repeat it{back}"
@@ -462,7 +479,11 @@ def _unfinished_error(intent: _Intent, cause: str) -> str:
 
 def _disk_size(saved: SavedInstance | None) -> int:
     """Return the bytes of a saved virtual machine's disk, or 0."""
-    if saved is None or saved.type != VIRTUAL_MACHINE:
+    return _root_size(saved) if saved and saved.type == VIRTUAL_MACHINE else 0
+
+
+def _root_size(saved: SavedInstance | None) -> int:
+    if saved is None:
         return 0
     return parse_size(root_disk(saved.expanded_devices)[1].get("size") or saved.volume.get("size", ""))
 

@@ -17,7 +17,7 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Kind, Resources, StreamingDriver, Volume
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
 from lxdnode.drivers.storage.zfs import lxd_layout, quotas, streams
-from lxdnode.drivers.storage.zfs.cli import BUSY, get, sync
+from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, get, sync
 from lxdnode.drivers.storage.zfs.datasets import KINDS, RETIRED, Datasets
 from lxdnode.drivers.storage.zfs.restore import Restore, finish_replacements
 from lxdnode.drivers.storage.zfs.zpool import ZfsBacking
@@ -179,7 +179,9 @@ class Zfs(RecoverableDriver, StreamingDriver):
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
         await self.datasets.rename(dataset_name(volume), dataset_name(renamed))
 
-    async def check_restore(self, snapshot: Volume, volume: Volume, size: int, deleted: Collection[Volume]) -> None:
+    async def check_restore(
+        self, snapshot: Volume, volume: Volume, size: int, deleted: Collection[Volume], *, keeps_old: bool = False
+    ) -> None:
         datasets = self.datasets
         existing = set(await self._list_volumes()) if deleted else set()
         for path in (datasets.path(dataset_name(one)) for one in deleted if one in existing):
@@ -193,6 +195,17 @@ class Zfs(RecoverableDriver, StreamingDriver):
                 f"Cannot replace the files of {volume}: the new ones need {needed} bytes, but its size is {size}. "
                 "Increase the size first"
             )
+        if size and keeps_old and not self._uses_refquota(volume.config):
+            path = datasets.path(dataset_name(volume))
+            await sync(path)
+            origin, used = await get(path, "origin", "used")
+            quota = await quotas.read(path)
+            needed += int(used) - (quota.image + quota.received if origin == NONE else 0)
+            if needed > size:
+                raise RestoreRefused(
+                    f"with its snapshots and the new files, {volume} needs {needed} bytes, but its size is {size}. "
+                    "Increase the size first"
+                )
 
     async def _needed_size(self, files: Volume, config: Mapping[str, str]) -> int:
         """Return the bytes of `files` that count towards the size of a volume with the configuration `config`."""

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.offsite import BACKUPS, TARGETS, add_target
 from tests.harness.pools import (
     C1,
     check_default_size,
@@ -197,6 +198,33 @@ def test_restore_refresh_and_rebuild_keep_held_snapshots_and_properties(pool: Da
     run("zfs", "snapshot", f"{dataset}@next")
     run("zfs", "send", "-n", "-i", "@daily", f"{dataset}@next")
     run("zfs", "release", "backup", f"{dataset}@daily")
+
+
+def test_backup_replaces_volumes_only_if_their_snapshots_fit(pool: Daemon, fingerprint: str, tmp_path: Path) -> None:
+    volume = f"{POOLS}/tank/volumes/custom/data"
+    add_target(pool, "vault", tmp_path / "vault")
+    create(pool, "tank", "c1", fingerprint)
+    pool.post(f"{POOLS}/tank/volumes/custom", {"name": "data", "config": {"size": "12MiB"}})
+    pool.patch(C1, {"devices": {"data": {"type": "disk", "pool": "tank", "source": "data", "path": "/data"}}})
+    rows = pool.mounted / "storage-pools/tank/custom/default_data/rows"
+    saved = os.urandom(7 * MIB)
+    rows.write_bytes(saved)
+    write(pool, "old")
+    url = f"{BACKUPS}/{pool.call('POST', BACKUPS, {'name': 'c1'}, timeout=300)['metadata']['backups'][0]}/restore"
+    rows.write_bytes(os.urandom(7 * MIB))
+    write(pool, "new")
+    with pytest.raises(ApiError, match="use --no-snapshot"):
+        pool.call("POST", url, {"replace": True}, timeout=300)
+    assert (read(pool), pool.get(f"{volume}/snapshots")) == ("new", [])
+
+    pool.patch(volume, {"config": {"size": "20MiB"}})
+    kept = pool.call("POST", url, {"replace": True}, timeout=300)["metadata"]["snapshot"]
+    assert (read(pool), rows.read_bytes() == saved) == ("old", True)
+    pool.put(C1, {"restore": kept})
+    assert read(pool) == "new"
+    pool.delete(f"{TARGETS}/vault")
+    pool.delete(C1)
+    pool.delete(volume)
 
 
 def test_refused_restore_leaves_volumes_usable_and_is_not_retried(pool: Daemon, fingerprint: str) -> None:
