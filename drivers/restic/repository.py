@@ -57,6 +57,9 @@ _CAUSES = {
     "ciphertext verification|hash does not match|invalid data|pack id does not match|not found in (index|repo)"
     r"|pack \w+: (does not exist|unexpected file size)"
     r"|load\(<data/.*(no such file|not exist|not found|too short|readfull: unexpected eof)": _DAMAGED,
+    "/restore/.*(no space left on device|disk quota exceeded)": (
+        "the restored files do not fit into their storage pool or into their volume's size. Make room there"
+    ),
     "no space left on device|disk quota exceeded|insufficient storage": (
         "no space is left on the target or in the state directory or pool. Free up space"
     ),

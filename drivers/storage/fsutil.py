@@ -229,7 +229,8 @@ async def merge(source: Path, name: str, target: Path, destination: str) -> None
     await remove_stage()
     try:
         await run_confined("cp", *_CP_OPTIONS, "-T", f"/source/{name}", stage)
-        await run_confined("cp", "--archive", "--link", "--remove-destination", "-T", stage, f"/target/{destination}")
+        # `--force` renames a new link over each file. `--remove-destination` would lose it if the link then failed.
+        await run_confined("cp", "--archive", "--link", "--force", "-T", stage, f"/target/{destination}")
     finally:
         with trio.CancelScope(shield=True):
             await remove_stage()

@@ -24,7 +24,7 @@ import structlog
 import trio
 
 from lxdnode.drivers import sandbox
-from lxdnode.drivers.config import is_true, parse_size, without_empty
+from lxdnode.drivers.config import format_size, is_true, parse_size, without_empty
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
@@ -311,7 +311,13 @@ class Restores:
                 check_idle = self._instances.runner.check_volume_not_in_use
                 await self._volume_snapshots.check_restore(planned.id, RestoreIntent(stage), check_idle)
                 present = to_driver_volume(volume)
-                await _check_room(intent, driver, files, present, 0 if volume.is_block else size_of(present))
+                size = 0 if volume.is_block else size_of(present)
+                if size and await driver.exceeds(files, size):
+                    raise Invalid(
+                        f'The saved files do not fit into volume "{volume.name}", whose size is now '
+                        f"{format_size(size)}. Increase it first"
+                    )
+                await _check_room(intent, driver, files, present, size)
 
     async def _mark(self, intent: _Intent, backup: str) -> None:
         """Keep the instance from starting on data from different times, or with "", allow it again."""

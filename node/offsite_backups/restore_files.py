@@ -11,7 +11,7 @@ import msgspec
 import trio
 
 from lxdnode.drivers import sandbox
-from lxdnode.drivers.config import is_true
+from lxdnode.drivers.config import format_size, is_true
 from lxdnode.drivers.devices.disk import attaches_volume, subpath, volume_name
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.devices.source_path import open_in_pool
@@ -155,6 +155,7 @@ class FileRestores:
                 present_map = await self._disk_idmap(place)
                 if decode(source.idmap) != decode(present_map):
                     await trio.to_thread.run_sync(idmap_shift.shift, files, decode(source.idmap), decode(present_map))
+                await _check_room(place, scratch)
                 async with _opened(place) as top, self._node.locks.hold_briefly(f"restored files:{place.id}"):
                     await self._write(files, source.path, kind, top, place.path)
                 return
@@ -247,6 +248,25 @@ class FileRestores:
 def _check_has_files(kind: str) -> None:
     if kind == VIRTUAL_MACHINE:
         raise Invalid("Cannot restore single files of a virtual machine's disk. Restore all of it with --name")
+
+
+async def _check_room(place: _Place, files: HostVolume) -> None:
+    """Raise Invalid unless received files fit into a place beside those that they replace.
+
+    The quota itself is not enough: btrfs accounts for shared blocks only afterwards, and then refuses even a rename.
+    """
+    if not place.size:
+        return
+    needed = 0
+    for volume in (place.volume, files):
+        await place.driver.exceeds(volume, place.size)  # Waits for the accounting.
+        needed += await place.driver.usage(volume) or 0
+    if needed > place.size:
+        raise Invalid(
+            f'The restored files do not fit into {place.change.kind} "{place.change.name}" beside its present ones: '
+            f"that needs {format_size(needed)}, and its size is {format_size(place.size)}. Increase the size, or "
+            "delete files first"
+        )
 
 
 def _check_may_use_volumes(options: RestoreOptions) -> None:

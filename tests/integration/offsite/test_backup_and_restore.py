@@ -646,6 +646,24 @@ def test_rollback_deletes_a_new_volume_that_a_profile_names(cluster: Cluster) ->
 
 
 @pytest.mark.release
+def test_restore_that_does_not_fit_changes_nothing(cluster: Cluster) -> None:
+    server = cluster[1]
+    server.post(f"{FAST}/volumes/custom?target=m1", {"name": "small", "config": {"size": "20MiB"}})
+    top = server.mounted / "storage-pools/fast/custom/default_small"
+    (top / "rows").write_bytes(os.urandom(12 << 20))
+    backup(server, "run", "fast/small")
+    (top / "rows").rename(top / "other")
+    (top / "rows").write_text("precious")
+    assert "do not fit" in refused(server, "restore", "fast/small", "--file", "/rows")
+    (top / "other").unlink()
+    os.sync()
+    server.patch(f"{FAST}/volumes/custom/small", {"config": {"size": "8MiB"}})
+    assert "do not fit" in refused(server, "restore", "fast/small", "--replace")
+    assert (top / "rows").read_text() == "precious"
+    server.delete(f"{FAST}/volumes/custom/small")
+
+
+@pytest.mark.release
 def test_restore_finds_the_volume_that_has_moved_on(cluster: Cluster) -> None:
     server = cluster[1]
     launch(server, "rover", "fast")
