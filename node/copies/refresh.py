@@ -143,11 +143,12 @@ class Refreshes:
             receive = partial(self._receive, id, instance, intent, source, gained, requestor)
             await self._replace_files(id, intent, receive, requestor)
 
-    async def stage(self, id: str, stage: str, source: RefreshSource, requestor: str) -> Volume:
+    async def stage(self, id: str, stage: str, source: RefreshSource, requestor: str, trigger: str) -> Volume:
         """Receive an instance's new files, as a step of a saga that holds its lock. `finish` must follow.
 
         Args:
             stage: A new ID. It is the instance's `Status.last_stage` once it has these files.
+            trigger: See `RefreshIntent`.
 
         Returns:
             The volume that has the files until then.
@@ -155,7 +156,7 @@ class Refreshes:
         async with self._instances.exclusive(id, Action.REFRESH):
             self.check_stopped(id)
             await self.finish(id, requestor)
-            intent = RefreshIntent(stage, {}, [], source.disk_idmap)
+            intent = RefreshIntent(stage, {}, [], source.disk_idmap, trigger=trigger)
             instance = intents.readable(self._node, id)
             await self._prepare(id, intent, partial(self._receive, id, instance, intent, source, {}, requestor))
         return _pending_volume(instance, stage)
@@ -303,7 +304,7 @@ class Refreshes:
             if self._reports.pending_report(id):  # It describes the previous files and their ID map.
                 raise Unavailable("an earlier start or stop of the instance has not been recorded in the database yet")
             instance_db.set_disk_idmap(tx, id, intent.disk_idmap)
-            instance_db.transition(tx, id, STOPPED, stateful=False, apply_template="copy")
+            instance_db.transition(tx, id, STOPPED, stateful=False, apply_template=intent.trigger or None)
             tx.put(STATUS, id, msgspec.structs.replace(expand(tx, id).status, last_stage=intent.stage))
             if intent.image_keys is not None:
                 instance_db.record_rebuild(tx, id, intent.image_keys, intent.architecture)

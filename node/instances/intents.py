@@ -79,6 +79,7 @@ class RefreshIntent(msgspec.Struct):
         is_complete: All data is on disk, so the refresh must be finished instead of rolled back.
         image_keys: For a rebuild, the `image.*` keys and `volatile.base_image` of the new image, if there is one.
         architecture: For a rebuild, the image's architecture, or "" to keep the instance's.
+        trigger: The trigger of the templates that the next start applies, or "" for none.
     """
 
     stage: str
@@ -88,6 +89,7 @@ class RefreshIntent(msgspec.Struct):
     is_complete: bool = False
     image_keys: dict[str, str] | None = None
     architecture: str = ""
+    trigger: str = "copy"
 
 
 class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):

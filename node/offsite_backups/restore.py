@@ -259,7 +259,10 @@ class Restores:
         tree = _Tree(backup, INSTANCE_TREE, spec.config.get(DISK_IDMAP, "[]"), spec.type)
         with cancellation.step():
             if plan.is_replaced:
-                files = await self._instances.refreshes.stage(plan.instance, intent.root_stage, tree, intent.requestor)
+                trigger = spec.config.get("volatile.apply_template", "")  # Only what the saved files still lack.
+                files = await self._instances.refreshes.stage(
+                    plan.instance, intent.root_stage, tree, intent.requestor, trigger
+                )
                 present = expand(self._node.store.view(), plan.instance)
                 driver = self._storage.driver(present.record.pool)
                 sizes = (root_quota(present), _root_size(backup.manifest.instance) if spec.type == CONTAINER else 0)

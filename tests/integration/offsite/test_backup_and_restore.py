@@ -128,7 +128,7 @@ def test_deleted_instance_returns_with_its_volume_and_privileged_devices(cluster
     assert answer(server, "n", "restore", "db", "--replace") == 130
     assert server.get("/1.0/instances/db/snapshots") == []
     assert answer(server, "y", "restore", "db", "--replace") == 0
-    assert "user.late" not in server.get("/1.0/instances/db")["config"]
+    assert not {"user.late", "volatile.apply_template"} & server.get("/1.0/instances/db")["config"].keys()
     check(server, "db", expected)
 
     (kept,) = server.get("/1.0/instances/db/snapshots?recursion=1")
