@@ -417,7 +417,7 @@ def restore_snapshot(tx: Tx, id: str, snapshot: str, host: Host, *, stateful: bo
         id,
         host,
         config=instance.local,
-        devices=record.devices,
+        devices=disks.reattached(tx.peek, expand(tx.peek, id), record.devices, record.attached),
         profiles=instance.profiles,
         is_restored=True,
         description=record.description,

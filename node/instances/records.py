@@ -141,6 +141,7 @@ class Snapshot(Record, frozen=True):
         stateful: The snapshot includes a CRIU checkpoint.
         volume: Configuration of the root volume. None in snapshots that predate this field.
         expires_at: 0 for never.
+        attached: The IDs of the custom volumes that `devices` attached, by device name, as far as they are known.
     """
 
     name: str
@@ -157,6 +158,7 @@ class Snapshot(Record, frozen=True):
     volume: dict[str, str] | None = None
     volume_description: str = ""
     expires_at: float = 0.0
+    attached: dict[str, str] = {}
 
 
 class Backup(Record, frozen=True):

@@ -28,6 +28,7 @@ from lxdnode.node.instances.records import (
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import restrictions, trash
+from lxdnode.node.storage import disks
 from lxdnode.node.storage.snapshots_db import check_name
 from lxdnode.node.store.tables import Tx, View, in_batches
 from lxdnode.raft.fsm.transaction import TRANSACTION_LIMIT
@@ -107,6 +108,7 @@ def reserve(tx: Tx, instance: str, id: str, name: str, *, stateful: bool = False
     check_name(name)
     owner, status = _parent_instance(tx, instance), tx.get(STATUS, instance) or Status()
     restrictions.check_action(tx, owner.project, restrictions.SNAPSHOTS)
+    attached = disks.resolve(tx.peek, owner.project, owner.member, owner.devices)
     snapshot = Snapshot(
         name=name,
         phase="pending",
@@ -122,6 +124,7 @@ def reserve(tx: Tx, instance: str, id: str, name: str, *, stateful: bool = False
         volume=owner.volume,
         volume_description=owner.volume_description,
         expires_at=expires_at,
+        attached={disk.device: disk.volume for disk in attached if disk.volume},
     )
     _put_new(tx, instance, id, owner, snapshot)
 

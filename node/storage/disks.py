@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.devices.disk import attaches_volume, subpath, volume_name
+from lxdnode.drivers.devices.disk import attaches_volume, renamed_source, subpath, volume_name
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.instances.records import Expanded, expand
@@ -104,6 +104,45 @@ def users(view: View, volume: str) -> Iterator[Expanded]:
 def other_users(view: View, instance: Expanded, volume: str) -> list[Expanded]:
     """Return the instances apart from `instance` that attach the custom volume with an ID."""
     return [user for user in users(view, volume) if user.id != instance.id]
+
+
+def reattached(
+    view: View, instance: Expanded, devices: Mapping[str, Mapping[str, str]], ids: Mapping[str, str]
+) -> dict[str, dict[str, str]]:
+    """Return devices that an instance had earlier, with each disk on its volume's present name.
+
+    Args:
+        ids: The IDs of the volumes that they attached then, by device name.
+
+    Raises:
+        Invalid: A volume is gone, and its name now belongs to one that serves another instance.
+    """
+    present = of_instance(view, instance)
+    result = {name: dict(device) for name, device in devices.items()}
+    for disk in resolve(view, instance.project, instance.record.member, devices):
+        id = ids.get(disk.device, disk.volume)
+        if id == disk.volume:
+            continue
+        # A move to another pool gives a volume a new ID.
+        moved = next((one for one in present if (one.device, one.name) == (disk.device, disk.name)), None)
+        if same := _by_id(view, instance, id) or moved:
+            result[disk.device] |= {"pool": same.pool, "source": renamed_source(devices[disk.device], same.name)}
+        elif disk.volume and other_users(view, instance, disk.volume):
+            raise Invalid(
+                f'The volume that disk "{disk.device}" attached is gone, and "{disk.name}" now serves another '
+                "instance. Rename that volume first, or attach it as that disk to share it"
+            )
+    return result
+
+
+def _by_id(view: View, instance: Expanded, id: str) -> Disk | None:
+    """Resolve the volume with an ID, if an instance can reach it."""
+    try:
+        pool, record = volumes_db.locate(view, id)
+    except NotFound:
+        return None
+    disk = by_name(view, instance.project, instance.record.member, pool, record.name)
+    return disk if disk.volume == id else None
 
 
 def not_found(view: View, disk: Disk) -> NotFound:

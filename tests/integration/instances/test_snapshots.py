@@ -320,3 +320,18 @@ def test_copy_of_running_container_is_point_in_time(server: Daemon, name: str, w
             counts[0] - counts[-1] <= 1 and len(counts) >= len(_PLACES) - 1
         )  # One file may be truncated and not yet rewritten.
     assert server.get(f"/1.0/containers/{name}")["status"] == "Running"
+
+
+@pytest.mark.slow
+def test_restore_attaches_the_same_volume_under_its_new_name(server: Daemon, name: str) -> None:
+    volumes = "/1.0/storage-pools/default/volumes/custom"
+    server.post(volumes, {"name": "rows"})
+    server.lxc("storage", "volume", "attach", "default", "rows", name, "/rows")
+    server.lxc("snapshot", name, "attached")
+    server.post(f"{volumes}/rows", {"name": "renamed"})
+    server.post(volumes, {"name": "rows"})
+    server.lxc("restore", name, "attached")
+    assert server.get(f"/1.0/instances/{name}")["devices"]["rows"]["source"] == "renamed"
+    server.lxc("config", "device", "remove", name, "rows")
+    for volume in ("rows", "renamed"):
+        server.delete(f"{volumes}/{volume}")

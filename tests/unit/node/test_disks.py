@@ -3,7 +3,7 @@
 import pytest
 
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.records import INSTANCES, Instance
+from lxdnode.node.instances.records import INSTANCES, Devices, Instance, expand
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, Volume
 from lxdnode.node.store.tables import Tx, View
@@ -56,3 +56,22 @@ def test_shared_volume_does_not_move_out_of_the_reach_of_its_users(view: View) -
     volumes_db.check_movable(view, pool, volume, "second", "default")
     with pytest.raises(Invalid, match="First detach it from on-shared"):
         volumes_db.check_movable(view, pool, volume, "local", "default")
+
+
+@pytest.mark.parametrize(
+    ("saved", "id", "expected"),
+    [
+        (disk("local", "data"), "", disk("local", "data")),
+        (disk("local", "old/sub"), "local2", disk("local", "data/sub")),
+        (disk("local", "data"), "gone", disk("shared", "data")),
+        (disk("local", "old"), "local1", disk("local", "old")),
+    ],
+    ids=["unknown", "renamed", "moved to another pool", "out of reach"],
+)
+def test_earlier_disk_follows_its_volume(view: View, saved: Devices, id: str, expected: Devices) -> None:
+    assert disks.reattached(view, expand(view, "shared"), saved, {"d": id} if id else {}) == expected
+
+
+def test_earlier_disk_does_not_get_the_volume_of_another_instance(view: View) -> None:
+    with pytest.raises(Invalid, match="now serves another instance"):
+        disks.reattached(view, expand(view, "shared"), {"e": disk("local", "data")["d"]}, {"e": "gone"})
