@@ -279,9 +279,12 @@ def restore(
     click.echo(f"Backup {row['id']} of {taken_at}:")
     for change in plan:
         click.echo(escape_unprintable(f"  {_describe(change)}"))
+        for warning in change["warnings"]:
+            click.echo(escape_unprintable(f"    Warning: {warning}"))
     if dry_run:
         return
-    if not yes and sys.stdin.isatty() and any(one["action"] == "overwrite" or one["used_by"] for one in plan):
+    is_risky = any(one["action"] == "overwrite" or one["used_by"] or one["warnings"] for one in plan)
+    if is_risky and not yes and sys.stdin.isatty():
         click.confirm("Continue?", abort=True)
     done = run_operation(client, f"restoring {escape_unprintable(name)}", "POST", url, body | {"plan": plan})
     report_change(f"Restored {path or new_name or name}", plan[0]["project"])

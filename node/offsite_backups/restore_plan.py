@@ -29,6 +29,7 @@ from lxdnode.node.storage.records import POOLS, Volume, volume_prefix
 from lxdnode.node.store.tables import View
 
 Fate = Literal["create", "overwrite", "attach", "create-empty"]
+_PROTECTIVE_KEYS = ("backups.schedule", "cluster.failover", "snapshots.schedule")
 
 
 class RestoreChange(msgspec.Struct, frozen=True):
@@ -41,6 +42,7 @@ class RestoreChange(msgspec.Struct, frozen=True):
         path: The only file or directory that is written, as the request names it, or "".
         used_by: The other instances that attach the volume.
         keeps_snapshot: What is overwritten is first saved as a snapshot that expires.
+        warnings: Side effects that the client may not expect, as sentences.
     """
 
     action: Fate
@@ -52,6 +54,7 @@ class RestoreChange(msgspec.Struct, frozen=True):
     path: str = ""
     used_by: list[str] = []
     keeps_snapshot: bool = False
+    warnings: list[str] = []
 
 
 @dataclass(frozen=True)
@@ -131,6 +134,7 @@ class PlannedVolume:
     pool: str
     record: Volume
     others: Sequence[str] = ()
+    warnings: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -140,12 +144,14 @@ class Plan:
     Attributes:
         instance: ID of the instance, or "".
         is_replaced: That instance exists.
+        warnings: What it loses with its present configuration.
     """
 
     volumes: Sequence[PlannedVolume]
     spec: InstanceSpec | None = None
     instance: str = ""
     is_replaced: bool = False
+    warnings: Sequence[str] = ()
 
     def with_fate(self, *fates: Fate) -> list[PlannedVolume]:
         """Return the volumes that have one of the fates."""
@@ -156,11 +162,21 @@ class Plan:
         changes = []
         if self.spec:
             fate: Fate = "overwrite" if self.is_replaced else "create"
-            changes.append(RestoreChange(fate, "instance", self.spec.project, self.spec.name))
+            changes.append(
+                RestoreChange(fate, "instance", self.spec.project, self.spec.name, warnings=[*self.warnings])
+            )
         for one in self.volumes:
             record = one.record
             changes.append(
-                RestoreChange(one.fate, "volume", record.project, record.name, one.pool, used_by=[*one.others])
+                RestoreChange(
+                    one.fate,
+                    "volume",
+                    record.project,
+                    record.name,
+                    one.pool,
+                    used_by=[*one.others],
+                    warnings=[*one.warnings],
+                )
             )
         return [
             msgspec.structs.replace(one, location=location, keeps_snapshot=keeps_snapshot and one.action == "overwrite")
@@ -175,7 +191,7 @@ def location_of(view: View, member: int) -> str:
 
 def check_expected(options: RestoreOptions, changes: Sequence[RestoreChange]) -> None:
     """Raise PreconditionFailed if a restore would touch something that the client has not agreed to."""
-    risky = (one for one in changes if one.action == "overwrite" or one.used_by)
+    risky = (one for one in changes if one.action == "overwrite" or one.used_by or one.warnings)
     if options.expected is not None and any(one not in options.expected for one in risky):
         raise PreconditionFailed("The plan of the restore has changed since it was shown. Repeat the command")
 
@@ -269,8 +285,22 @@ class Planner:
         if saved is None:
             return Plan(volumes)
         volumes += [self._volume(one, has_data=False) for one in self._manifest.missing() if self._needs_own(one)]
-        id = self._present.id if self._present else str(uuid.uuid4())
-        return Plan(volumes, self._spec(saved, volumes), id, is_replaced=self._present is not None)
+        spec = self._spec(saved, volumes)
+        if self._present is None:
+            return Plan(volumes, spec, str(uuid.uuid4()))
+        return Plan(volumes, spec, self._present.id, is_replaced=True, warnings=self._losses(self._present, spec))
+
+    def _losses(self, present: Expanded, spec: InstanceSpec) -> list[str]:
+        """Describe the volumes and the protection that an instance has now, but not with the saved configuration."""
+        profiles = [profile for _id, profile in find_profiles_for_create(self._view, spec.project, spec.profiles or [])]
+        config, devices = apply_profiles(profiles, spec.config, spec.devices)
+        restored = disks.resolve(self._view, spec.project, self._member, devices)
+        lost = disks.lost(disks.of_instance(self._view, present), restored)
+        changed = [key for key in _PROTECTIVE_KEYS if present.config.get(key, "") != config.get(key, "")]
+        return [
+            *(f"Volume {disk.pool}/{disk.name} is detached, and keeps its data" for disk in lost),
+            *(f"{key} is " + (f"set to {config[key]}" if config.get(key) else "unset") for key in changed),
+        ]
 
     def _check_replaceable(self, present: Expanded, saved: SavedInstance) -> None:
         name = present.name
@@ -298,13 +328,17 @@ class Planner:
         fate = fate_of(existing, self._options, has_data=has_data)
         if existing:
             record = _volume_record(self._view, saved.record, existing.pool, self._project, name)
-            return PlannedVolume(saved, fate, existing.id, existing.pool, record, existing.others)
+            warnings = [] if existing.is_same else ["It is another volume than the one that was saved"]
+            return PlannedVolume(saved, fate, existing.id, existing.pool, record, existing.others, warnings)
         pool = self._pool(saved.pool)
         record = _volume_record(self._view, saved.record, pool, self._project, name)
         if not has_data:
             config = {key: value for key, value in record.config.items() if key not in keys.IDMAP_KEYS}
             record = msgspec.structs.replace(record, config=config)
-        return PlannedVolume(saved, fate, str(uuid.uuid4()), pool, record)
+        original = None if self._options.is_copy or not self._options.name else self._record(saved)
+        place = original and location_of(self._view, original.member)
+        warnings = [f"The volume that was attached still exists{place and f' on {place}'}"] if original else []
+        return PlannedVolume(saved, fate, str(uuid.uuid4()), pool, record, warnings=warnings)
 
     def existing(self, saved: SavedVolume, name: str, *, has_data: bool = True) -> Existing | None:
         """Return the volume that a saved one would meet under a name."""

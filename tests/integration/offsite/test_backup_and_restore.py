@@ -124,6 +124,7 @@ def test_deleted_instance_returns_with_its_volume_and_privileged_devices(cluster
     assert plan.splitlines()[1:] == [
         "  Overwrite instance db of project default on m1, after taking a snapshot",
         "  Overwrite volume default/db-data of project default on m1, after taking a snapshot",
+        "    Warning: It is another volume than the one that was saved",
     ]
     assert answer(server, "n", "restore", "db", "--replace") == 130
     assert server.get("/1.0/instances/db/snapshots") == []
@@ -617,7 +618,14 @@ def test_restore_spares_the_volumes_of_other_instances(cluster: Cluster) -> None
     with pytest.raises(ApiError, match="has changed since it was shown"):
         server.post(f"{BACKUPS}/{id}/restore", named | {"plan": agreed})
     assert precious.exists()
-    server.post(f"{BACKUPS}/{id}/restore", named | {"no_snapshot": True})
+    server.lxc("storage", "volume", "attach", "fast", "copy-rows", "one", "/later")
+    server.lxc("config", "set", "one", "backups.schedule=@never")
+    plan = server.post(f"{BACKUPS}/{id}/restore", named | {"no_snapshot": True})["metadata"]["plan"]
+    assert [change["warnings"] for change in plan] == [
+        ["Volume fast/copy-rows is detached, and keeps its data", "backups.schedule is unset"],
+        ["It is another volume than the one that was saved"],
+        [],
+    ]
     assert not precious.exists()
     assert server.get("/1.0/instances/one/snapshots") == []
     remove(server, "one two copy", "rows media copy-rows copy-media")

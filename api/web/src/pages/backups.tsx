@@ -314,6 +314,7 @@ function describe(change: RestoreChange): string {
     change.location && ` on ${change.location}`,
     change.used_by.length ? `, which also serves ${change.used_by.join(", ")}` : "",
     change.keeps_snapshot ? ", after taking a snapshot" : "",
+    ...change.warnings.map((warning) => `. Warning: ${warning}`),
   ].join("");
 }
 
@@ -337,7 +338,9 @@ function Restore({ backup }: { backup: OffsiteBackup }) {
     };
     const plan = (await call("POST", url, { ...body, dry_run: true })).metadata?.plan as RestoreChange[];
     const carryOut = () => call("POST", url, { ...body, plan }).then(() => notify("good", "Restored the backup"));
-    if (plan.some((one) => one.action === "overwrite" || one.used_by.length)) return { plan, carryOut };
+    if (plan.some((one) => one.action === "overwrite" || one.used_by.length || one.warnings.length)) {
+      return { plan, carryOut };
+    }
     await carryOut();
   };
   const ask = (proposal: Proposal | undefined, close: () => void) =>
