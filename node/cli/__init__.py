@@ -87,6 +87,8 @@ def main() -> None:
         error.show()
         sys.exit(error.exit_code)
     except (click.Abort, KeyboardInterrupt) as error:
-        has_asked = isinstance(error, click.Abort) and not sys.stdin.isatty()
+        # click turns SIGINT into Abort too.
+        is_signal = isinstance(error, KeyboardInterrupt) or isinstance(error.__context__, KeyboardInterrupt)
+        has_asked = not is_signal and not sys.stdin.isatty()
         click.echo(_NO_TERMINAL if has_asked else "Interrupted", err=True)
         sys.exit(_EXIT_INTERRUPTED)
