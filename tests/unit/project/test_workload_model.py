@@ -19,6 +19,7 @@ DISKS = {"d0": Disk("fast", "data")}
 WEB = Item("instance", "default", "web", "fast", "m1", NEW, id=1, disks=DISKS)
 DATA = Item("volume", "default", "data", "fast", "m1", NEW, id=2)
 OTHER = replace(WEB, name="other", id=3)
+NAMESAKE = replace(DATA, member="m2", id=4)
 FAILURE = ApiError("failed", 500)
 
 
@@ -101,13 +102,14 @@ def test_restore_overwrites_a_foreign_volume_only_if_it_is_named(rest: list[Item
 
 
 @pytest.mark.parametrize(
-    ("rest", "is_possible"), [([], True), ([OTHER], False), ([replace(DATA, member="m2", id=4)], False)]
+    ("rest", "is_possible"), [([], True), ([OTHER], False), ([NAMESAKE], False), ([OTHER, NAMESAKE], True)]
 )
 def test_move_leaves_no_instance_without_its_volume(rest: list[Item], is_possible: bool) -> None:
     before = Model([WEB, DATA, *rest])
     after = applied(before, lambda model: model.move(model.find(WEB), "default", "m2"))
-    assert (after is not None and not separated(before, after)) == is_possible
-    assert separated(before, Model([replace(WEB, member="m2"), DATA, *rest]))
+    assert (after is not None) == is_possible
+    assert after is None or bool(separated(before, after)) == (NAMESAKE in rest)
+    assert separated(before, Model([replace(WEB, member="m2"), DATA]))
 
 
 @pytest.mark.parametrize(

@@ -231,13 +231,21 @@ class Model:
         self.items = [one for one in self.items if one is not item]
 
     def move(self, instance: Item, project: str, member: str) -> None:
-        """Move an instance with its volumes, which no other instance may need and whose names must be free there."""
+        """Move an instance with its volumes, which no other instance may need and whose names must be free there.
+
+        A volume that several instances attach may exist once per member. An unprotected one then uses the target's.
+        """
         if (project, member) == (instance.project, instance.member):
             return
         need(project == instance.project or not self.instance(project, instance.name))
-        volumes = self.attached(instance)
-        for volume in volumes:
-            need(len(self.users(volume)) == 1 and not self.volume(project, volume.pool, volume.name, member))
+        volumes = []
+        for volume in self.attached(instance):
+            is_shared = len(self.users(volume)) > 1
+            if self.volume(project, volume.pool, volume.name, member):
+                need(is_shared and project == instance.project and not instance.is_protected)
+            else:
+                need(not is_shared)
+                volumes.append(volume)
         for item in (instance, *volumes):
             item.project = project
             item.member = member
