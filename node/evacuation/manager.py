@@ -326,6 +326,10 @@ class Evacuations:
             self.steps.in_background(self.finish_move, id)
             raise Unavailable(f"{error}. The instance has moved, and starts when its member is back") from None
         except (NodeError, DriverError) as error:
+            await self._node.store.confirm()
+            if self._get(id).record.member != target:  # Another request has moved it on, and that must stand.
+                await self._start(job, id)
+                return
             failure = f"It does not start on {self._name(target)}: {error}"
             try:
                 with cancellation.shielded():

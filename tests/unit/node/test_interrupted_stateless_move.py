@@ -4,16 +4,18 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+import msgspec
 import pytest
 import trio
 import trio.testing
 
 from lxdnode.drivers.linux.idmap import Range
+from lxdnode.node.errors import NodeError
 from lxdnode.node.evacuation.db import set_stopped_for
-from lxdnode.node.evacuation.manager import Evacuations
+from lxdnode.node.evacuation.manager import Evacuations, Job
 from lxdnode.node.evacuation.steps import EvacuationSteps
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.records import STOPPED
+from lxdnode.node.instances.records import INSTANCES, STOPPED, expand
 from lxdnode.node.instances.running.status_writer import StatusReport
 from lxdnode.node.locks import Locks
 from lxdnode.node.profiles import db as profile_db
@@ -24,8 +26,8 @@ from lxdnode.raft.fsm.state import State
 from lxdnode.raft.fsm.watch import Watch
 
 
-@pytest.mark.parametrize("obstacle", ["none", "stop without quorum", "host shutdown"])
-async def test_start_yields_to_a_later_stop(obstacle: str, autojump_clock: trio.testing.MockClock) -> None:
+def stopped_for_a_move() -> tuple[Tx, Any]:
+    """Return a database in which member 1 has stopped its instance `c`, and the node of that member."""
     tx = Tx(State())
     tx.put(POOLS, "p", Pool(name="default", driver="dir"))
     tx.register_name(KIND, "default", "p")
@@ -36,8 +38,14 @@ async def test_start_yields_to_a_later_stop(obstacle: str, autojump_clock: trio.
     node: Any = SimpleNamespace(
         member=1, peers=None, locks=Locks(), shutdown=trio.Event(), wait_until_ready=AsyncMock()
     )
-    node.store = SimpleNamespace(view=lambda: tx)
+    node.store = SimpleNamespace(view=lambda: tx, confirm=AsyncMock())
     node.log = SimpleNamespace(watch=lambda *_: Watch(set(), frozenset()))
+    return tx, node
+
+
+@pytest.mark.parametrize("obstacle", ["none", "stop without quorum", "host shutdown"])
+async def test_start_yields_to_a_later_stop(obstacle: str, autojump_clock: trio.testing.MockClock) -> None:
+    tx, node = stopped_for_a_move()
     pending = {"c": StatusReport(STOPPED)} if obstacle == "stop without quorum" else {}
     runner = Mock(live=lambda _id: None, start=AsyncMock())
     steps = EvacuationSteps(node, Mock(runner=runner), Mock(), Mock(pending_report=pending.get))
@@ -51,3 +59,21 @@ async def test_start_yields_to_a_later_stop(obstacle: str, autojump_clock: trio.
         if pending.pop("c", None):
             instance_db.transition(tx, "c", STOPPED, last_state__power="STOPPED")
     assert runner.start.await_count == (obstacle == "none")
+
+
+async def test_move_does_not_undo_a_second_one_that_came_before_its_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    tx, node = stopped_for_a_move()
+    calls = []
+
+    async def on_owner(_self: Evacuations, id: str, step: str, *_arguments: object) -> None:
+        record = expand(tx, id).record
+        calls.append((step, record.member))
+        if record.member < 3:
+            tx.put(INSTANCES, id, msgspec.structs.replace(record, member=record.member + 1))
+        if record.member == 2:
+            raise NodeError("It has just moved to another member")
+
+    monkeypatch.setattr(Evacuations, "_on_owner", on_owner)
+    monkeypatch.setattr(Evacuations, "_check_reachable", AsyncMock())
+    await Evacuations(node, Mock()).move_with_restart(Job("client", lambda _text: None), "c", 2, "c")
+    assert calls == [("relocate", 1), ("resume", 2), ("resume", 3)]
