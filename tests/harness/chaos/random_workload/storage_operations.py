@@ -13,7 +13,7 @@ from tests.harness.chaos.random_workload.model import POOLS, PROJECTS, SCHEDULED
 from tests.harness.chaos.random_workload.observer import BLOCK_SIZE, volume_path
 from tests.harness.chaos.random_workload.operation import Operation
 from tests.harness.chaos.random_workload.site import OFTEN, SIZE, call, collection, url
-from tests.harness.daemons import Daemon
+from tests.harness.daemons import ApiError, Daemon
 
 _NEVER = "0001-01-01T00:00:00Z"
 
@@ -211,12 +211,21 @@ def trash_restore(model: Model, one: Item, name: str) -> Operation:
         if is_whole:
             bring_back(model, one, name)
 
+    def run(member: Daemon) -> Any:
+        path = f"/1.0/trash/{one.entry}?project={one.project}"
+        try:
+            return request("POST", path, {"name": name})(member)
+        except ApiError as error:
+            if "would attach another volume" not in str(error):
+                raise
+        return request("POST", path, {"name": name, "without_devices": [*one.disks]})(member)
+
     beside = ("volume", one.project, one.member)
     near = [item for item in model.trash() if (item.kind, item.project, item.member) == beside]
     choices = [chosen for size in range(len(one.disks) + 1) for chosen in itertools.combinations(near, size)]
     operation = Operation(
         f"undelete {one.label} as {name}",
-        request("POST", f"/1.0/trash/{one.entry}?project={one.project}", {"name": name}),
+        run,
         [partial(effect, volumes=chosen, is_whole=True) for chosen in choices],
         failed=[partial(effect, volumes=chosen, is_whole=False) for chosen in choices if chosen],
         members=[one.member],
