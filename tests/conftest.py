@@ -66,7 +66,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Set up the servers and clusters of a module anew for a test marked `own_cluster`, and again after it.
+    """Set up fresh servers and clusters of a module for a test marked `own_cluster`, and again after it.
 
     They all depend on `directory`, and pytest tears a fixture down with its dependents when its parameter changes.
     """
