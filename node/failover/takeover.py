@@ -25,7 +25,7 @@ from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.pools import apply_size
 from lxdnode.node.store.tables import Tx
@@ -62,7 +62,10 @@ class Takeovers:
     async def take_over(self, id: str) -> bool:
         """Take over an instance that has been assigned to this member. Return False if it no longer is."""
         node = self._node
-        async with node.locks.hold(id, Action.MOVE):
+        view = node.store.view()
+        # The volumes are this member's before their data is here. An expiry would then delete only a record.
+        volumes = disks.volume_ids(view, expand(view, id)) if view.get(INSTANCES, id) else []
+        async with node.locks.hold_together([id], volumes, Action.MOVE):
             await node.store.confirm()
             if db.is_assigned(node.store.view(), id, node.member):
                 await self._standby.check_promotable(expand(node.store.view(), id))

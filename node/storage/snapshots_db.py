@@ -5,6 +5,7 @@ Volumes and snapshots are identified by ID.
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -123,3 +124,14 @@ def with_idmap_keys(config: Mapping[str, str], source: Mapping[str, str]) -> dic
     """Return a volume configuration with its ID map keys replaced by those of `source`."""
     kept = {key: value for key, value in config.items() if key not in IDMAP_KEYS}
     return kept | {key: source[key] for key in IDMAP_KEYS if key in source}
+
+
+def delete_record(tx: Tx, volume: str, id: str, member: int) -> None:
+    """Delete the record of a snapshot whose data a member has deleted.
+
+    If the volume has failed over meanwhile, the record stays for the new member, which has the data too.
+    """
+    with suppress(NotFound):
+        if volumes_db.locate(tx, volume)[1].member != member:
+            return
+    tx.delete(VOLUME_SNAPSHOTS, id, volume)

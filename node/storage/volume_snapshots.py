@@ -292,7 +292,7 @@ class VolumeSnapshots:
             if should_delete(snapshot) and snapshot_id not in needed:
                 pool, volume = volumes_db.locate(view, id)
                 await self._pools.driver(pool).delete_volume(to_driver_snapshot(snapshot_id))
-                forget = partial(Tx.delete, table=VOLUME_SNAPSHOTS, id=snapshot_id, group=id)
+                forget = partial(snapshots_db.delete_record, volume=id, id=snapshot_id, member=self._node.member)
                 await self._transact(
                     self._requestor, f"delete snapshot record of volume {volume.name}/{snapshot.name}", forget
                 )

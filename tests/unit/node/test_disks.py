@@ -4,8 +4,8 @@ import pytest
 
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances.records import INSTANCES, Devices, Instance, expand
-from lxdnode.node.storage import disks, volumes_db
-from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, Volume
+from lxdnode.node.storage import disks, snapshots_db, volumes_db
+from lxdnode.node.storage.records import KIND, POOLS, VOLUME_SNAPSHOTS, VOLUMES, Pool, Volume, VolumeSnapshot
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State
 
@@ -75,3 +75,13 @@ def test_earlier_disk_follows_its_volume(view: View, saved: Devices, id: str, ex
 def test_earlier_disk_does_not_get_the_volume_of_another_instance(view: View) -> None:
     with pytest.raises(Invalid, match="now serves another instance"):
         disks.reattached(view, expand(view, "shared"), {"e": disk("local", "data")["d"]}, {"e": "gone"})
+
+
+@pytest.mark.parametrize(("member", "is_kept"), [(1, False), (2, True)])
+def test_only_the_member_of_a_volume_forgets_its_snapshot(member: int, is_kept: bool) -> None:
+    tx = Tx(State())
+    tx.put(POOLS, "p", Pool(name="p"))
+    tx.put(VOLUMES, "v", Volume(name="data", member=1), "p")
+    tx.put(VOLUME_SNAPSHOTS, "s", VolumeSnapshot(name="old", phase="deleting"), "v")
+    snapshots_db.delete_record(tx, "v", "s", member)
+    assert (tx.get(VOLUME_SNAPSHOTS, "s", "v") is not None) == is_kept
