@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.disk import attaches_volume, renamed_source, subpath, volume_name
+from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.instances.records import Expanded, expand
@@ -161,10 +162,15 @@ def check_attachable(view: View, locks: Locks, attached: Iterable[Disk]) -> None
     """Check that disks of an instance on this member have their volumes, and will keep them.
 
     Raises:
-        Invalid: A volume does not exist, is being deleted, or is in a local pool of another member.
+        NotFound: A volume does not exist, or is being deleted. The message is LXD's.
+        Invalid: A volume is in a local pool of another member.
         NodeError: A volume is being moved.
     """
     for disk in attached:
+        if not disk.namesakes:
+            cause = "Failed loading custom volume: Storage volume not found"
+            remedy = f'Create the volume "{disk.name}" in pool "{disk.pool}" first'
+            raise NotFound(with_remedy(f'Failed add validation for device "{disk.device}": {cause}', remedy))
         if not disk.volume:
             raise Invalid(f"Device '{disk.device}' cannot be added: {not_found(view, disk)}")
         if is_moving(locks.holder(disk.volume), is_shared=disk.is_shared):

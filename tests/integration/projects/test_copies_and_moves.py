@@ -67,7 +67,7 @@ def test_instance_does_not_leave_its_volume_in_the_old_project(cluster: Cluster,
     member.post(f"{VOLUMES}?project=a&target=m2", {"name": "v1"})
     member.patch("/1.0/instances/c1?project=a", {"devices": devices})
     source = {"type": "copy", "source": "c1", "project": "a"}
-    refused('"v1" of type "custom" does not exist', "/1.0/instances?project=b", {"name": "c1", "source": source})
+    refused("Storage volume not found", "/1.0/instances?project=b", {"name": "c1", "source": source})
     refused('would lose its volume "v1".*Detach it', *move)
     member.post(f"{VOLUMES}?project=b&target=m2", {"name": "v1"})
     refused('would lose its volume "v1"', *move)
@@ -76,7 +76,7 @@ def test_instance_does_not_leave_its_volume_in_the_old_project(cluster: Cluster,
     member.patch("/1.0/profiles/default?project=a", {"devices": devices})
     refused('Hide the profile\'s device "data"', *move)
     lxc(member, "a", "config device add c1 data none")
-    refused("does not exist", move[0], move[1] | {"devices": {"more": devices["data"] | {"source": "v2"}}})
+    refused("Storage volume not found", move[0], move[1] | {"devices": {"more": devices["data"] | {"source": "v2"}}})
     member.post(*move)
     lxc(member, "a", "profile device remove default data")
 

@@ -73,7 +73,7 @@ def test_stopped_instance_cannot_attach_a_volume_that_its_member_lacks(cluster: 
     api = cluster[1]
     new = {"name": "bare", "source": {"type": "none"}}
     api.post(f"{POOLS}/default/volumes/custom?target=m3", {"name": "far"})
-    for name, reason in (("far", "is on m3"), ("nosuch", "does not exist")):
+    for name, reason in (("far", "is on m3"), ("nosuch", "Storage volume not found")):
         devices = {"devices": {"data": {"type": "disk", "path": "/srv", "source": name, "pool": "default"}}}
         with pytest.raises(ApiError, match=reason):
             api.post("/1.0/instances?target=m2", new | devices)
