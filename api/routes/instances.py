@@ -546,7 +546,7 @@ async def _move_in_steps(
         if move_to_member:
             steps.append(partial(move_to_member, operation))
         record = msgspec.structs.replace(moved.record, name=name, pool=pool)
-        await own.combined_moves.run(replace(moved, record=record), steps, operation.id, requestor)
+        await own.combined_moves.run(replace(moved, record=record), steps, requestor)
 
     return start_operation(request, "Moving instance", instance.name, move, deferred_cancel=True, heavy=True)
 

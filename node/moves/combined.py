@@ -1,5 +1,6 @@
 """Undo a move that changes several of an instance's pool, project, name, settings and member, if it is interrupted."""
 
+import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
@@ -34,7 +35,6 @@ class _Intent(msgspec.Struct, frozen=True):
     old: Expanded
     planned: Expanded
     has_snapshots: bool
-    operation: str
     requestor: str
 
 
@@ -50,7 +50,7 @@ class CombinedMoves:
         self._source = source
         self._saga = node.sagas.register(Saga(_INTENTS, self._undo, lambda intent: ([intent.old.id], [])))
 
-    async def run(self, planned: Expanded, steps: Sequence[Step], operation: str, requestor: str) -> None:
+    async def run(self, planned: Expanded, steps: Sequence[Step], requestor: str) -> None:
         """Run the steps after which an instance is like `planned`. Only the last may change its member.
 
         Raises:
@@ -63,7 +63,7 @@ class CombinedMoves:
             return
         await self._node.wait_until_ready()
         has_snapshots = bool(self._lifecycle.root_volumes.snapshot_names(planned.id))
-        intent = _Intent(self._current(planned.id), planned, has_snapshots, operation, requestor)
+        intent = _Intent(self._current(planned.id), planned, has_snapshots, requestor)
         has_changed = False
         try:
             async with self._node.sagas.run(self._saga, intent) as progress:
@@ -117,7 +117,8 @@ class CombinedMoves:
         if self._current(id).qualified_name == intent.planned.qualified_name != old.qualified_name:
             await self._lifecycle.rename(id, old.name, requestor, old.project, restore_settings)
         if self._current(id).record.pool == intent.planned.record.pool != old.record.pool:
-            await self._source.change_pool(id, old.record.pool, intent.operation, requestor)
+            # With the ID of the failed operation, a late commit of the move to another member would be accepted.
+            await self._source.change_pool(id, old.record.pool, str(uuid.uuid4()), requestor)
         if _has_new_settings(intent, self._current(id)):
             await self._lifecycle.update(id, requestor, lambda _now: None, old_settings)
         first_boot = partial(_restore_first_boot_keys, old=old)

@@ -61,6 +61,10 @@ def wait_until_gone(cluster: Cluster, pattern: str) -> None:
     within(60, f"no {pattern}", lambda: not any(any(member.mounted.glob(pattern)) for member in cluster.members))
 
 
+def is_sending(member: Daemon) -> bool:
+    return any(b"send" in path.read_bytes() for path in member.mounted.glob("notes/moves/[!.]*"))
+
+
 def wait_for_cleanup(cluster: Cluster) -> None:
     wait_until_gone(cluster, "notes/moves/[!.]*")
 
@@ -126,6 +130,7 @@ def test_combined_move_is_undone_after_its_daemon_was_killed(cluster: Cluster, a
         within(60, "the last step is reached", flag.read_text)
         cluster[1].kill()
         cluster[1].start().wait_ready()
+        within(60, "the last step is rolled back", lambda: not is_sending(cluster[1]))
     wait_until_gone(cluster, "notes/combined-moves/*")
     assert cluster[1].get(url) == before
     failover.wait_for_voters(cluster)
