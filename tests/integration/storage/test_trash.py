@@ -158,7 +158,7 @@ def test_restored_instance_never_gets_another_volume_unnoticed(api: Daemon) -> N
         api.post(f"{VOLUMES}?target=m1", {"name": name})
     assert '"a" would attach another volume' in refusal(api, "restore web")
     assert '"b" would attach another volume' in refusal(api, "restore web --without-device a")
-    api.post(f"{VOLUMES}/b?target=m1", {"name": "stranger"})
+    api.post(f"{VOLUMES}/b?target=m1", {"name": "unrelated"})
     output = trash(api, "restore web --without-device a")
     assert '"b" attached is now on m2' in output
     assert '"c" attached is now named "old". A profile now attaches another volume' in output

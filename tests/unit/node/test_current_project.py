@@ -44,8 +44,9 @@ def test_unreadable_configuration_is_an_error(monkeypatch: pytest.MonkeyPatch, t
 
 def options(command: click.Command) -> Iterator[click.Parameter]:
     yield from command.params
-    for name in command.commands if isinstance(command, click.Group) else ():
-        yield from options(command.commands[name])  # type: ignore[attr-defined]
+    if isinstance(command, click.Group):
+        for subcommand in command.commands.values():
+            yield from options(subcommand)
 
 
 def test_no_command_has_a_fixed_default_project() -> None:
