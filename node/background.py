@@ -15,7 +15,7 @@ from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.metrics.usage_history import UsageRecorder
 from lxdnode.node.networks.external import holder as address_holder
 from lxdnode.node.networks.records import PORT_BACKLOG
-from lxdnode.node.reconcile.loop import ReconcileLoop
+from lxdnode.node.reconcile.loop import run_reconcilers
 from lxdnode.node.services import Services
 from lxdnode.node.storage import trash_volumes
 from lxdnode.node.storage.records import VOLUME_BACKUPS
@@ -60,10 +60,10 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         *parts.notifier.tasks(raft, FAILOVERS.name),
         Task("port-backlog", partial(ports.work_off_backlog, node.store, raft), tables=[PORT_BACKLOG.name]),
         Task("launches", partial(instances.launches.run, raft)),
-        Task("listeners", partial(ReconcileLoop(parts.endpoints.reconcilers()).run, raft)),
+        Task("listeners", partial(run_reconcilers, node.tasks, "listeners", parts.endpoints.reconcilers(), raft)),
         node.deletion_retries.task,
         node.sagas.task,
-        on_host("reconcilers", partial(ReconcileLoop(reconcilers).run, raft)),
+        on_host("reconcilers", partial(run_reconcilers, node.tasks, "reconcilers", reconcilers, raft)),
         on_host("image-updates", partial(parts.updates.run, raft)),
         on_host("abandoned-pool-changes", partial(storage.finalize_abandoned, raft)),
         on_host("abandoned-network-changes", partial(networks.finalize_abandoned, raft)),
@@ -85,9 +85,9 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         when_ready("failover", partial(instances.failover.run, raft)),
         when_ready("recovery-files", partial(instances.recovery_writer.run, raft)),
         when_ready("log-expiry", partial(logs.remove_expired, node), interval=_DAY),
-        storage.scheduler.jobs.task(instances.runner.start_task),
-        instances.scheduler.jobs.task(instances.runner.start_task),
-        instances.update_scheduler.jobs.task(instances.runner.start_task),
+        storage.scheduler.jobs.task(),
+        instances.scheduler.jobs.task(),
+        instances.update_scheduler.jobs.task(),
         instance_checks.task(node),
         UsageRecorder(node, instances.runner).task,
         *parts.offsite.tasks(),

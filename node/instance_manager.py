@@ -71,10 +71,10 @@ class InstanceManager:
         drivers: NewDrivers,
     ) -> None:
         self._node = node
-        self.runner: Runner  # These three and the runner call each other.
+        self.runner: Runner  # These two and the runner call each other.
         self.reports = StatusWriter(node, lambda id: self.runner.state(id))
         self.lease = LeaseHolder(node, lambda instance: self.runner.cgroup_of(instance))
-        self._maas = Registration(node, lambda *call: self.runner.start_task(*call))
+        self._maas = Registration(node)
         self.lifecycle = Lifecycle(node, storage, networks, images, drivers, self.reports, self.lease, self._maas)
         self.runner = self.lifecycle.runner
         self._storage = storage
@@ -142,7 +142,7 @@ class InstanceManager:
             )
             self.boot.done.set()
             for id in interrupted:
-                self.runner.start_task(self.evacuations.finish_move, id)
+                self.evacuations.finish_move(id)
 
     async def _recover(self, nursery: trio.Nursery, volumes: set[str]) -> None:
         """Run the steps of crash recovery, each with the locks of what the previous daemon process left unfinished.
@@ -159,7 +159,7 @@ class InstanceManager:
             self.refreshes.recover,  # Before pending snapshots are deleted.
             self.snapshots.recover,
             self.backups.recover,
-            partial(self._move_recovery.recover, nursery),
+            self._move_recovery.recover,
             self._recover_volumes,
             self.lifecycle.renames.recover,
         )

@@ -26,6 +26,7 @@ from lxdnode.node.store.tables import Tx
 from lxdnode.node.tasks import TaskRunner, Wakeup
 from lxdnode.node.tls.crl import read_revoked_serials
 from lxdnode.node.tls.keypair import KeyPair
+from lxdnode.node.work_queue import WorkQueue
 from lxdnode.raft.node import RaftNode
 
 
@@ -49,7 +50,6 @@ class Node:
     server_keypair: KeyPair
     operations: Operations
     locks: Locks = field(default_factory=Locks)
-    tasks: TaskRunner = field(default_factory=TaskRunner)
     deletion_retries: DeletionRetries = field(default_factory=DeletionRetries)
     diagnostics_due: Wakeup = field(default_factory=Wakeup)
     unrecovered: set[str] = field(default_factory=set)
@@ -66,6 +66,19 @@ class Node:
     def member(self) -> int:
         """This member's numeric ID."""
         return self.store.member
+
+    @cached_property
+    def tasks(self) -> TaskRunner:
+        """The runner of background tasks, which keeps their errors."""
+        return TaskRunner(self.diagnostics_due)
+
+    @cached_property
+    def jobs(self) -> WorkQueue:
+        """Background work on instances and volumes. It begins once the running instances are known.
+
+        Unlike a background task, it outlives a change of the Raft node.
+        """
+        return WorkQueue(self.tasks, "instances")
 
     @cached_property
     def settings(self) -> Settings:

@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import structlog
 import trio
@@ -62,26 +63,43 @@ class Task:
     wakeup: Wakeup = field(default_factory=Wakeup)
 
 
+class Subject(NamedTuple):
+    """The work that an error concerns: an action, as in `JobKind`, on the object with a record in a table."""
+
+    action: str
+    table: str
+    id: str
+
+
+STEP = Subject("", "", "")
+"""The subject of an error that concerns a task's step as a whole."""
+
+
 @dataclass
 class TaskStatus:
     """The results of a task since the daemon started.
 
     Attributes:
         succeeded_at: Unix time at which a step last returned, or 0.
-        errors: The errors that are being retried, by the object that they concern. The key of the step itself is "".
+        errors: The errors that are being retried.
         quiet_until: Time on trio's clock before which a wait for the cluster is not logged again.
     """
 
     succeeded_at: float = 0.0
     failures: int = 0
-    errors: dict[str, str] = field(default_factory=dict)
+    errors: dict[Subject, str] = field(default_factory=dict)
     quiet_until: float = -math.inf
 
 
 class TaskRunner:
-    """Runs tasks and keeps their `statuses`, by task name."""
+    """Runs tasks and keeps their `statuses`, by task name.
 
-    def __init__(self) -> None:
+    Args:
+        changed: Set whenever an error begins or ends.
+    """
+
+    def __init__(self, changed: Wakeup | None = None) -> None:
+        self._changed = changed or Wakeup()
         self.statuses: defaultdict[str, TaskStatus] = defaultdict(TaskStatus)
 
     async def run(self, raft: RaftNode, tasks: Iterable[Task]) -> None:
@@ -90,19 +108,21 @@ class TaskRunner:
             for task in tasks:
                 nursery.start_soon(self._repeat, raft, task, name=task.name)
 
-    async def run_once(self, name: str, work: Callable[..., Awaitable[object]], *arguments: object) -> None:
+    async def run_once(
+        self, name: str, subject: Subject, work: Callable[..., Awaitable[object]], *arguments: object
+    ) -> None:
         """Run work that must not be repeated. Its error is reported for a minute, and not raised."""
         try:
             await work(*arguments)
         except Exception as error:
-            self.report(name, error)
-            await _forget_error(self.statuses[name])
+            self.report(name, error, subject)
+            await self._resolve_later(name, subject)
 
     async def keep_running(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
         """Run a loop that must outlive a change of the Raft node, and start it again after an error."""
         await self._step_until_success(Task(name, work))
 
-    def report(self, name: str, error: Exception, subject: str = "") -> None:
+    def report(self, name: str, error: Exception, subject: Subject = STEP) -> None:
         """Record an error of a task, and log it unless it is a repetition. A lost quorum is no fault of the task."""
         cause = first_exception(error)
         message = error_message(cause)
@@ -112,12 +132,28 @@ class TaskRunner:
                 status.quiet_until = trio.current_time() + _WAIT_LOG_INTERVAL
                 logger.info("background task is waiting for the cluster", task=name, error=message)
             return
-        message = f"{subject}: {message}" if subject else message
         if status.errors.get(subject) != message:
             trace = error if is_internal_error(cause) else None
-            logger.error("background task failed", task=name, error=message, exc_info=trace)
+            about = {"action": subject.action, "id": subject.id} if subject != STEP else {}
+            logger.error("background task failed", task=name, **about, error=message, exc_info=trace)
+        self.record(name, subject, message)
+
+    def record(self, name: str, subject: Subject, message: str) -> None:
+        """Count an error of a task, and keep it as a finding until `resolve` is called."""
+        status = self.statuses[name]
+        if subject not in status.errors:
+            self._changed.set()
         status.errors[subject] = message
         status.failures += 1
+
+    def resolve(self, name: str, subject: Subject) -> None:
+        """Forget an error of a task, if there is one."""
+        if self.statuses[name].errors.pop(subject, None) is not None:
+            self._changed.set()
+
+    async def _resolve_later(self, name: str, subject: Subject) -> None:
+        await trio.sleep(_RECOVERED_AFTER)
+        self.resolve(name, subject)
 
     async def _repeat(self, raft: RaftNode, task: Task) -> None:
         if task.after is not None:
@@ -140,16 +176,16 @@ class TaskRunner:
         while True:
             try:
                 async with trio.open_nursery() as nursery:
-                    if "" in status.errors and not task.tables and task.interval == math.inf:
-                        nursery.start_soon(_forget_error, status)
+                    if STEP in status.errors and not task.tables and task.interval == math.inf:
+                        nursery.start_soon(self._resolve_later, task.name, STEP)
                     due_in = await task.step()
                     nursery.cancel_scope.cancel()
             except Exception as error:
-                retry = min(2 * retry, _LAST_RETRY) if "" in status.errors else _FIRST_RETRY
+                retry = min(2 * retry, _LAST_RETRY) if STEP in status.errors else _FIRST_RETRY
                 self.report(task.name, error)
                 await trio.sleep(min(retry, task.interval))
             else:
-                status.errors.pop("", None)
+                self.resolve(task.name, STEP)
                 status.succeeded_at = time.time()
                 return due_in
 
@@ -165,8 +201,3 @@ async def _wait_for_either(changes: Watch, wakeup: Wakeup) -> None:
         nursery.start_soon(watch)
         await wakeup.event.wait()
         nursery.cancel_scope.cancel()
-
-
-async def _forget_error(status: TaskStatus) -> None:
-    await trio.sleep(_RECOVERED_AFTER)
-    status.errors.pop("", None)

@@ -105,7 +105,7 @@ async def read_file(request: ApiRequest) -> Response:
     if content is None:
         chunks = GuestFile(runner, instance, path).stream(byte_range.first, byte_range.length)
         return byte_range.to_response(chunks, headers)
-    guard = release_at_stop(runner, instance.id, live, content)
+    guard = release_at_stop(request.services.node.jobs, instance.id, live, content)
     return byte_range.to_response(_stream(instance.id, content, byte_range.first, byte_range.length, guard), headers)
 
 

@@ -48,13 +48,13 @@ class UpdateScheduler:
             view = self._node.store.view()
             schedule = self._schedule(view, id)
             cursor = (view.get(UPDATES, id) or UpdateState()).cursor
-            subject = f"update of {self._updater.reports.name(id)}"
             if schedule is None or not (schedule or cursor.schedule):
                 self._scheduled.remove(id)
             elif cursor.schedule != schedule or cursor.done_until > time.time() + CLOCK_ERROR:
-                yield Job(self._advance, id, subject, 0)
+                yield Job(self._advance, id, "advance the update schedule of", 0)
             else:
-                yield Job(self._update, id, subject, await snapshot_keys.find_next_due(schedule, id, cursor.done_until))
+                due = await snapshot_keys.find_next_due(schedule, id, cursor.done_until)
+                yield Job(self._update, id, "update", due)
 
     def _schedule(self, view: View, id: str) -> str | None:
         """Return a container's schedule or "", or None unless it is an application on this member."""

@@ -66,7 +66,7 @@ class ResourceReconciler(ABC, Generic[D]):
 
     def reconcilers(self) -> list[Reconciler]:
         """Return the reconcilers that the daemon runs for this resource type."""
-        return [Reconciler(self._resource_type.table.name, self._ids, self.reconcile)]
+        return [Reconciler("apply the configuration of", self._resource_type.table.name, self._ids, self.reconcile)]
 
     async def start(self) -> None:
         """Reconcile every resource once at startup. Failures are logged, and the reconcile loop retries them."""

@@ -24,6 +24,7 @@ from lxdnode.node.diagnostics import (
     overlay_checks,
     project_checks,
     resource_checks,
+    task_checks,
     vm_checks,
 )
 from lxdnode.node.diagnostics.findings import Context, Finding, Report, Skip
@@ -75,7 +76,7 @@ CHECKS: dict[str, Check] = {
     "networks": resource_checks.check_networks,
     "overlays": overlay_checks.check_overlays,
     "notifications": notification_checks.check_notifications,
-    "background-tasks": resource_checks.check_tasks,
+    "background-tasks": task_checks.check_tasks,
     "lxcfs": _in_thread(host_checks.check_lxcfs),
     "subordinate-ids": _in_thread(host_checks.check_subordinate_ids),
     "programs": _in_thread(host_checks.check_programs),
@@ -115,7 +116,8 @@ async def run_checks(context: Context) -> Report:
         for name in CHECKS:
             nursery.start_soon(run, name)
     report.passed = [name for name in CHECKS if results.get(name) == []]
-    report.findings = [msgspec.structs.replace(one, check=name) for name in CHECKS for one in results.get(name, ())]
+    findings = [msgspec.structs.replace(one, check=name) for name in CHECKS for one in results.get(name, ())]
+    report.findings = task_checks.without_repetitions(findings)
     return report
 
 

@@ -26,6 +26,7 @@ class Finding(msgspec.Struct, frozen=True):
         entity_url: API URL of the affected object.
         cluster_wide: Every member finds this problem, so only the leader records a warning for it.
         check: Name of the check. `run_checks` sets it.
+        is_outage: A service is down because of it. Any other problem is a risk.
         is_event: It tells of something that has happened. It is notified once, whatever its severity, and its end is
             not. Its `subject` must be unique in the cluster.
     """
@@ -39,6 +40,7 @@ class Finding(msgspec.Struct, frozen=True):
     cluster_wide: bool = False
     check: str = ""
     is_event: bool = False
+    is_outage: bool = False
 
 
 class Report(msgspec.Struct):

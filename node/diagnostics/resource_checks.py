@@ -171,19 +171,3 @@ def blockers(
         is_off = text(Path("/proc/sys", *sysctl.split("."))) == "0"
         if is_off and not is_false(config.get(f"ipv{version}.routing")):
             yield blocked(f"{sysctl}=0", f"Run: sysctl -w {sysctl}=1, and remove the setting from /etc/sysctl.d")
-
-
-async def check_tasks(context: Context) -> list[Finding]:
-    """Check for background tasks whose last attempt has failed."""
-    remedy = "Fix the cause; the daemon keeps retrying. Its log is in: journalctl -u lxd-node"
-    node = context.require_daemon().node
-    findings = [
-        Finding("Background task failed", "moderate", f'Task "{name}" failed: {error}', remedy, name)
-        for name, status in node.tasks.statuses.items()
-        for error in list(status.errors.values())[:1]
-    ]
-    if error := node.operations.journal.error:
-        message = f"The outcomes of operations cannot be saved, and a restart would lose them: {error}"
-        remedy = "Fix the cause. The daemon tries again when its next operation ends"
-        findings.append(Finding("Background task failed", "moderate", message, remedy, "operation journal"))
-    return findings

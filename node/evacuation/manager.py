@@ -25,7 +25,6 @@ from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.instances.failover_policy import is_protected
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import INSTANCES, STATUS, STOPPED, Expanded, expand
-from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.members.members import REACHABLE_WITHIN
 from lxdnode.node.members.records import settings_of
@@ -36,11 +35,11 @@ from lxdnode.node.state import Node
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import run_until
+from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
+_FINISH_MOVE = JobKind("start the moved", INSTANCES.name)
 _LOCK = "evacuation"
-_RETRY_INTERVAL = 2.0
-"""Seconds between attempts to start an instance whose member is unreachable."""
 _STALL = 8.0
 """Seconds for which a member may be silent before a step that needs it fails."""
 _RECHECK_INTERVAL = 0.1
@@ -135,17 +134,16 @@ class Evacuations:
         is_left_to_failover = is_local and is_protected(view, instance.id)
         return (was_leaving or is_own) and not is_left_to_failover
 
-    async def finish_move(self, id: str) -> None:
-        """Start an instance of `interrupted_moves` on whichever member has it now. Failures are logged."""
+    def finish_move(self, id: str) -> None:
+        """Have an instance of `interrupted_moves` started in the background, on whichever member has it now."""
+        self._node.jobs.request(_FINISH_MOVE, id, self._finish_move)
+
+    async def _finish_move(self, id: str) -> None:
         job = Job(f"member:{self._node.member}", lambda _text: None)
-        with log_recovery_errors(instance=id), suppress(NotFound):
-            while True:
-                with suppress(Unavailable):
-                    async with self._turn(id):
-                        if id in self._unstarted and self._get(id).status.stopped_for:
-                            await self._restart(job, id)
-                    break
-                await trio.sleep(_RETRY_INTERVAL)
+        with suppress(NotFound):
+            async with self._turn(id):
+                if id in self._unstarted and self._get(id).status.stopped_for:
+                    await self._restart(job, id)
         self._unstarted.discard(id)
 
     async def _restart(self, job: Job, id: str) -> None:
@@ -323,7 +321,7 @@ class Evacuations:
             await self._start(job, id)
         except Unavailable as error:
             self._unstarted.add(id)
-            self.steps.in_background(self.finish_move, id)
+            self.finish_move(id)
             raise Unavailable(f"{error}. The instance has moved, and starts when its member is back") from None
         except (NodeError, DriverError) as error:
             await self._node.store.confirm()

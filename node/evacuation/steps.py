@@ -62,7 +62,6 @@ class EvacuationSteps:
         self._instances = instances
         self._runner = instances.runner
         self._moves = moves
-        self.in_background = instances.runner.start_task
 
     async def stop(self, id: str, requestor: str, mode: str) -> None:
         """Stop an instance until this member is restored. `mode` is one of `policy.STOP_MODES`."""

@@ -28,8 +28,10 @@ from lxdnode.node.members.db import name_of
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.trio_util import run_until
+from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
+_RELEASE = JobKind("release", INSTANCES.name)
 _CLEAN_TIMEOUT = 120.0
 """Seconds for the replication in a handover that accepts a loss. After that, the target fetches the files itself."""
 _START_TIMEOUT = 60.0
@@ -164,7 +166,7 @@ class Releases:
                 logger.warning("failed to release an instance cleanly", id=id, error=error_message(error))
             done.set()
 
-        runner.start_task(attempt)  # A call that waits for a hung disk cannot be cancelled.
+        self._node.jobs.start(_RELEASE, id, attempt)  # A call that waits for a hung disk cannot be cancelled.
         with trio.move_on_at(deadline):
             await done.wait()
         if results:

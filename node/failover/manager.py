@@ -1,14 +1,13 @@
 """Run this member's failover work in response to database changes, and retry what fails."""
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
-from functools import partial
 
 import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node.errors import Invalid, NodeError, error_message, first_exception, is_internal_error
+from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.failover import db, status
 from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.handover import Releases
@@ -43,11 +42,19 @@ from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View
+from lxdnode.node.work_queue import JobKind, WorkQueue
 from lxdnode.raft.fsm.watch import Change, Reset
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
-_FIRST_RETRY, _LAST_RETRY = 1.0, 30.0
+_FIRST_RETRY = 1.0
+_REPLICATE = JobKind("replicate", INSTANCES.name)
+_TAKE_OVER = JobKind("take over", INSTANCES.name)
+_START = JobKind("start", INSTANCES.name)
+_DELETE_REPLICA = JobKind("delete the replica of", INSTANCES.name)
+_EXPIRE_REPLICA = JobKind("expire the cached replica of", INSTANCES.name)
+_SET_ASIDE = JobKind("set aside diverged data", DIVERGENCES.name)
+_SWEEP = JobKind("delete unused parent copies", "")
 _MAX_TAKEOVERS = 4
 _SHUTDOWN_TIMEOUT = 60.0
 """Seconds for the last replication before the host shuts down."""
@@ -56,50 +63,6 @@ _KEYED_BY_INSTANCE = (INSTANCES.name, STATUS.name)
 _MEMBERSHIP = (CLUSTERS.name, MEMBERS.name, MEMBER_SETTINGS.name)
 _GLOBAL = (PROFILES.name, SETTINGS.name, *_MEMBERSHIP)
 _OTHERS = (LEASES.name, HANDOVERS.name, DIVERGENCES.name)
-
-
-class _Jobs:
-    """Runs one task per (action, ID), and repeats it with backoff until it succeeds.
-
-    Attributes:
-        errors: The last error of each job that is being retried.
-    """
-
-    def __init__(self, nursery: trio.Nursery) -> None:
-        self._nursery = nursery
-        self._wake: dict[tuple[str, str], trio.Event] = {}
-        self.errors: dict[tuple[str, str], str] = {}
-
-    def request(self, action: str, id: str, work: Callable[[str], Awaitable[float | None]]) -> None:
-        """Have `work` run after this call. It returns the seconds after which it must run again, or None."""
-        if (action, id) not in self._wake:
-            self._wake[action, id] = trio.Event()
-            self._nursery.start_soon(self._run, (action, id), partial(work, id))
-        self._wake[action, id].set()
-
-    def is_running(self, action: str, id: str) -> bool:
-        return (action, id) in self._wake
-
-    async def _run(self, key: tuple[str, str], work: Callable[[], Awaitable[float | None]]) -> None:
-        retry = _FIRST_RETRY
-        while True:
-            self._wake[key] = wake = trio.Event()
-            try:
-                delay, retry = await work(), _FIRST_RETRY
-                self.errors.pop(key, None)
-            except Exception as error:  # One instance must not keep the others from being protected.
-                cause = first_exception(error)
-                if (message := error_message(cause)) != self.errors.get(key):
-                    trace = error if is_internal_error(cause) else None
-                    logger.warning(f"failed to {key[0]}; will retry", id=key[1], error=message, exc_info=trace)
-                self.errors[key] = message
-                await trio.sleep(_FIRST_RETRY)
-                delay, retry = retry - _FIRST_RETRY, min(2 * retry, _LAST_RETRY)
-            if delay is None and not wake.is_set():
-                del self._wake[key]
-                return
-            with trio.move_on_after(delay or 0):
-                await wake.wait()
 
 
 class Failover:
@@ -127,7 +90,7 @@ class Failover:
         self.diverged = DivergedData(node, storage, instances.runner, self.replication)
         self._takeovers = Takeovers(node, storage, instances, self.standby, self.diverged, reports, lease, maas)
         self._limiter = trio.CapacityLimiter(_MAX_TAKEOVERS)
-        self._jobs: _Jobs | None = None
+        self._jobs: WorkQueue | None = None
         self._eligible: dict[str, object] = {}
         """This member's instances that can fail over, each with the facts whose change calls for a replication."""
         self._requested: set[str] = set()
@@ -139,10 +102,13 @@ class Failover:
         """Follow the database until cancelled."""
         tables = (*_GROUPED_BY_INSTANCE, *_KEYED_BY_INSTANCE, *_GLOBAL, *_OTHERS)
         async with trio.open_nursery() as nursery, raft.watch(*tables) as changes:
-            self._jobs, self._eligible = (jobs := _Jobs(nursery)), {}
+            jobs = WorkQueue(self._node.tasks, "failover")
+            nursery.start_soon(jobs.run)
+            self._jobs = jobs
+            self._eligible = {}
             self.lease.on_fenced = self._on_fenced
             try:
-                jobs.request("delete unused parent copies", "", self._sweep)
+                jobs.request(_SWEEP, "", self._sweep)
                 self._follow(jobs, None)
                 view = self._node.store.view()
                 for id in self._eligible:
@@ -154,7 +120,7 @@ class Failover:
             finally:
                 self._jobs = None
 
-    def _follow(self, jobs: _Jobs, change: Change | None) -> None:
+    def _follow(self, jobs: WorkQueue, change: Change | None) -> None:
         """Request the work that a change calls for. Without one, check everything."""
         view, member = self._node.store.view(), self._node.member
         tables = {table for table, _group, _name in change.keys} if change else {*_GLOBAL, *_OTHERS}
@@ -173,10 +139,10 @@ class Failover:
             handed = (id for id, one in view.all(HANDOVERS) if one.target == member and not one.error)
             assigned += [id for id in handed if view.get(INSTANCES, id)]
             for id in sorted(assigned, key=lambda id: -int_config(expand(view, id), "boot.autostart.priority")):
-                jobs.request("take over", id, self._take_over)
+                jobs.request(_TAKE_OVER, id, self._take_over)
         if DIVERGENCES.name in tables:
             for key, _divergence in view.all(DIVERGENCES, str(member)):
-                jobs.request("set aside diverged data", key, self.diverged.set_aside)
+                jobs.request(_SET_ASIDE, key, self.diverged.set_aside)
 
     def _affected(self, view: View, change: Change | None) -> Iterable[str]:
         """Return the IDs of the instances that a change may concern."""
@@ -195,7 +161,7 @@ class Failover:
                 ids |= users & {*local_instances(self._node.log), *view.state.groups(REPLICAS.name)}
         return ids
 
-    def _follow_instance(self, jobs: _Jobs, view: View, id: str) -> None:
+    def _follow_instance(self, jobs: WorkQueue, view: View, id: str) -> None:
         instance, member = view.get(INSTANCES, id), self._node.member
         is_failing_over = db.is_failing_over(view, id, member)
         is_requested = (
@@ -205,16 +171,16 @@ class Failover:
         if is_requested and failover_policy.is_eligible(view, id):
             if self._eligible.get(id) != (facts := _facts(view, id, self._node.members)):
                 self._eligible[id] = facts
-                jobs.request("replicate", id, self._replicate)
+                jobs.request(_REPLICATE, id, self._replicate)
         elif self._eligible.pop(id, None) is not None:
-            jobs.request("replicate", id, self._replicate)
-        if is_failing_over and not jobs.is_running("take over", id):
-            jobs.request("take over", id, self._take_over)
+            jobs.request(_REPLICATE, id, self._replicate)
+        if is_failing_over and not jobs.has(_TAKE_OVER, id):
+            jobs.request(_TAKE_OVER, id, self._take_over)
         if self.standby.is_obsolete(view, id):
-            jobs.request("delete the replica", id, self.standby.dispose)
+            jobs.request(_DELETE_REPLICA, id, self.standby.dispose)
         self._follow_move(jobs, view, id)
 
-    def _follow_move(self, jobs: _Jobs, view: View, id: str) -> None:
+    def _follow_move(self, jobs: WorkQueue, view: View, id: str) -> None:
         """Have the replicas and parent copies of a move deleted when they are no longer useful."""
         instance = view.get(INSTANCES, id)
         is_involved = instance is not None and any(
@@ -223,14 +189,14 @@ class Failover:
             for member, replica in view.all(REPLICAS, id)
         )
         if is_involved or id in self._moved:
-            jobs.request("expire the cached replica", id, self.planned_moves.expire)
+            jobs.request(_EXPIRE_REPLICA, id, self.planned_moves.expire)
             if not self._is_replicated(id):
-                jobs.request("replicate", id, self._replicate)
+                jobs.request(_REPLICATE, id, self._replicate)
         (self._moved.add if is_involved else self._moved.discard)(id)
 
     def _on_fenced(self, id: str) -> None:
-        if self._jobs and not self._jobs.is_running("start", id):
-            self._jobs.request("start", id, self._takeovers.start)
+        if self._jobs and not self._jobs.has(_START, id):
+            self._jobs.request(_START, id, self._takeovers.start)
 
     async def receive(self, id: str, request: ReplicaRequest) -> None:
         """Update this member's replica of an instance. Raises NodeError or DriverError."""
@@ -274,7 +240,7 @@ class Failover:
     async def _sweep(self, _id: str) -> None:
         for id in await self.replication.cached():
             if self._jobs and not self._is_replicated(id):
-                self._jobs.request("replicate", id, self._replicate)
+                self._jobs.request(_REPLICATE, id, self._replicate)
 
     def check_replicated(self, id: str) -> None:
         """Raise Invalid unless an instance is replicated to a standby."""
@@ -290,11 +256,11 @@ class Failover:
     def errors(self, id: str) -> list[str]:
         """Describe the work for an instance that keeps failing on this member."""
         errors = self._jobs.errors if self._jobs else {}
-        return [f"failed to {action}: {error}" for (action, own), error in errors.items() if own == id]
+        return [f"failed to {job.action} the instance: {error}" for job, error in errors.items() if job.id == id]
 
     def failing(self) -> set[str]:
         """Return the IDs for which `errors` has anything."""
-        return {id for _action, id in self._jobs.errors} if self._jobs else set()
+        return {job.id for job in self._jobs.errors} if self._jobs else set()
 
     @property
     def has_replicated_instances(self) -> bool:

@@ -15,13 +15,15 @@ from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.healthchecks.probes import Failure, probe
 from lxdnode.node.instances.config.healthcheck_keys import Check, check_of
 from lxdnode.node.instances.driver.handle import HealthState, InstanceHandle
-from lxdnode.node.instances.records import HEALTH, HEALTHY, STARTING, STOPPED, UNHEALTHY, Health, expand
+from lxdnode.node.instances.records import HEALTH, HEALTHY, INSTANCES, STARTING, STOPPED, UNHEALTHY, Health, expand
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.state import Node
 from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import run_until
+from lxdnode.node.work_queue import JobKind
 
+_CHECK = JobKind("check the health of", INSTANCES.name)
 _FIRST_DELAY = 0.25
 _MAX_STARTING_DELAY = 5.0
 """In the start period, the seconds between probes double up to this, so that a quick start is noticed quickly."""
@@ -54,11 +56,11 @@ class HealthMonitor:
             self._watches.pop(live).replaced.set()
         if check is None:
             live.health = None
-            self._runner.start_task(self._record, live)
+            self._node.jobs.start(_CHECK, live.id, self._record, live)
             return
         live.health = live.health or HealthState(STARTING)
         self._watches[live] = _Watch(check)
-        self._runner.start_task(self._watch, live, self._watches[live])
+        self._node.jobs.start(_CHECK, live.id, self._watch, live, self._watches[live])
 
     async def verdict(self, live: InstanceHandle) -> HealthState | None:
         """Wait until an instance is healthy or unhealthy. Return None if it has no check, or exits."""

@@ -405,7 +405,7 @@ class Images:
 
     def reconcilers(self) -> list[Reconciler]:
         """Return the reconciler that removes this member's files of deleted images."""
-        return [Reconciler(IMAGES.name, self._ids, self.reconcile)]
+        return [Reconciler("update the files of", IMAGES.name, self._ids, self.reconcile)]
 
     def _ids(self) -> Iterable[str]:
         return [fingerprint for fingerprint, _image in self._node.store.view().all(IMAGES)]

@@ -13,7 +13,6 @@ from lxdnode.node.instances.intents import MOVES, MoveIntent
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import INSTANCES, Instance
 from lxdnode.node.instances.volumes.backup_paths import remove as remove_backups
-from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import members
 from lxdnode.node.moves import db as move_db
@@ -23,10 +22,12 @@ from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import POOLS, VOLUMES
 from lxdnode.node.store.tables import Tx
+from lxdnode.node.work_queue import JobKind
 
 T = TypeVar("T")
+_FINALIZE = JobKind("clean up after the move of", INSTANCES.name, first_retry=2.0)
 _RETRY_INTERVAL = 2.0
-"""Seconds between attempts to determine the outcome of a move while there is no quorum."""
+"""Seconds between attempts to roll back a move while there is no quorum."""
 
 
 def get_instance(node: Node, id: str) -> Instance:
@@ -53,38 +54,34 @@ class MoveRecovery:
         self._storage = storage
         self._instances = instances
         self._root_volumes = instances.root_volumes
-        self._nursery: trio.Nursery
         self.first_pass_received: dict[str, str] = {}
         """Maps instance ID to the move operation whose first pass this daemon process received."""
 
-    async def recover(self, nursery: trio.Nursery) -> None:
-        """Finalize moves that a daemon crash interrupted. Undecided moves are retried in `nursery`."""
-        self._nursery = nursery
-        for id, _ in list(self._node.local_state.all(MOVES)):
+    async def recover(self) -> None:
+        """Finalize moves that a daemon crash interrupted. Undecided moves are retried in the background."""
+        for id in list(self._node.local_state.names(MOVES)):
             if not await self.try_finalize(id):
-                nursery.start_soon(self._finalize_with_retries, id)
+                self.finalize_in_background(id)
 
     def finalize_in_background(self, id: str) -> None:
         """Clean up after a move as soon as its outcome is known."""
-        self._nursery.start_soon(self._finalize_with_retries, id)
-
-    async def _finalize_with_retries(self, id: str) -> None:
-        while True:
-            if await self.try_finalize(id):
-                return
-            await trio.sleep(_RETRY_INTERVAL)
+        self._node.jobs.request(_FINALIZE, id, self._lock_and_finalize)
 
     async def try_finalize(self, id: str) -> bool:
         """Try to finalize a move. Return False if there is no quorum or the other member has not finished yet."""
-        with log_recovery_errors(move=id):
-            try:
-                await self._node.store.barrier()
-                if self._node.local_state.get(MOVES, id):  # Otherwise the lock would only make a client fail as busy.
-                    async with self._node.locks.hold(id, Action.MOVE):
-                        await self._finalize(id)
-            except Unavailable:
-                return False
+        try:
+            await self._lock_and_finalize(id)
+        except Unavailable:
+            return False
+        except Exception:  # A failed cleanup must not hold up the caller. The work queue reports the error.
+            self.finalize_in_background(id)
         return True
+
+    async def _lock_and_finalize(self, id: str) -> None:
+        await self._node.store.barrier()
+        if self._node.local_state.get(MOVES, id):  # Otherwise the lock would only make a client fail as busy.
+            async with self._node.locks.hold(id, Action.MOVE):
+                await self._finalize(id)
 
     async def finish_departure(self, id: str) -> None:
         """Wait until this member has made its replica of an instance that has just moved away, if there is one."""
@@ -211,7 +208,7 @@ class MoveRecovery:
         try:
             return await self._finalize(id)
         except Unavailable:
-            self._nursery.start_soon(self._finalize_with_retries, id)
+            self.finalize_in_background(id)
             return True
 
     async def clear_intent(self, id: str) -> None:

@@ -74,7 +74,6 @@ class Offsite:
         self, node: Node, storage: Storage, instances: InstanceManager, images: Images, recovery: Recovery
     ) -> None:
         self._node = node
-        self._spawn = instances.runner.start_task
         self.jobs = Jobs(node)
         self.coverages = Coverages(node)
         self.backups = Backups(node, self.jobs, Capturer(node, storage, instances.runner), images, recovery)
@@ -103,7 +102,7 @@ class Offsite:
         )
         outcomes = (SERIES.name, TARGET_STATES.name)
         health = Task("offsite-health", self._report_changes, after=self._node.ready, tables=outcomes, pause=lambda: 1)
-        return self._scheduler.task(self._spawn), cleanup, health
+        return self._scheduler.task(), cleanup, health
 
     async def _report_changes(self) -> None:
         """Have the health checks run when work on any member begins or ceases to fail. The leader reports that."""
@@ -159,7 +158,7 @@ class Offsite:
             async for work in self._list_work(view):
                 listed[work.id] = self._work[work.id] = work
                 held_for = self._held_until.get(work.id, -math.inf) - trio.current_time()
-                yield Job(self._run, work.id, work.description, max(work.due, time.time() + held_for))
+                yield Job(self._run, work.id, "begin the off-site work", max(work.due, time.time() + held_for))
         self._work = listed
 
     async def _list_work(self, view: View) -> AsyncIterator[_Work]:

@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import NamedTuple, Protocol
 
 import trio
@@ -16,13 +17,14 @@ from lxdnode.node.errors import NotFound, Superseded
 from lxdnode.node.operations import turns
 from lxdnode.node.state import Node
 from lxdnode.node.tasks import Task, Wakeup
+from lxdnode.node.work_queue import JobKind
 
 CLOCK_ERROR = 86400.0
 """A cursor this many seconds in the future was written by a wrong clock, and would suspend the schedule until then."""
 _MIN_SCAN_INTERVAL = 0.5
 _MAX_SLEEP = 60.0
 """Maximum seconds to sleep before reading the wall clock again, since it can be set and the host can be suspended."""
-_RETRY_INTERVAL = 30.0
+_FIRST_RETRY = 10.0
 
 
 class Job(NamedTuple):
@@ -30,13 +32,13 @@ class Job(NamedTuple):
 
     Attributes:
         run: Takes the object's ID, and does nothing if the job is no longer due.
-        subject: Describes the job in error messages.
+        action: What it does to the object, as in `JobKind`.
         due: Unix time, or infinity.
     """
 
     run: Callable[[str], Awaitable[None]]
     id: str
-    subject: str
+    action: str
     due: float
 
 
@@ -63,7 +65,7 @@ class JobScheduler:
 
     Args:
         name: Name of the background task.
-        tables: The tables from which `list_jobs` derives all present and future jobs.
+        tables: The tables from which `list_jobs` derives all present and future jobs. The first has their objects.
         is_in_use: While this returns False, only a change in `tables` causes a scan.
     """
 
@@ -81,7 +83,8 @@ class JobScheduler:
         self._list_jobs = list_jobs
         self._is_in_use = is_in_use
         self._wakeup = Wakeup()
-        self._active: set[tuple[object, str]] = set()
+        self._due: set[tuple[str, str]] = set()
+        """The action and ID of each job that was due at the last scan."""
         self._objects = 0
         self._queue = turns.Queue(turns.SCHEDULED)
 
@@ -89,38 +92,40 @@ class JobScheduler:
         """Return the turn that a job holds while it works on a pool."""
         return self._queue.turn(project, is_tenant=turns.is_tenant(self._node.store.view(), project))
 
-    def task(self, spawn: Callable[..., None]) -> Task:
-        """Return the background task. `spawn` starts a job, which must outlive a change of the Raft node."""
+    def task(self) -> Task:
+        """Return the background task that passes the due jobs to `Node.jobs`."""
         return Task(
             self._name,
-            lambda: self._start_due_jobs(spawn),
+            self._request_due_jobs,
             after=self._node.ready,
             tables=self._tables,
             pause=lambda: max(_MIN_SCAN_INTERVAL, self._objects / 1000),  # Keeps the share of the CPU constant.
             wakeup=self._wakeup,
         )
 
-    async def _start_due_jobs(self, spawn: Callable[..., None]) -> float:
+    async def _request_due_jobs(self) -> float:
         earliest = math.inf
         objects = set()
+        due = set()
         async for job in self._list_jobs():
             objects.add(job.id)
             if job.due > time.time():
                 earliest = min(earliest, job.due)
-            elif (job.run, job.id) not in self._active and not self._node.shutdown.is_set():
-                self._active.add((job.run, job.id))
-                spawn(self._run, job)
+                continue
+            due.add((job.action, job.id))
+            self._due.add((job.action, job.id))
+            kind = JobKind(job.action, self._tables[0], _FIRST_RETRY)
+            if not self._node.jobs.has(kind, job.id):
+                self._node.jobs.request(kind, job.id, partial(self._run, job))
         self._objects = len(objects)
+        self._due = due
         return min(earliest - time.time(), _MAX_SLEEP if self._is_in_use() else math.inf)
 
-    async def _run(self, job: Job) -> None:
+    async def _run(self, job: Job, id: str) -> None:
+        if (job.action, id) not in self._due or self._node.shutdown.is_set():
+            return
         try:
-            await job.run(job.id)
+            await job.run(id)
         except (NotFound, Superseded):  # The object has been deleted, moved or changed meanwhile.
-            await trio.sleep(_RETRY_INTERVAL)
-        except Exception as error:
-            self._node.tasks.report(self._name, error, job.subject)
-            await trio.sleep(_RETRY_INTERVAL)
-            self._node.tasks.statuses[self._name].errors.pop(job.subject, None)
-        self._active.remove((job.run, job.id))
+            await trio.sleep(_FIRST_RETRY)
         self._wakeup.set()

@@ -65,9 +65,11 @@ class Endpoints:
     def reconcilers(self) -> list[Reconciler]:
         """Return the reconcilers for the listen addresses and the certificates."""
         return [
-            Reconciler(SETTINGS.name, lambda: ADDRESS_KEYS, self.reconcile_address),
-            Reconciler(CLUSTERS.name, lambda: [CLUSTERS.name], self.reconcile_certificate),
-            Reconciler(ACME_CERTIFICATES.name, lambda: [CURRENT], self._present_acme_certificate),
+            Reconciler("apply", SETTINGS.name, lambda: ADDRESS_KEYS, self.reconcile_address),
+            Reconciler(
+                "present the certificate of", CLUSTERS.name, lambda: [CLUSTERS.name], self.reconcile_certificate
+            ),
+            Reconciler("present", ACME_CERTIFICATES.name, lambda: [CURRENT], self._present_acme_certificate),
         ]
 
     # Addresses

@@ -71,16 +71,15 @@ class Scheduler:
 
     def _jobs_of(self, instance: Expanded) -> Iterator[Job]:
         id = instance.id
-        name = instance.qualified_name
         if self._is_allowed(instance):
-            yield Job(self._take, id, f"snapshot of {name}", _next_due(instance))
+            yield Job(self._take, id, "take a scheduled snapshot of", _next_due(instance))
         if _needs_new_cursor(instance):
-            yield Job(self._reset_cursor, id, f"schedule of {name}", 0)
+            yield Job(self._reset_cursor, id, "update the snapshot schedule of", 0)
         view = self._node.store.view()
         snapshots = (record for _, record in view.all(SNAPSHOTS, id))
-        yield Job(self._expire, id, f"snapshot expiry of {name}", first_expiry(snapshots))
+        yield Job(self._expire, id, "delete the expired snapshots of", first_expiry(snapshots))
         backups = (record for _, record in view.all(BACKUPS, id))
-        yield Job(self._expire_backups, id, f"backup expiry of {name}", first_expiry(backups))
+        yield Job(self._expire_backups, id, "delete the expired backups of", first_expiry(backups))
 
     def _is_allowed(self, instance: Expanded) -> bool:
         return restrictions.allows(self._node.store.view(), instance.project, restrictions.SNAPSHOTS)

@@ -62,7 +62,7 @@ class ImageVolumes:
 
     def reconciler(self) -> Reconciler:
         """Return a reconciler that deletes this member's volumes of deleted images."""
-        return Reconciler(IMAGES.name, self._fingerprints, self.reconcile)
+        return Reconciler("update the volumes of", IMAGES.name, self._fingerprints, self.reconcile)
 
     def _fingerprints(self) -> Iterable[str]:
         view = self._node.store.view()

@@ -49,12 +49,11 @@ class VolumeScheduler:
         ):
             if volume.member != self._node.member:
                 continue
-            name = f"volume {volume.name} in project {volume.project}"
             if schedule := self._schedule_of(volume):
                 unused.discard(id)
-                yield Job(self._take, id, f"snapshot of {name}", await self._next_due(id, schedule))
+                yield Job(self._take, id, "take a scheduled snapshot of", await self._next_due(id, schedule))
             snapshots = (record for _, record in view.all(VOLUME_SNAPSHOTS, id))
-            yield Job(self._expire, id, f"snapshot expiry of {name}", first_expiry(snapshots))
+            yield Job(self._expire, id, "delete the expired snapshots of", first_expiry(snapshots))
         for id in unused:
             await self._node.local_state.delete(CURSORS, id)
 

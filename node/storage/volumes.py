@@ -488,7 +488,7 @@ class Volumes:
 
     def reconciler(self) -> Reconciler:
         """Return a reconciler that deletes volumes left partly created or partly deleted by a daemon crash."""
-        return Reconciler(VOLUMES.name, self._ids, self.reconcile)
+        return Reconciler("apply the configuration of", VOLUMES.name, self._ids, self.reconcile)
 
     def _ids(self) -> Iterable[str]:
         view = self._node.store.view()

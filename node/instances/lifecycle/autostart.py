@@ -19,8 +19,10 @@ from lxdnode.node.locks import Action
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.state import Node
+from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
+_AUTOSTART = JobKind("start", INSTANCES.name)
 _START_TIMEOUT = 30.0
 """Seconds to wait for one instance's start before moving on to the next. Container root, or the author of its image or
 checkpoint, can make a start hang forever.
@@ -73,7 +75,7 @@ class Autostart:
             due, key=lambda instance: (-int_config(instance, "boot.autostart.priority"), instance.qualified_name)
         ):
             ended = trio.Event()
-            lifecycle.runner.start_task(self._start, instance, ended)
+            self._node.jobs.start(_AUTOSTART, instance.id, self._start, instance, ended)
             with trio.move_on_after(_START_TIMEOUT):
                 await ended.wait()
             await trio.sleep(max(int_config(instance, "boot.autostart.delay"), 0))

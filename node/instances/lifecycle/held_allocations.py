@@ -23,6 +23,9 @@ from lxdnode.node.store.tables import Tx
 _UPDATE_TIMEOUT = 5.0
 """Seconds to wait for a live update, which container root can block."""
 
+_RECHECK_INTERVAL = 5.0
+"""Seconds between the checks of a held allocation. No event says that a guest has given memory back."""
+
 
 class HeldAllocations:
     """Releases the held allocations of this member's instances. Methods take instance IDs."""
@@ -35,7 +38,10 @@ class HeldAllocations:
     def reconcilers(self) -> list[Reconciler]:
         """Return reconcilers that try a release when an allocation is held, and when an instance stops or moves."""
         tables = (HELD_ALLOCATIONS, STATUS, INSTANCES)
-        return [Reconciler(table.name, self._ids, self._reconcile, self._has_record) for table in tables]
+        return [
+            Reconciler("release the old limits of", table.name, self._ids, self._reconcile, self._has_record)
+            for table in tables
+        ]
 
     def _has_record(self, id: str) -> bool:
         return id in self._node.store.view().raw_records(HELD_ALLOCATIONS.name, "")
@@ -49,12 +55,11 @@ class HeldAllocations:
         instance = held and view.get(INSTANCES, id)
         return held.amounts if held and instance and instance.member == self._node.member else {}
 
-    async def _reconcile(self, id: str) -> None:
+    async def _reconcile(self, id: str) -> float | None:
         if self._held(id):
             await self._node.ready.wait()
             await self.release(id)
-        if held := self._held(id):
-            raise NodeError(f"the instance's lower {', '.join(held)} is not in effect yet")
+        return _RECHECK_INTERVAL if self._held(id) else None
 
     async def release(self, id: str) -> None:
         """Release what an instance is known not to use any more. The reconcilers retry the rest.

@@ -64,8 +64,11 @@ from lxdnode.node.projects.trash import TRASH
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
+from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
+_RECORD_USE = JobKind("record the use of the image of", INSTANCES.name)
+_FINISH_STOP = JobKind("finish the stop of", INSTANCES.name)
 _SCHEDULED_WAIT_TIMEOUT = 30.0
 _DELETION_FIELDS = ("member", "phase", "operation")
 _LOCK_TIMEOUT = 10.0
@@ -153,7 +156,7 @@ class Lifecycle:
         if kept := [str(setting) for setting in unsupported_keys.find(instance.config, instance.devices)]:
             logger.warning("instance was created with unsupported keys", instance=instance.qualified_name, keys=kept)
         if isinstance(origin, ImageSource):
-            self.runner.start_task(self._record_use, origin.project, origin.fingerprint)
+            self._node.jobs.start(_RECORD_USE, id, self._record_use, origin.project, origin.fingerprint)
 
     async def _record_use(self, project: str, image: str) -> None:
         """Update an image's last-used time in the background. A failure is only logged."""
@@ -485,7 +488,7 @@ class Lifecycle:
         self.transfers.cancel_outgoing(id)
         await self._stop_running(id, live, timeout=0, force=True)
         is_idle = trio.Event()
-        self.runner.start_task(self._finish_stop, id, is_idle)
+        self._node.jobs.start(_FINISH_STOP, id, self._finish_stop, id, is_idle)
         with trio.move_on_after(_LOCK_TIMEOUT):  # `lxc delete --force` deletes next, which needs the lock.
             await is_idle.wait()
 
@@ -495,9 +498,8 @@ class Lifecycle:
             async with self._node.locks.hold(id, Action.STOP):
                 if self.runner.live(id) is None and self._node.store.view().get(INSTANCES, id) is not None:
                     await self._delete_ephemeral(id)
-        except Exception as error:  # No client waits for this, and the next daemon process retries.
-            logger.error("failed to delete ephemeral instance", instance=self._reports.name(id), exc_info=error)
-        done.set()
+        finally:
+            done.set()
 
     async def stop_stateful(self, id: str, live: InstanceHandle, power: str = "") -> None:
         """Checkpoint and stop a locked instance. It keeps running if the checkpoint fails.

@@ -67,7 +67,9 @@ class ProfileChanges:
 
     def reconciler(self) -> Reconciler:
         """Return a reconciler for profile changes made on other members or while the daemon was down."""
-        return Reconciler(PROFILES.name, lambda: [id for id, _ in self._node.store.view().all(PROFILES)], self.apply)
+        return Reconciler(
+            "apply", PROFILES.name, lambda: [id for id, _ in self._node.store.view().all(PROFILES)], self.apply
+        )
 
     async def apply_everywhere(self, profile: str) -> None:
         """Apply a changed profile on every reachable member, waiting at most 5 seconds.

@@ -29,7 +29,7 @@ class InstanceReconciler:
 
     def reconciler(self) -> Reconciler:
         """Return a reconciler that runs whenever an instance record changes on any member."""
-        return Reconciler(INSTANCES.name, self._ids, self.apply)
+        return Reconciler("apply the configuration of", INSTANCES.name, self._ids, self.apply)
 
     def _ids(self) -> list[str]:
         """Return the IDs of this member's instances, plus "" to trigger a check for taken-over instances."""

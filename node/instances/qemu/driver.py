@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import replace
+from functools import partial
 
 import structlog
 import trio
@@ -34,12 +35,15 @@ from lxdnode.node.instances.qemu.checkpoints import Checkpoints
 from lxdnode.node.instances.qemu.devices import VmDevices
 from lxdnode.node.instances.qemu.guest.guest import Guest
 from lxdnode.node.instances.qemu.handle import VmHandle, VmPaths
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.instances.records import INSTANCES, Expanded
 from lxdnode.node.locks import Action
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
+from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
+_SERVE = JobKind("serve the agent of", INSTANCES.name)
+_WATCH_DISKS = JobKind("watch the disks of", INSTANCES.name)
 _REATTACH_TIMEOUT = 10.0
 """Seconds for which a QEMU that hangs delays the daemon's start."""
 _LIMITS = ("limits.cpu", "limits.cpu.allowance", "limits.cpu.priority", "limits.disk.priority", "limits.memory")
@@ -200,8 +204,9 @@ class QemuDriver:
     async def _serve_guest(self, live: VmHandle) -> None:
         with live.tasks:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._node.tasks.run_once, "instances", live.guest.run, live, self._devlxd)
-                nursery.start_soon(self._node.tasks.run_once, "instances", self._report_full_disks, live)
+                run = partial(self._node.tasks.run_once, "instances")
+                nursery.start_soon(run, _SERVE.on(live.id), live.guest.run, live, self._devlxd)
+                nursery.start_soon(run, _WATCH_DISKS.on(live.id), self._report_full_disks, live)
 
     async def _report_full_disks(self, live: VmHandle) -> None:
         """Record that the guest is frozen whenever QEMU pauses it instead of failing a write for lack of space."""

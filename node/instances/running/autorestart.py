@@ -19,8 +19,10 @@ from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.state import Node
+from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
+_RESTART = JobKind("restart", INSTANCES.name)
 _FIRST_DELAY = 1.0
 _MAX_DELAY = 60.0
 _STABLE_TIME = 60.0
@@ -55,7 +57,7 @@ class AutoRestarts:
         delay = min(2 * self._last[id][0], _MAX_DELAY) if id in self._last else _FIRST_DELAY
         self._last[id] = (delay, now + delay)
         self._waiting[id] = now + delay
-        self._runner.start_task(self._restart_at, id, now + delay)
+        self._node.jobs.start(_RESTART, id, self._restart_at, id, now + delay)
 
     def cancel(self, id: str) -> None:
         """End an instance's wait and forget its delay, because a client has started or stopped it."""

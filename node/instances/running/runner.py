@@ -39,7 +39,7 @@ from lxdnode.node.instances.driver.interface import (
 )
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.logs import LogBudget
-from lxdnode.node.instances.records import FROZEN, HEALTH, RUNNING, STOPPED, Expanded, expand
+from lxdnode.node.instances.records import FROZEN, HEALTH, INSTANCES, RUNNING, STOPPED, Expanded, expand
 from lxdnode.node.instances.running.address_conflicts import AddressGuard
 from lxdnode.node.instances.running.reattach import Reattacher
 from lxdnode.node.instances.running.status_writer import StatusWriter
@@ -48,8 +48,11 @@ from lxdnode.node.networks.manager import Networks
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
+from lxdnode.node.work_queue import JobKind, WorkQueue
 
 logger = structlog.get_logger(__name__)
+_UPDATE = JobKind("update", INSTANCES.name)
+_REATTACH = JobKind("reattach to", INSTANCES.name)
 NewDrivers = Callable[[Node, Storage, VolumeShifter], Drivers]
 """Constructs the instance drivers, which share the shifter of custom volumes."""
 InstanceCallback = Callable[[str, InstanceHandle], Awaitable[None]]
@@ -81,12 +84,11 @@ class LiveUpdateQueue:
 
     Args:
         apply: Updates the instance with the given ID.
-        spawn: Starts a background task, given a function and its argument.
     """
 
-    def __init__(self, apply: Callable[[str], Awaitable[None]], spawn: Callable[..., None]) -> None:
+    def __init__(self, apply: Callable[[str], Awaitable[None]], jobs: WorkQueue) -> None:
         self._apply = apply
-        self._spawn = spawn
+        self._jobs = jobs
         self._next: dict[str, LiveUpdate | None] = {}
         """For each instance that has a task, the next update that the task has not started yet."""
         self._limiter = trio.CapacityLimiter(_MAX_CONCURRENT_UPDATES)
@@ -97,7 +99,7 @@ class LiveUpdateQueue:
         The update starts after this call. It runs even if nobody waits for it, and a failure is logged.
         """
         if id not in self._next:
-            self._spawn(self._process_updates, id)
+            self._jobs.start(_UPDATE, id, self._process_updates, id)
         update = self._next[id] = self._next.get(id) or LiveUpdate()
         return update
 
@@ -160,10 +162,9 @@ class Runner:
         networks.held_addresses = self.addresses.held
         self.reattacher = Reattacher(node, self, self._reports, self.drivers)
         self.discovered = trio.Event()
-        self._updates = LiveUpdateQueue(self.apply, self.start_task)
+        self._updates = LiveUpdateQueue(self.apply, node.jobs)
         self.log_budget = LogBudget(node)
         self._nursery: trio.Nursery
-        self._deferred_tasks: list[Callable[[], Awaitable[None]]] = []
 
     async def run(self, devlxd: DevlxdHandler, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the instance drivers and supervise instances until cancelled. The instances keep running afterwards."""
@@ -172,11 +173,9 @@ class Runner:
             for driver in self.drivers.values():
                 await nursery.start(driver.run, devlxd)
             self._nursery = nursery
-            self._reports.start(nursery)
             await self._reattach_all()
             self.discovered.set()
-            while self._deferred_tasks:
-                nursery.start_soon(self._deferred_tasks.pop(0))
+            nursery.start_soon(self._node.jobs.run)
             task_status.started()
             for type, driver in self.drivers.items():
                 maintain = partial(driver.maintain, self._updates.schedule)
@@ -442,14 +441,6 @@ class Runner:
             )
         return await self.addresses.allocate(id, in_use=True)
 
-    def start_task(self, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
-        """Run a background task for up to the daemon's lifetime. It starts once the running instances are known."""
-        task = partial(self._node.tasks.run_once, "instances", work, *arguments)
-        if self.discovered.is_set():
-            self._nursery.start_soon(task)
-        else:
-            self._deferred_tasks.append(task)
-
     def _supervise(self, live: InstanceHandle) -> None:
         id = live.id  # A closure over the handle would keep its descriptors open until a full garbage collection.
         self._live[id] = live
@@ -549,7 +540,7 @@ class Runner:
                 )
                 live.busy = False
         elif not running.has_cgroups:
-            self.start_task(self.reattacher.sync_state_later, live.id, live)
+            self._node.jobs.start(_REATTACH, live.id, self.reattacher.sync_state_later, live.id, live)
         else:
             await self.reattacher.sync_state(instance, running)
 

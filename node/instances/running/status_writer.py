@@ -23,11 +23,12 @@ from lxdnode.node.instances.records import INSTANCES, READY_KEY, STOPPED, Expand
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
+from lxdnode.node.work_queue import JobKind
 
 T = TypeVar("T")
 logger = structlog.get_logger(__name__)
-_RETRY_INTERVAL = 2.0
-"""Seconds between attempts to commit a status report while there is no quorum."""
+_REPORT = JobKind("record the state of", INSTANCES.name, first_retry=2.0)
+_REPORT_EXIT = JobKind("record the exit of", INSTANCES.name)
 _MAX_EVENTS = 100
 """Maximum number of events in a pending report, which must fit in one transaction. The newest are kept."""
 _POWER, _READY = "last_state__power", "last_state__ready"
@@ -111,11 +112,6 @@ class StatusWriter:
         self._state = state
         self._pending = dict(node.local_state.all(UNREPORTED))
         self._is_resumed = False
-        self._nursery: trio.Nursery
-
-    def start(self, nursery: trio.Nursery) -> None:
-        """Set the nursery in which pending reports are retried."""
-        self._nursery = nursery
 
     def resume(self, stopped: Iterable[str]) -> None:
         """Commit the reports left by a previous daemon process. Call this once the running instances are known.
@@ -125,7 +121,7 @@ class StatusWriter:
         """
         self._is_resumed = True
         for id in self._pending:
-            self._nursery.start_soon(self._retry, id)
+            self._node.jobs.request(_REPORT, id, self._retry, _REPORT.first_retry)
         # Check every instance: its start may be missing from the database too.
         for id, instance in self._node.store.view().all(INSTANCES):
             if (
@@ -137,7 +133,7 @@ class StatusWriter:
                 self._retry_later(id, known.merged_with(STOPPED, "", None, {_POWER: "STOPPED"}, known.stateful))
         for id in stopped:
             if id not in self._pending:
-                self._nursery.start_soon(self.report_exited, id)
+                self._node.jobs.request(_REPORT_EXIT, id, self.report_exited)
 
     async def report_exited(self, id: str) -> None:
         """Record an instance as stopped, unless it is running again.
@@ -250,9 +246,8 @@ class StatusWriter:
                     await trio.to_thread.run_sync(self._paths(id).block_autostart)
 
     def _retry_later(self, id: str, report: StatusReport) -> None:
-        if id not in self._pending:  # Otherwise a retry task is already running.
-            self._nursery.start_soon(self._retry, id)
         self._pending[id] = report
+        self._node.jobs.request(_REPORT, id, self._retry, _REPORT.first_retry)
 
     def _paths(self, id: str) -> InstancePaths:
         return InstancePaths(self._node.directory, self.name(id))
@@ -278,18 +273,10 @@ class StatusWriter:
         self._pending.pop(id, None)
 
     async def _retry(self, id: str) -> None:
-        """Retry writing an instance's queued status report to the database until no report is queued.
-
-        The instance's actual state overrides the state in the report.
-        """
-        while True:
-            await trio.sleep(_RETRY_INTERVAL)
-            async with self._node.locks.hold_named(f"report:{id}", "report"):
-                report = self._pending.get(id)
-                if report is None:
-                    return
-                with suppress(NodeError):
-                    await self._commit(id, msgspec.structs.replace(report, state=self._state(id)))
+        """Commit an instance's queued status report, if it still has one, with its actual state."""
+        async with self._node.locks.hold_named(f"report:{id}", "report"):
+            if report := self._pending.get(id):
+                await self._commit(id, msgspec.structs.replace(report, state=self._state(id)))
 
     def pending_report(self, id: str) -> StatusReport | None:
         """Return an instance's status report that is still waiting to be written to the database, or None."""

@@ -24,7 +24,9 @@ from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.locks import Effect
 from lxdnode.node.state import Node
 from lxdnode.node.trio_util import run_until
+from lxdnode.node.work_queue import JobKind, WorkQueue
 
+_RELEASE_FILE = JobKind("release an open file of", INSTANCES.name)
 MAX_SFTP_SESSIONS = 64
 """Maximum concurrent SFTP sessions per instance. Each is a process on the host."""
 
@@ -61,7 +63,9 @@ async def write_to_memory(live: InstanceHandle, descriptor: int, chunks: AsyncIt
 
 
 @asynccontextmanager
-async def release_at_stop(runner: Runner, id: str, live: InstanceHandle | None, descriptor: int) -> AsyncIterator[None]:
+async def release_at_stop(
+    jobs: WorkQueue, id: str, live: InstanceHandle | None, descriptor: int
+) -> AsyncIterator[None]:
     """Replace an open tmpfs file with an empty one if its container has a memory limit and stops during the block.
 
     A stalled download would keep the whole tmpfs in memory, while the next start gets the full limit again.
@@ -77,7 +81,7 @@ async def release_at_stop(runner: Runner, id: str, live: InstanceHandle | None, 
                 await close(id, last)
 
     if live and has_memory_limit(live) and await run_blocking(id, file_system_type, descriptor) == TMPFS:
-        runner.start_task(watch, live.running)
+        jobs.start(_RELEASE_FILE, id, watch, live.running)
     try:
         yield
     finally:

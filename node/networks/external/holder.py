@@ -29,11 +29,13 @@ from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View, in_batches
+from lxdnode.node.tasks import STEP, Subject
 from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
+_REPORT = Subject("report the interfaces for external addresses", "", "")
 TASK = "external-addresses"
 _TABLES = (HOLDINGS, REACH, FORWARDS, LOAD_BALANCERS, LEASES, SETTINGS, MEMBERS, MEMBER_SETTINGS, HEALTH)
 _INTERVAL = 2.0
@@ -178,19 +180,18 @@ class _Holder:
             if node.store.exclusion_reason or holding_of(node.store.view(), address).member != node.member:
                 await self._withdraw(address)
         self._wants_lease = False
-        steps = {"interfaces": partial(self._report, links)}
+        steps = {_REPORT: partial(self._report, links)}
         for address in sorted(node.store.view().raw_records(HOLDINGS.name, "")):
-            steps[address] = partial(self._follow, links, address)
-        failed = {""}
+            steps[Subject("hold", HOLDINGS.name, address)] = partial(self._follow, links, address)
+        failed = {STEP}
         async for subject, step in Sliced(() if node.store.exclusion_reason else steps.items()):
             try:
                 await step()
             except Exception as error:  # One address must not keep the others from being held.
                 node.tasks.report(TASK, error, subject)
                 failed.add(subject)
-        errors = node.tasks.statuses[TASK].errors
-        for subject in errors.keys() - failed:
-            del errors[subject]
+        for subject in node.tasks.statuses[TASK].errors.keys() - failed:
+            node.tasks.resolve(TASK, subject)
         self._lease.want_for_addresses(self._wants_lease)
 
     async def _report(self, links: Links) -> None:

@@ -1,5 +1,6 @@
 """Patches that make a daemon's work on containers, images and its disk wait or fail."""
 
+import dataclasses
 import fcntl
 import os
 import socket
@@ -286,7 +287,7 @@ def hold_image_transactions() -> None:
 def shift_and_report_late() -> None:
     """Shift files instead of mapping mounts, and retry status reports rarely."""
     patch.object(idmap_shift, supports_idmapped_mount.__name__, lambda path: False).start()
-    status_writer._RETRY_INTERVAL = 6.0
+    status_writer._REPORT = dataclasses.replace(status_writer._REPORT, first_retry=6.0)
 
 
 def queue_reports_late() -> None:
@@ -313,7 +314,7 @@ def refuse_updates_slowly() -> None:
         raise DriverError("the host refuses")
 
     StatusWriter._commit = before(StatusWriter._commit, postpone)
-    status_writer._RETRY_INTERVAL = 0.2
+    status_writer._REPORT = dataclasses.replace(status_writer._REPORT, first_retry=0.2)
     preflight.check_next_start = refuse
 
 

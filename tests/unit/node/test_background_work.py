@@ -18,6 +18,7 @@ from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import Volume, VolumeSnapshot
 from lxdnode.node.storage.volume_scheduler import VolumeScheduler
 from lxdnode.node.tasks import TaskRunner
+from lxdnode.node.work_queue import WorkQueue
 
 
 async def test_host_is_watched_again_after_an_error(
@@ -31,7 +32,7 @@ async def test_host_is_watched_again_after_an_error(
     monkeypatch.setattr(runner, "raise_file_limit", lambda: None)
     monkeypatch.setattr(runner.Runner, "_reattach_all", AsyncMock())
     driver = MagicMock(run=run, maintain=AsyncMock(side_effect=[OSError("Too many open files"), None]))
-    node = MagicMock(tasks=TaskRunner(), directory=tmp_path)
+    node = MagicMock(tasks=TaskRunner(), jobs=AsyncMock(), directory=tmp_path)
     other = MagicMock()
     with trio.move_on_after(100):
         await runner.Runner(node, other, other, lambda *_: {"container": driver}, other, other, other, other).run(other)
@@ -49,11 +50,12 @@ async def test_few_volumes_expire_their_snapshots_at_once(monkeypatch: pytest.Mo
     monkeypatch.setattr(volumes_db, "all_volumes", lambda _view, _pool: volumes)
     monkeypatch.setattr(volumes_db, "locate", lambda _view, id: volumes[int(id)])
     monkeypatch.setattr(turns, "is_tenant", lambda _view, _project: False)
-    node = MagicMock(member=1, locks=Locks(), shutdown=trio.Event())
+    node = MagicMock(member=1, locks=Locks(), shutdown=trio.Event(), jobs=WorkQueue(TaskRunner(), "jobs"))
     node.store.view().all.return_value = [("id", VolumeSnapshot(name="old", expires_at=1, phase="created"))]
     jobs = VolumeScheduler(node, MagicMock(clean_up=clean_up)).jobs
     async with trio.open_nursery() as nursery:
-        await jobs.task(nursery.start_soon).step()
+        nursery.start_soon(node.jobs.run)
+        await jobs.task().step()
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
     assert len(started) == turns.SCHEDULED.shared
@@ -64,7 +66,7 @@ async def test_scheduler_has_a_timer_only_while_it_is_in_use(is_in_use: bool, se
     async def never() -> AsyncIterator[Job]:
         yield Job(AsyncMock(), "id", "subject", math.inf)
 
-    task = JobScheduler(MagicMock(), "jobs", ["table"], never, lambda: is_in_use).task(MagicMock())
+    task = JobScheduler(MagicMock(), "jobs", ["table"], never, lambda: is_in_use).task()
     assert (await task.step(), task.interval) == (seconds, math.inf)
 
 
@@ -75,7 +77,9 @@ async def test_job_whose_object_has_left_is_not_reported_as_failed(
     async def due() -> AsyncIterator[Job]:
         yield Job(AsyncMock(side_effect=error("no")), "id", "subject", 0)
 
-    node = MagicMock(shutdown=trio.Event())
-    async with trio.open_nursery() as nursery:
-        await JobScheduler(node, "jobs", ["table"], due).task(nursery.start_soon).step()
-    assert node.tasks.report.called == is_reported
+    tasks = TaskRunner()
+    node = MagicMock(shutdown=trio.Event(), jobs=WorkQueue(tasks, "jobs"))
+    await JobScheduler(node, "jobs", ["table"], due).task().step()
+    with trio.move_on_after(100):
+        await node.jobs.run()
+    assert bool(tasks.statuses["jobs"].failures) == is_reported

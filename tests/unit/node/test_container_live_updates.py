@@ -6,7 +6,15 @@ import trio.testing
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.instances.running.runner import LiveUpdateQueue
+from lxdnode.node.tasks import TaskRunner
+from lxdnode.node.work_queue import WorkQueue
 from tests.harness.daemons import scaled_timeout
+
+
+def running_queue(nursery: trio.Nursery) -> WorkQueue:
+    jobs = WorkQueue(TaskRunner(), "instances")
+    nursery.start_soon(jobs.run)
+    return jobs
 
 
 async def test_stalled_updates_do_not_block_others_or_lose_requests(
@@ -19,7 +27,7 @@ async def test_stalled_updates_do_not_block_others_or_lose_requests(
         if id != "other":
             await goes_on.wait()
 
-    updates = LiveUpdateQueue(apply, nursery.start_soon)
+    updates = LiveUpdateQueue(apply, running_queue(nursery))
     for number in range(10):
         updates.schedule(str(number))
     await trio.testing.wait_all_tasks_blocked()
@@ -40,7 +48,7 @@ async def test_failure_reaches_waiter_and_next_update_runs(nursery: trio.Nursery
         if failures:
             raise failures.pop()
 
-    updates = LiveUpdateQueue(apply, nursery.start_soon)
+    updates = LiveUpdateQueue(apply, running_queue(nursery))
     with pytest.raises(DriverError, match="in the way"):
         await updates.schedule("c1").wait()
     await updates.schedule("c1").wait()

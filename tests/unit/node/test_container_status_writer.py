@@ -19,6 +19,8 @@ from lxdnode.node.storage.records import KIND, POOLS, Pool
 from lxdnode.node.store.applied_index import WatermarkWriter
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
+from lxdnode.node.tasks import TaskRunner
+from lxdnode.node.work_queue import WorkQueue
 from tests.harness.raft.cluster import Cluster, within
 
 ROOT = {"root": {"type": "disk", "path": "/", "pool": "default"}}
@@ -44,13 +46,14 @@ async def _node(tmp_path: Path, nursery: trio.Nursery) -> Any:
     store, notes = Store(cluster.leader, 1), LocalState(tmp_path / "notes")
     await store.transact(_make, requestor="test", request="create")
     parts = {"store": store, "log": store.log, "local_state": notes, "watermark": WatermarkWriter(tmp_path, store)}
-    return SimpleNamespace(**parts, locks=Locks(), member=1, directory=tmp_path)
+    jobs = WorkQueue(TaskRunner(), "instances")
+    nursery.start_soon(jobs.run)
+    return SimpleNamespace(**parts, jobs=jobs, locks=Locks(), member=1, directory=tmp_path)
 
 
 async def test_running_container_is_not_reported_stopped(tmp_path: Path, nursery: trio.Nursery) -> None:
     node = await _node(tmp_path, nursery)
     reports = StatusWriter(node, {"again": RUNNING, "gone": STOPPED}.__getitem__)
-    reports.start(nursery)
     reports.resume(["again", "gone"])
 
     def state(id: str) -> str:
@@ -64,7 +67,6 @@ async def test_stop_on_full_disk_overrides_unreported_start(tmp_path: Path, nurs
     """According to its record, the container went down with the host and would be autostarted."""
     node, paths = await _node(tmp_path, nursery), InstancePaths(tmp_path, "gone")
     reports = StatusWriter(node, lambda _id: STOPPED)
-    reports.start(nursery)
     await reports.report("gone", STOPPED, power="RUNNING")
     paths.create_directories()
     paths.block_autostart()

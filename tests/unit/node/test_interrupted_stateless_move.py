@@ -22,6 +22,8 @@ from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import Profile
 from lxdnode.node.storage.records import KIND, POOLS, Pool
 from lxdnode.node.store.tables import Tx
+from lxdnode.node.tasks import TaskRunner
+from lxdnode.node.work_queue import WorkQueue
 from lxdnode.raft.fsm.state import State
 from lxdnode.raft.fsm.watch import Watch
 
@@ -54,10 +56,15 @@ async def test_start_yields_to_a_later_stop(obstacle: str, autojump_clock: trio.
     evacuations = Evacuations(node, steps)
     assert evacuations.interrupted_moves(leaving=()) == ["c"]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(evacuations.finish_move, "c")
+        node.jobs = WorkQueue(TaskRunner(), "instances")
+        nursery.start_soon(node.jobs.run)
+        evacuations.finish_move("c")
         await trio.sleep(1)
         if pending.pop("c", None):
             instance_db.transition(tx, "c", STOPPED, last_state__power="STOPPED")
+        await trio.sleep(60)
+        assert not node.jobs.errors
+        nursery.cancel_scope.cancel()
     assert runner.start.await_count == (obstacle == "none")
 
 

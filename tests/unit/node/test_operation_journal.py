@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from lxdnode.node.diagnostics.resource_checks import check_tasks
+from lxdnode.node.diagnostics.task_checks import check_tasks
 from lxdnode.node.operations import journal as module
 from lxdnode.node.operations.journal import FILE_NAME, Journal
 from tests.harness.raft.cluster import within

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import trio
 
 from lxdnode.node.errors import Unavailable
-from lxdnode.node.tasks import Task, TaskRunner
+from lxdnode.node.tasks import STEP, Task, TaskRunner
 from lxdnode.raft.fsm.watch import Change, Watch
 
 NO_RAFT: Any = None
@@ -37,7 +37,7 @@ async def test_error_is_reported_and_retried_without_disturbing_others(
     nursery.start_soon(runner.run, NO_RAFT, [Task("failing", failing), Task("other", other, interval=4)])
     await trio.sleep(5)
     status = runner.statuses["failing"]
-    assert (status.errors, status.succeeded_at) == ({"": "broken"}, 0)
+    assert (status.errors, status.succeeded_at) == ({STEP: "broken"}, 0)
     await trio.sleep(5)
     assert (failing.times, other.times) == ([0, 1, 3, 7], [0, 4, 8])
     assert (status.errors, status.failures) == ({}, 3) and status.succeeded_at

@@ -5,7 +5,7 @@ until they succeed.
 """
 
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 import structlog
@@ -26,14 +26,13 @@ from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.records import INSTANCES, Expanded, expand, find_qualified
 from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.state import Node
+from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
 _KEYS = {"maas.subnet.ipv4": "ipv4.address", "maas.subnet.ipv6": "ipv6.address"}
-_MIN_RETRY_DELAY, _MAX_RETRY_DELAY = 10.0, 600.0
-"""Initial and maximum delay between background retries, in seconds."""
+_SYNC = JobKind("update the MAAS device of", INSTANCES.name, first_retry=10.0, last_retry=600.0)
 _MAX_CONCURRENT_UPDATES = 4
 """Maximum number of concurrent background updates. A daemon start can queue hundreds."""
-StartTask = Callable[..., None]
 
 
 def _maas_nics(instance: Expanded) -> dict[str, dict[str, str]]:
@@ -78,15 +77,10 @@ def device_identifiers(*instance: Expanded | None) -> DeviceIdentifiers:
 
 
 class Registration:
-    """Registers instances in MAAS. Inactive unless both `maas.api.url` and `maas.api.key` are set.
+    """Registers instances in MAAS. Inactive unless both `maas.api.url` and `maas.api.key` are set."""
 
-    Args:
-        start_task: Starts a background task.
-    """
-
-    def __init__(self, node: Node, start_task: StartTask) -> None:
+    def __init__(self, node: Node) -> None:
         self._node = node
-        self._start_task = start_task
         self._pending: dict[str, DeviceIdentifiers] = {}
         self._semaphore = trio.Semaphore(_MAX_CONCURRENT_UPDATES)
 
@@ -123,7 +117,7 @@ class Registration:
             await self._sync(maas, id, before, identifiers)
         except NodeError as error:
             logger.warning("failed to revert a partial MAAS update, will retry", instance=id, error=str(error))
-            self._enqueue(id, identifiers, _MIN_RETRY_DELAY)
+            self._enqueue(id, identifiers, _SYNC.first_retry)
 
     def schedule_sync(self, *instance: Expanded) -> None:
         """Schedule a background update of an instance's MAAS device.
@@ -135,25 +129,15 @@ class Registration:
         if any(map(_maas_nics, instance)) and self._client() is not None:
             self._enqueue(instance[0].id, device_identifiers(*instance), 0)
 
-    def _enqueue(self, id: str, identifiers: DeviceIdentifiers, pause: float) -> None:
-        is_followed = id in self._pending
-        self._pending[id] = identifiers | self._pending[id] if is_followed else identifiers
-        if not is_followed:
-            self._start_task(self._sync_with_retries, id, pause)
+    def _enqueue(self, id: str, identifiers: DeviceIdentifiers, delay: float) -> None:
+        self._pending[id] = identifiers | self._pending[id] if id in self._pending else identifiers
+        self._node.jobs.request(_SYNC, id, self._sync_pending, delay)
 
-    async def _sync_with_retries(self, id: str, pause: float) -> None:
-        while id in self._pending:
-            await trio.sleep(pause)
-            identifiers = self._pending[id]
-            try:
-                await self._sync_from_database(id, identifiers)
-            except NodeError as error:
-                pause = min(max(_MIN_RETRY_DELAY, 2 * pause), _MAX_RETRY_DELAY)
-                logger.warning("failed to update instance in MAAS", instance=id, error=str(error), retry_in=pause)
-            else:
-                pause = 0
-                if self._pending[id] is identifiers:
-                    del self._pending[id]
+    async def _sync_pending(self, id: str) -> None:
+        if identifiers := self._pending.get(id):
+            await self._sync_from_database(id, identifiers)
+            if self._pending[id] is identifiers:
+                del self._pending[id]
 
     async def _sync_from_database(self, id: str, identifiers: DeviceIdentifiers) -> None:
         maas = self._client()
