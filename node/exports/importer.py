@@ -356,6 +356,7 @@ def spec_from_backup(project: str, name: str, saved: BackupInstance, pool: str) 
         created_at=saved.created_at.timestamp(),
         source_config=(saved.config, saved.devices),
         is_restored=True,
+        is_new=False,
         overlay_addresses=saved.overlay_addresses,
     )
 

@@ -95,6 +95,7 @@ class InstanceSpec:
         created_at: Unix timestamp, or None for now.
         source_config: Configuration and devices of the source instance. Unsupported keys in it, such as those of a
             newer server, are preserved.
+        is_new: It has no other instance as its source, so it is refused if it asks for a failover that cannot work.
         is_adopted: The instance's volume is already here, so its configuration may exceed the bounds.
         is_restored: It comes from a backup or an orphaned volume, so it may break its placement group.
         overlay_addresses: The IP addresses that its NICs on overlays get if they are free, by device.
@@ -118,6 +119,7 @@ class InstanceSpec:
     is_restored: bool = False
     overlay_addresses: Mapping[str, list[str]] = field(default_factory=dict)
     is_temporary: bool = False
+    is_new: bool = True
 
 
 def url(project: str, name: str) -> str:
@@ -211,7 +213,7 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
         tx.restored.add(id)
     if wanted.overlay_addresses:
         ports.prefer(tx, id, wanted.overlay_addresses)
-    if wanted.source_config == validation.EMPTY_LOCAL_CONFIG:  # A backup or a replica must be restorable anywhere.
+    if wanted.is_new:  # A backup or a replica must be restorable anywhere.
         failover_policy.check(tx, id)
     return instance
 

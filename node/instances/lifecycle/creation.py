@@ -216,8 +216,9 @@ def resolve_request(
         source_config=(request.config, request.devices)
         if request.source.type == "migration"
         else (origin.config, origin.devices),
+        is_new=request.source.type in ("image", "none"),
     )
-    is_new_vm = wanted.type != CONTAINER and request.source.type in ("image", "none")
+    is_new_vm = wanted.type != CONTAINER and wanted.is_new
     if is_new_vm and node.settings.flag(VM_STATEFUL) and STATEFUL not in _workload(view, node, project, request).config:
         wanted = replace(wanted, config={**wanted.config, STATEFUL: "true"})
     return wanted, origin

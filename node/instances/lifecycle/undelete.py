@@ -169,6 +169,7 @@ class Undelete:
             source_config=(config, saved.devices),
             is_adopted=True,
             is_restored=True,
+            is_new=False,
             overlay_addresses=contents.overlay_addresses,
         )
         db.reserve(tx, id, spec, self._lifecycle.host, operation)

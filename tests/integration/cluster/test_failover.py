@@ -167,6 +167,16 @@ def check_diverged_data(old: Daemon) -> None:
     forget_orphans(old)
 
 
+def test_launch_on_a_dir_pool_cannot_ask_for_protection(web: Daemon) -> None:
+    web.post("/1.0/storage-pools", {"name": "plain", "driver": "dir"})
+    try:
+        done = web.lxc("launch", "bb", "other", "--storage=plain", "--config=cluster.failover=true", check=False)
+        assert 'its root disk is on the dir pool "plain"' in done.stderr.decode()
+        assert "/1.0/instances/other" not in web.get("/1.0/instances")
+    finally:
+        web.delete("/1.0/storage-pools/plain")
+
+
 @pytest.mark.release
 def test_protection_is_refused_with_the_reason(cluster: Cluster, web: Daemon) -> None:
     devices = {
@@ -181,13 +191,9 @@ def test_protection_is_refused_with_the_reason(cluster: Cluster, web: Daemon) ->
         web.patch("/1.0/profiles/default", {"devices": {"x": devices["mounts the host's /tmp"]}})
     with pytest.raises(ApiError, match='"m9" is not a cluster member'):
         web.patch(URL, {"config": {"cluster.failover.standby": "m9"}})
-    web.post("/1.0/storage-pools", {"name": "plain", "driver": "dir"})
     new = {"name": "other", "source": {"type": "none"}, "config": {"cluster.failover": "true"}}
-    with pytest.raises(ApiError, match='is on the dir pool "plain", which is neither shared nor replicated'):
-        web.post("/1.0/instances", new | {"devices": {"root": {"type": "disk", "path": "/", "pool": "plain"}}})
     with pytest.raises(ApiError, match="it is ephemeral"):
         web.post("/1.0/instances", new | {"ephemeral": True})
-    web.delete("/1.0/storage-pools/plain")
     web.post("/1.0/networks", {"name": "fan0", "config": {"bridge.mode": "fan", "fan.underlay_subnet": "10.94.0.0/24"}})
     with pytest.raises(ApiError, match="has a static address on a fan"):
         web.patch(URL, {"devices": {"x": {"type": "nic", "network": "fan0", "ipv4.address": "240.1.0.9"}}})
