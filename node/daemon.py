@@ -163,6 +163,7 @@ class _Daemon:
                 node.sagas.register(project_deletion.saga(node))
                 server = Server(create_app(parts), http11.serve)
                 sessions.tasks = (parts.instances.lease.run, partial(self._run_tasks, parts, server))
+                nursery.start_soon(parts.warnings.run)
                 await nursery.start(network.run, server, parts.cluster.serve_raft)
                 await nursery.start(serve_unix, server, listening)
                 nursery.start_soon(self._start_host, parts, sessions)
@@ -231,13 +232,17 @@ class _Daemon:
         notifier = Notifier(node)
         recovery = Recovery(node, sessions, resources)
         offsite = Offsite(node, storage, instances, images, recovery)
+        id_range = instances.runner.range
+        warnings = Warnings(
+            RunningDaemon(node, storage, id_range, instances.failover, networks.overlays, notifier, offsite.coverages)
+        )
         return Services(
             node=node,
             host_info=HostInfo(),
             events=self._events,
             event_forwarder=EventForwarder(node.store, node.peers, self._events),
             history=History(node.store, node.peers),
-            metrics=Metrics(node, instances.runner, storage, notifier, offsite.coverages),
+            metrics=Metrics(node, instances.runner, storage, notifier, offsite.coverages, warnings),
             configuration=configuration,
             endpoints=endpoints,
             acme=Acme(node),
@@ -252,17 +257,7 @@ class _Daemon:
             cluster=Membership(node, sessions, configuration, endpoints, resources),
             cluster_leave=ClusterLeave(node, sessions, endpoints, resources),
             recovery=recovery,
-            warnings=Warnings(
-                RunningDaemon(
-                    node,
-                    storage,
-                    instances.runner.range,
-                    instances.failover,
-                    networks.overlays,
-                    notifier,
-                    offsite.coverages,
-                )
-            ),
+            warnings=warnings,
             notifier=notifier,
             orphans=Orphans(node, resources),
             offsite=offsite,

@@ -1,4 +1,6 @@
-"""The /1.0/warnings endpoints, and the report for `lxd-node doctor`. Any member serves the whole cluster's warnings."""
+"""The /1.0/warnings endpoints, and the reports for `lxd-node status` and `lxd-node doctor`."""
+
+import math
 
 import msgspec
 from quart.wrappers import Response
@@ -11,8 +13,8 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.diagnostics.findings import Report
+from lxdnode.node.diagnostics.status import CHECK_PATIENCE, ClusterStatus, cluster_status
 from lxdnode.node.errors import Forbidden, Invalid, NotFound
-from lxdnode.node.members import db as member_db
 from lxdnode.raft.fsm.transaction import Event
 
 blueprint = ApiBlueprint("warnings", __name__)
@@ -69,23 +71,24 @@ async def delete_warning(request: ApiRequest) -> Response:
     return empty()
 
 
+@blueprint.api_route("GET", "/1.0/health-checks", permission=Permission.VIEW_WARNINGS, response=ClusterStatus)
+async def show_status(request: ApiRequest) -> Response:
+    """Get what is down or at risk in the whole cluster, as `lxd-node status` shows it. Works without quorum."""
+    return sync(await cluster_status(request.services.warnings))
+
+
 @blueprint.api_route(
-    "GET", "/1.0/health-checks", permission=Permission.VIEW_WARNINGS, response=dict[str, Report | None]
+    "GET", "/internal/doctor", permission=Permission.ADMIN, target=True, response=Report, query=("quick",)
 )
-async def run_diagnostics(request: ApiRequest) -> Response:
-    """Get the report of `lxd-node doctor` by member, with null for one that does not respond. Works without quorum."""
-    node = request.node
-    reports = await node.query_members("/internal/doctor")
-    reports[node.member] = await request.services.warnings.check()
-    return sync({member.name: reports.get(member.number) for member in member_db.members(node.store.view())})
-
-
-@blueprint.api_route("GET", "/internal/doctor", permission=Permission.ADMIN, target=True, response=Report)
 async def run_doctor(request: ApiRequest) -> Response:
-    """Run the diagnostic checks on a member and get the findings. Works without quorum."""
+    """Run the diagnostic checks on a member and get the findings. Works without quorum.
+
+    With `quick=true`, a slow check is not awaited, and its earlier result is returned.
+    """
     if (target := request.other_target(request.node.store.view())) is not None:
         return forward(request, target)
-    return sync(await request.services.warnings.check())
+    patience = CHECK_PATIENCE if request.query.get("quick") == "true" else math.inf
+    return sync(await request.services.warnings.check(patience))
 
 
 async def _local_id(request: ApiRequest) -> str:

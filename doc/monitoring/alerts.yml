@@ -183,23 +183,14 @@ groups:
           summary: Instance {{ $labels.name }} failed over {{ $value | humanizeDuration }} ago
           description: lxc warning list says why, and whether writes may be missing.
 
-      - alert: LxdNodeInstanceDown
-        expr: max by (job, project, name) (lxd_node_failover_down) == 1
+      - alert: LxdNodeServiceDown
+        expr: max by (job, type, subject) (lxd_node_finding{impact="down"}) == 1
         for: 2m
         labels:
           severity: critical
         annotations:
-          summary: Instance {{ $labels.name }} is down, and has not started on another member
-          description: lxd-node failover list shows the reason.
-
-      - alert: LxdNodeAddressDown
-        expr: max by (job, project, address) (lxd_node_external_address_up) == 0
-        for: 2m
-        labels:
-          severity: critical
-        annotations:
-          summary: No member is known to answer for the external address {{ $labels.address }}
-          description: lxd-node address list shows the reason.
+          summary: "{{ $labels.type }}: {{ $labels.subject }}"
+          description: lxd-node status shows what is down, and what to do.
 
       - alert: LxdNodeReplicaOld
         expr: lxd_node_failover_replica_late == 1

@@ -35,6 +35,7 @@ _MODULES = {
     "pull": "oci_images",
     "registry": "oci_images",
     "shutdown": "daemon",
+    "status": "status",
     "store": "database",
     "trash": "trash",
     "ui": "ui",
@@ -60,6 +61,8 @@ def lxd_node() -> None:
 
     To set up a server or a cluster member, run `lxd-node init`. The Debian package starts the daemon; without it, start
     `lxd-node daemon` first.
+
+    `lxd-node status` says what is down or at risk, and what to do.
 
     Manage instances, images, networks and storage pools with the `lxc` client. Without the package, or beside LXD,
     set LXD_DIR to the state directory.

@@ -53,6 +53,8 @@ async def watch_presence(node: Node, raft: RaftNode) -> None:
             logger.warning("a member is offline", member=name_of(node.store.view(), number))
         for number in (known - offline) & ages.keys():
             logger.warning("a member is online again", member=name_of(node.store.view(), number))
+        if offline != known:
+            node.diagnostics_due.set()
         known = offline
 
 

@@ -1,7 +1,8 @@
 """The table of diagnostic checks, and the function that runs them. Checks only read: they never repair anything."""
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import structlog
@@ -90,35 +91,53 @@ CHECKS: dict[str, Check] = {
 _FOR_CONTAINERS = frozenset({"lxcfs", "subordinate-ids", "programs", "kernel-features", "kernel-limits"})
 
 
-async def run_checks(context: Context) -> Report:
-    """Run all checks concurrently. A check that fails or hangs is skipped, and that is a finding itself."""
-    results: dict[str, list[Finding]] = {}
-    report = Report()
+class Outcome(NamedTuple):
+    """The result of one check. `skipped` is why it could not look, or ""."""
+
+    findings: list[Finding]
+    skipped: str = ""
+
+
+async def run_check(name: str, context: Context) -> Outcome:
+    """Run one check. If it fails or hangs, it is skipped, and that is a finding itself."""
+    try:
+        if name in _FOR_CONTAINERS and is_witness(context.view, context.member):
+            raise Skip("a witness runs no instances")
+        with trio.move_on_after(scaled_timeout(_TIMEOUT)):
+            return Outcome(await CHECKS[name](context))
+        raise DriverError("the check timed out")
+    except Skip as skip:
+        return Outcome([], str(skip))
+    except Exception as error:  # The other checks matter most when something is badly broken.
+        if is_internal_error(error):
+            logger.exception("diagnostic check failed", check=name)
+        message = f"The {name} check failed: {error_message(error)}"
+        finding = Finding("Health check failed", "moderate", message, _FAILURE_REMEDIES.get(name, _RETRY), name)
+        return Outcome([finding], error_message(error))
+
+
+def report_of(outcomes: Mapping[str, Outcome]) -> Report:
+    """Combine the outcomes of checks, which are given by name. A check without one is pending."""
+    known = {name: outcomes[name] for name in CHECKS if name in outcomes}
+    findings = [msgspec.structs.replace(one, check=name) for name, outcome in known.items() for one in outcome.findings]
+    return Report(
+        findings=task_checks.without_repetitions(findings),
+        passed=[name for name, outcome in known.items() if not (outcome.findings or outcome.skipped)],
+        skipped={name: outcome.skipped for name, outcome in known.items() if outcome.skipped},
+        pending=[name for name in CHECKS if name not in known],
+    )
+
+
+async def _run_all(context: Context) -> Report:
+    outcomes = {}
 
     async def run(name: str) -> None:
-        try:
-            if name in _FOR_CONTAINERS and is_witness(context.view, context.member):
-                raise Skip("a witness runs no instances")
-            with trio.move_on_after(scaled_timeout(_TIMEOUT)):
-                results[name] = await CHECKS[name](context)
-                return
-            raise DriverError("the check timed out")
-        except Skip as skip:
-            report.skipped[name] = str(skip)
-        except Exception as error:  # The other checks matter most when something is badly broken.
-            if is_internal_error(error):
-                logger.exception("diagnostic check failed", check=name)
-            report.skipped[name] = error_message(error)
-            message, remedy = f"The {name} check failed: {error_message(error)}", _FAILURE_REMEDIES.get(name, _RETRY)
-            results[name] = [Finding("Health check failed", "moderate", message, remedy, name)]
+        outcomes[name] = await run_check(name, context)
 
     async with trio.open_nursery() as nursery:
         for name in CHECKS:
             nursery.start_soon(run, name)
-    report.passed = [name for name in CHECKS if results.get(name) == []]
-    findings = [msgspec.structs.replace(one, check=name) for name in CHECKS for one in results.get(name, ())]
-    report.findings = task_checks.without_repetitions(findings)
-    return report
+    return report_of(outcomes)
 
 
 def check_without_daemon(directory: Path, error: str) -> Report:
@@ -142,6 +161,6 @@ def check_without_daemon(directory: Path, error: str) -> Report:
             )
             message = f"The database in {directory}/raft cannot be read: {failure}"
             findings.append(Finding("Database is unreadable", "high", message, remedy, check="daemon"))
-    report = trio.run(run_checks, Context(directory, View(state), member))
+    report = trio.run(_run_all, Context(directory, View(state), member))
     report.findings[:0] = findings
     return report

@@ -1,19 +1,27 @@
 """Diagnostic checks of the cluster's members, clocks, image copies and certificates, as this member sees them."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from lxdnode.node.certificates.records import TABLES
 from lxdnode.node.cluster.health import skewed_clocks
 from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.failover import status as failover_status
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.replication import Shortfall
+from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import BLOCKED, OFFLINE, daemon_version, member_status
-from lxdnode.node.notifications.records import NO_QUORUM
+from lxdnode.node.members.records import settings_of
+from lxdnode.node.notifications.records import NO_QUORUM, Severity
+from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.store.schema_version import UPGRADE_TOGETHER
+from lxdnode.node.store.tables import View
 from lxdnode.node.tls import keypair
+from lxdnode.node.trio_util import Sliced
 
 _MEMBERS_URL = "/1.0/cluster/members"
+_MAX_NAMED = 30
 _OUTDATED = "Outdated cluster member"
 
 
@@ -26,7 +34,11 @@ async def check_members(context: Context) -> list[Finding]:
     if missing := [member_db.name_of(view, number) for number in node.log.status().missing]:
         message = f"The cluster cannot commit changes without these voters: {', '.join(missing)}"
         remedy = "Bring them back. If they are lost for good, run: lxd-node cluster recover"
-        findings.append(Finding(NO_QUORUM, "high", message, remedy))
+        protected = [instance for instance in failover_status.requested(view) if failover_policy.should_run(instance)]
+        is_fenced = bool(protected and failover_policy.threshold(view))
+        if is_fenced:
+            message += f". After {HEALING_THRESHOLD}, that stops the protected instances: {_names(protected)}"
+        findings.append(Finding(NO_QUORUM, "high", message, remedy, is_outage=is_fenced))
     ages, reports = node.log.liveness(), node.log.reports()
     threshold = node.settings.number("cluster.offline_threshold")
     for member in member_db.members(view):
@@ -36,7 +48,9 @@ async def check_members(context: Context) -> list[Finding]:
             message = f"Member {name} is refused: it runs a development version from before release 0.1.0"
             findings.append(Finding(_OUTDATED, "high", message, UPGRADE_TOGETHER, name, url, cluster_wide=True))
             continue
+        instances = ""
         if status.status == OFFLINE and member.number != context.member:
+            instances = await instances_at_stake(view, member.number)
             type = "Offline cluster member"
             remedy = (
                 f"Start lxd-node on {name}, and check that {member.address} is reachable. If it is lost for good, run: "
@@ -46,9 +60,31 @@ async def check_members(context: Context) -> list[Finding]:
             type, remedy = _OUTDATED, f"Upgrade lxd-node on {name} and restart it"
         else:
             continue
-        message = f"Member {name} is {status.status.lower()}: {status.message}"
-        findings.append(Finding(type, "moderate", message, remedy, name, url, cluster_wide=True))
+        message = f"Member {name} is {status.status.lower()}: {status.message}" + (instances and f". {instances}")
+        severity: Severity = "high" if instances else "moderate"
+        findings.append(
+            Finding(type, severity, message, remedy, name, url, cluster_wide=True, is_outage=bool(instances))
+        )
     return findings
+
+
+async def instances_at_stake(view: View, member: int) -> str:
+    """Return a sentence that names the instances that should run on a silent member, or "" if there are none."""
+    own = [expand(view, id) async for id, instance in Sliced(view.all(INSTANCES)) if instance.member == member]
+    wanted = [one for one in own if one.record.phase != "pending" and failover_policy.should_run(one)]
+    if settings_of(view, member).evacuated:  # What an evacuation has stopped is down on purpose.
+        wanted = [one for one in wanted if one.status.state != STOPPED]
+    if not wanted:
+        return ""
+    if all(one.status.state == STOPPED for one in wanted):
+        return f"These instances are down with it: {_names(wanted)}"
+    return f"These instances are down with it, unless only its daemon or its link has failed: {_names(wanted)}"
+
+
+def _names(instances: Sequence[Expanded]) -> str:
+    names = sorted(instance.qualified_name for instance in instances)
+    others = len(names) - _MAX_NAMED
+    return ", ".join(names[:_MAX_NAMED]) + (f" and {others} more" if others > 0 else "")
 
 
 async def check_clocks(context: Context) -> list[Finding]:

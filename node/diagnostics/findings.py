@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -15,6 +16,9 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View
 
+Impact = Literal["down", "risk", "notice"]
+IMPACTS: tuple[Impact, ...] = ("down", "risk", "notice")
+
 
 class Finding(msgspec.Struct, frozen=True):
     """One problem that a check has found.
@@ -25,8 +29,8 @@ class Finding(msgspec.Struct, frozen=True):
         subject: What has the problem, if several things can. With `type`, it identifies the problem over time.
         entity_url: API URL of the affected object.
         cluster_wide: Every member finds this problem, so only the leader records a warning for it.
-        check: Name of the check. `run_checks` sets it.
-        is_outage: A service is down because of it. Any other problem is a risk.
+        check: Name of the check. `report_of` sets it.
+        is_outage: A service is down because of it.
         is_event: It tells of something that has happened. It is notified once, whatever its severity, and its end is
             not. Its `subject` must be unique in the cluster.
     """
@@ -42,13 +46,25 @@ class Finding(msgspec.Struct, frozen=True):
     is_event: bool = False
     is_outage: bool = False
 
+    def get_impact(self) -> Impact:
+        """Return whether a service is down, something needs attention, or this is only for information."""
+        if self.is_outage:
+            return "down"
+        return "notice" if self.is_event or self.severity == "low" else "risk"
+
 
 class Report(msgspec.Struct):
-    """The result of all checks on one member. `skipped` has the reason for each check that gave no result."""
+    """The result of all checks on one member.
+
+    Attributes:
+        skipped: The reason for each check that gave no result.
+        pending: The checks that have not finished once since the daemon started.
+    """
 
     findings: list[Finding] = []
     passed: list[str] = []
     skipped: dict[str, str] = {}
+    pending: list[str] = []
 
 
 class Skip(Exception):

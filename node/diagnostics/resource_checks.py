@@ -85,18 +85,21 @@ async def check_orphans(context: Context) -> list[Finding]:
     # A volume that is being renamed or received has no record yet.
     if orphans and (daemon.node.locks.is_any_object_held or is_receiving(daemon.node)):
         raise Skip("instances or volumes are being changed")
-    return [
-        Finding(
-            "Orphaned volume",
-            "low",
-            f"Volume {name} uses space on this member but is not in the database",
-            f"Recover it with: lxd-node adopt {name}, or delete it with: lxd-node forget {name}",
-            name,
-            f"/1.0/storage-pools/{pool}",
-        )
-        for pool, volume in orphans
-        for name in [f"{pool}/{volume.path}"]
-    ]
+    by_pool: dict[str, list[str]] = {}
+    for pool, volume in orphans:
+        by_pool.setdefault(pool, []).append(f"{pool}/{volume.path}")
+    return [_orphans_of(pool, names) for pool, names in by_pool.items()]
+
+
+def _orphans_of(pool: str, names: list[str]) -> Finding:
+    """Return one finding for all orphaned volumes of a pool: they usually have one cause, and need one look."""
+    first = min(names)
+    message = f"Volume {first} uses space on this member but is not in the database"
+    remedy = f"Recover it with: lxd-node adopt {first}, or delete it with: lxd-node forget {first}"
+    if len(names) > 1:
+        message = f"{len(names)} volumes and snapshots, such as {first}, use space but are not in the database"
+        remedy = 'On that member, "lxd-node adopt --dry-run" lists them. Recover each with adopt, or else use forget'
+    return Finding("Orphaned volume", "low", message, remedy, pool, f"/1.0/storage-pools/{pool}")
 
 
 async def check_trash(context: Context) -> list[Finding]:

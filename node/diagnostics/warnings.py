@@ -14,12 +14,13 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from lxdnode.node.diagnostics.checks import run_checks
+from lxdnode.node.diagnostics.checks import CHECKS, Outcome, report_of, run_check
 from lxdnode.node.diagnostics.findings import Context, Finding, Report, RunningDaemon
 from lxdnode.node.errors import NotFound
 from lxdnode.node.local_state import LocalState, StateKind
 from lxdnode.node.members.db import name_of
 from lxdnode.node.notifications.records import Problem
+from lxdnode.node.work_queue import JobKind, WorkQueue
 
 logger = structlog.get_logger(__name__)
 
@@ -27,6 +28,10 @@ Status = Literal["new", "acknowledged", "resolved"]
 _KEEP_RESOLVED = timedelta(days=1)
 _REQUEST_PAUSE = 2.0
 """Seconds between runs of the checks that the daemon itself requests."""
+_MAX_AGE = 30.0
+"""Seconds after which the findings are renewed while the metrics are being scraped."""
+_CHECK = JobKind("run the check", "")
+_SAVE = JobKind("save the warnings", "")
 _MAX_TEXT = 1000
 """Characters of each text of a finding that a notification has."""
 
@@ -72,19 +77,34 @@ class Warnings:
     """Runs the diagnostic checks in the daemon, and keeps this member's warnings."""
 
     def __init__(self, daemon: RunningDaemon) -> None:
-        self._daemon = daemon
+        self.daemon = daemon
         self._node = daemon.node
         self._file = LocalState(self._node.directory / "health")
         self._saved = self._load()
         self._warnings = dict(self._saved)
         self._deleted: set[tuple[str, str]] = set()
         """Current problems whose warning was deleted. As in LXD, they return when they recur or the daemon restarts."""
-        self._checking, self._saving = trio.Lock(), trio.Lock()
-        self._checked_at, self._report = -math.inf, Report()
+        self._saving = trio.Lock()
+        self._queue = WorkQueue(self._node.tasks, "health-checks")
+        self._outcomes: dict[str, Outcome] = {}
+        self._began_at = dict.fromkeys(CHECKS, -math.inf)
+        """When the run of each check that gave its outcome began, on trio's clock."""
+        self._finished = trio.Event()
+        self._recorded_at = -math.inf
+
+    async def run(self) -> None:
+        """Run the requested checks until cancelled. Each is a job of its own, so one that hangs delays no other."""
+        await self._queue.run()
 
     async def poll(self) -> None:
         """Run the checks in the background, to record problems that are gone before anyone lists the warnings."""
         await self.check()
+
+    def current(self) -> list[Finding]:
+        """Return the latest findings for which this member keeps warnings, and have them renewed if they are old."""
+        if trio.current_time() - self._recorded_at > _MAX_AGE:
+            self._node.diagnostics_due.set()
+        return self._own(report_of(self._outcomes))
 
     async def check_on_request(self) -> None:
         """Run the checks whenever `Node.diagnostics_due` is set, until cancelled."""
@@ -95,23 +115,45 @@ class Warnings:
             await self.check()
             await trio.sleep(_REQUEST_PAUSE)
 
-    async def check(self) -> Report:
-        """Run the checks, update the warnings, and return the report. Callers that have to wait share the next run."""
-        node, requested_at = self._node, trio.current_time()
-        async with self._checking:
-            if self._checked_at <= requested_at:
-                started_at = trio.current_time()
-                self._report = await run_checks(Context(node.directory, node.store.view(), node.member, self._daemon))
-                self._checked_at = started_at
-                self._update(self._report)
-                problems = (_problem(finding, node.member) for finding in self._report.findings)
-                self._daemon.notifier.observe(problems, self._report.skipped, started_at)
-                await self._save()
-            return self._report
+    async def check(self, patience: float = math.inf) -> Report:
+        """Run the checks, update the warnings, and return the report. Callers that have to wait share the next run.
+
+        Args:
+            patience: Seconds after which the report is returned with the earlier outcomes of the unfinished checks.
+        """
+        requested_at = trio.current_time()
+        for name in CHECKS:
+            self._queue.request(_CHECK, name, self._run_check)
+        with trio.move_on_after(patience):
+            while min(self._began_at.values()) < requested_at:
+                await self._finished.wait()
+        report = report_of(self._outcomes)
+        began_at = min(self._began_at.values())
+        if began_at >= requested_at and began_at > self._recorded_at:
+            self._recorded_at = began_at
+            self._update(report)
+            problems = (_problem(finding, self._node.member) for finding in report.findings)
+            self.daemon.notifier.observe(problems, report.skipped, began_at)
+            self._queue.request(_SAVE, "", lambda _id: self._save())  # The disk may be what hangs.
+        return report
+
+    async def _run_check(self, name: str) -> None:
+        node = self._node
+        began_at = trio.current_time()
+        self._outcomes[name] = await run_check(
+            name, Context(node.directory, node.store.view(), node.member, self.daemon)
+        )
+        self._began_at[name] = began_at
+        self._finished.set()
+        self._finished = trio.Event()
+
+    def _own(self, report: Report) -> list[Finding]:
+        is_follower = self._node.log.status().leader not in (None, self._node.member)
+        return [finding for finding in report.findings if not (finding.cluster_wide and is_follower)]
 
     def _update(self, report: Report) -> None:
-        now, is_follower = datetime.now(UTC), self._node.log.status().leader not in (None, self._node.member)
-        current = {_identity(one): one for one in report.findings if not (one.cluster_wide and is_follower)}
+        now = datetime.now(UTC)
+        current = {_identity(one): one for one in self._own(report)}
         self._deleted &= current.keys()
         for id, warning in list(self._warnings.items()):
             if finding := current.pop(_identity(warning.finding), None):

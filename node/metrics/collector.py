@@ -14,6 +14,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.cluster.health import unready_reason
+from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.errors import NodeError
 from lxdnode.node.failover import status as failover_status
 from lxdnode.node.failover.records import LEASES
@@ -46,12 +47,15 @@ _FINGERPRINT_DIGITS = 12
 class Metrics:
     """Counts API requests and collects all metrics on demand."""
 
-    def __init__(self, node: Node, runner: Runner, storage: Storage, notifier: Notifier, coverages: Coverages) -> None:
+    def __init__(
+        self, node: Node, runner: Runner, storage: Storage, notifier: Notifier, coverages: Coverages, warnings: Warnings
+    ) -> None:
         self._node = node
         self._runner = runner
         self._storage = storage
         self._notifier = notifier
         self._coverages = coverages
+        self._warnings = warnings
         self._requests = Counter[tuple[str, str, int]]()
         self._durations = defaultdict[str, Histogram](Histogram)
         self._lock = trio.Lock()
@@ -97,6 +101,7 @@ class Metrics:
         self._add_failover(samples)
         self._add_external_addresses(samples)
         self._add_notifications(samples)
+        self._add_findings(samples)
         await backups.add_samples(samples, node, self._coverages)
         certificates = self._certificates()
 
@@ -207,6 +212,11 @@ class Metrics:
             samples.add("lxd_node_notification_channel_up", not self._notifier.delivery(id).error, channel.name)
             samples.add("lxd_node_notifications_total", attempts[id, True], channel.name, "success")
             samples.add("lxd_node_notifications_total", attempts[id, False], channel.name, "failure")
+
+    def _add_findings(self, samples: Samples) -> None:
+        findings = {(one.type, one.subject): one for one in self._warnings.current()}
+        for finding in findings.values():
+            samples.add("lxd_node_finding", 1, finding.type, finding.subject, finding.severity, finding.get_impact())
 
     def _certificates(self) -> list[tuple[str, str, str]]:
         """Return (type, fingerprint, PEM text) for this server's certificates and those in the trust store."""

@@ -162,6 +162,12 @@ MEMBER_METRICS = (
     ),
     Metric("lxd_node_operations_running", "gauge", (), "Operations in progress."),
     Metric("lxd_node_operations_total", "counter", ("status",), "Finished operations: success, failure or cancelled."),
+    Metric(
+        "lxd_node_finding",
+        "gauge",
+        ("type", "subject", "severity", "impact"),
+        "1 for each finding of lxd-node status, whose impact is down, risk or notice. The leader has the cluster's.",
+    ),
     Metric("lxd_node_task_up", "gauge", ("task",), "0 while a background task is retrying after an error."),
     Metric("lxd_node_task_failures_total", "counter", ("task",), "Errors of a background task."),
     Metric("lxd_node_task_last_success_timestamp_seconds", "gauge", ("task",), "When a periodic task last finished."),

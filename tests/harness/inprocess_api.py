@@ -251,7 +251,7 @@ async def _start(
         events=events,
         event_forwarder=EventForwarder(store, node.peers, events),
         history=History(store, node.peers),
-        metrics=Metrics(node, cast(Any, None), cast(Any, None), cast(Any, None), cast(Any, None)),
+        metrics=Metrics(node, *[cast(Any, None)] * 5),
         configuration=Configuration(node, network),
         endpoints=Endpoints(node, network),
         acme=Acme(node),

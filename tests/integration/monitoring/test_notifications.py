@@ -1,5 +1,6 @@
 """Notifications of a cluster of three, to a real web server and a real mail server."""
 
+import signal
 import socket
 import time
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from typing import Any
 import pytest
 
 from tests.harness import offsite
+from tests.harness.containers import ContainerFactory
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.metrics import scrape
 from tests.harness.namespaces import run
@@ -23,6 +25,7 @@ PROMPT = {"interval": "0", "resolved.delay": "0"}
 ORPHAN = "Orphaned volume"
 OFFLINE = "Offline cluster member"
 NO_QUORUM = "Cluster has no quorum"
+FAILED = "Background task failed"
 UNDELIVERED = "Notifications are not delivered"
 
 
@@ -145,6 +148,58 @@ def test_email_needs_a_trusted_server_and_the_right_password(
     assert mail["login"]
     assert 'This is a test of notification channel "mail"' in mail["text"]
     assert_no_secret(cluster)
+
+
+def status(member: Daemon) -> tuple[int, str]:
+    """Return the exit code and the output of `lxd-node status`."""
+    done = member.command("status", check=False)
+    return done.returncode, done.stdout.decode()
+
+
+def test_unapplied_profile_change_is_the_same_finding_everywhere(
+    cluster: Cluster, remote: Receivers, make: ContainerFactory
+) -> None:
+    container = make()
+    owner = next(one for one in cluster.members if one.name == container.api.get(container.url)["location"])
+    other = next(one for one in cluster.members if one is not owner)
+    name = container.url.rpartition("/")[2]
+    add_webhook(other, remote, "drift")
+    other.lxc("profile", "create", "extra")
+    other.lxc("profile", "add", name, "extra")
+    other.lxc("profile", "device", "add", "extra", "data", "disk", "source=/absent", "path=/mnt", check=False)
+    try:
+        [item] = within(30, "a notification", lambda: remote.items("drift", FAILED))
+        assert item["message"].startswith(f'Failed to apply profile "extra": {name}: ') and "/absent" in item["message"]
+        code, output = status(other)
+        assert code in (3, 4) and f"On {owner.name}: {item['message']}" in output
+        assert scrape(owner).value("lxd_node_finding", type=FAILED, impact="risk") == 1
+    finally:
+        other.lxc("profile", "device", "remove", "extra", "data")
+    assert remote.wait("drift", FAILED, 2)[1]["status"] == "resolved"
+    other.lxc("profile", "remove", name, "extra")
+    other.lxc("profile", "delete", "extra")
+
+
+@pytest.mark.release
+def test_status_names_the_instances_of_a_member_that_hangs(
+    cluster: Cluster, remote: Receivers, make: ContainerFactory
+) -> None:
+    container = make()
+    owner = next(one for one in cluster.members if one.name == container.api.get(container.url)["location"])
+    other = next(one for one in cluster.members if one is not owner)
+    sentence = f"unless only its daemon or its link has failed: {container.url.rpartition('/')[2]}"
+    add_webhook(other, remote, "hang")
+    owner.signal(signal.SIGSTOP)
+    try:
+        code, output = status(other)
+        assert code != 0 and f"{owner.name} does not respond" in output and sentence in output
+        [item] = remote.wait("hang", OFFLINE)
+        assert item["severity"] == "high" and sentence in item["message"]
+        code, output = status(other)
+        assert code == 4 and output.startswith(f"DOWN\n  Member {owner.name} is offline")
+    finally:
+        owner.signal(signal.SIGCONT)
+    within(30, "the outage has ended", lambda: "DOWN" not in status(other)[1])
 
 
 @pytest.mark.release

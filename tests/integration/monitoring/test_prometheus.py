@@ -82,7 +82,7 @@ def test_promtool_accepts_the_rules() -> None:
     [
         ("LxdNodeInstanceFailedOver", "lxd_node_failover_last_timestamp_seconds", "60x120"),
         ("LxdNodeReplicaOld", "lxd_node_failover_replica_late", "1x60 0x60"),
-        ("LxdNodeInstanceDown", "lxd_node_failover_down", "1x60 0x60"),
+        ("LxdNodeServiceDown", "lxd_node_finding", "1x60 0x60"),
         ("LxdNodeNotificationsFailing", "lxd_node_notification_channel_up", "0x60 1x60"),
         ("LxdNodeBackupFailing", "lxd_node_backup_failed", "1x60 0x60"),
         ("LxdNodeBackupOverdue", "lxd_node_backup_overdue", "1x60 0x60"),
@@ -93,10 +93,12 @@ def test_promtool_accepts_the_rules() -> None:
 def test_alert_fires_and_ends(alert: str, metric: str, values: str, tmp_path: Path) -> None:
     label = 'channel="ops"' if "Notifications" in alert else 'name="db"'
     label = 'target="vault"' if "Backup" in alert else label
+    label = 'subject="db"' if "Service" in alert else label
+    others = 'job="lxd-node", project="shop", impact="down"'
     firing = f'count(ALERTS{{alertname="{alert}", alertstate="firing", {label}}})'
     case = {
         "interval": "1m",
-        "input_series": [{"series": f'{metric}{{job="lxd-node", {label}, project="shop"}}', "values": values}],
+        "input_series": [{"series": f"{metric}{{{label}, {others}}}", "values": values}],
         "promql_expr_test": [
             {"expr": firing, "eval_time": "40m", "exp_samples": [{"labels": "{}", "value": 1}]},
             {"expr": firing, "eval_time": "90m", "exp_samples": []},

@@ -95,13 +95,6 @@ def test_role_on_one_instance_sees_only_its_usage(cluster: Cluster, member: Daem
         assert client.request(member, "GET", f"/1.0/{path}/usage-history")[0] == status
 
 
-def test_health_checks_cover_all_members(member: Daemon) -> None:
-    def checked() -> set[str]:
-        return {name for name, one in member.get("/1.0/health-checks").items() if one and "acme" in one["passed"]}
-
-    within(60, "both members report", lambda: checked() == {"m1", "m2"})
-
-
 def test_restricted_client_searches_only_where_it_may_download(member: Daemon, site: HttpsSite, tmp_path: Path) -> None:
     remote = SimplestreamsRemote(site, "/tenant")
     site.redirects["/trap/streams/v1/index.json"] = f"https://{member.address}/1.0"

@@ -17,7 +17,7 @@ export type CurrentIdentity = Schemas["IdentityInfo"];
 export type Explanation = Schemas["Explanation"];
 export type ExternalAddress = Schemas["AddressStatus"];
 export type FailoverStatus = Schemas["FailoverStatus"];
-export type Finding = Schemas["Finding"];
+export type Finding = Schemas["ClusterFinding"];
 export type Grant = Schemas["Grant"];
 export type Group = Schemas["Group"];
 export type HistoryEntry = Schemas["Entry"];
@@ -37,6 +37,7 @@ export type ProviderGroup = Schemas["ProviderGroup"];
 export type Registry = Schemas["Registry"];
 export type RestoreChange = Schemas["RestoreChange"];
 export type Role = Schemas["Role"];
+export type ClusterStatus = Schemas["ClusterStatus"];
 export type Snapshot = Schemas["Snapshot"];
 export type TrashEntry = Schemas["TrashEntry"];
 export type UsageHistory = Schemas["UsageHistory"];
@@ -48,8 +49,6 @@ export type Devices = Instance["devices"];
 /** What profiles, projects, networks, pools and volumes have in common. */
 export type Named = Pick<Schemas["Profile"], "name" | "description" | "used_by" | "config">;
 export type Listener = Schemas["NetworkForward"] | Schemas["NetworkLoadBalancer"];
-/** By member. One that does not respond has no report. */
-export type HealthReports = Record<string, Schemas["Report"] | null>;
 
 /** What the editor can change. An object has only some of these fields, and keeps its others. */
 export interface Editable {

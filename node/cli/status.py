@@ -1,0 +1,63 @@
+"""The `lxd-node status` command."""
+
+import json
+from typing import Any
+
+import click
+
+from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import escape_unprintable
+
+_EXIT_RISK, _EXIT_DOWN = 3, 4
+_HEADINGS = {"down": ("DOWN", "red"), "risk": ("AT RISK", "yellow"), "notice": ("FOR INFORMATION", "cyan")}
+_RESPONSE_TIMEOUT = 10.0
+"""Seconds after which the daemon counts as hung. It answers within two."""
+
+
+@click.command()
+@directory_option
+@click.option(
+    "--format", "style", type=click.Choice(["text", "json"]), default="text", show_default=True, help="Output format."
+)
+def status(directory: str | None, style: str) -> int:
+    """Show what is down and what is at risk in the whole cluster, and what to do about it.
+
+    This needs no quorum, and does not wait for a member that does not respond.
+
+    The exit code is 4 if a service is down, 3 if something is at risk or was not checked, 0 if all is well, and 1 if
+    the local daemon does not respond.
+    """
+    try:
+        report = Client(state_directory(directory), _RESPONSE_TIMEOUT).request("GET", "/1.0/health-checks")
+    except ApiError as error:
+        if error.code:
+            raise
+        raise ApiError(f'{error}. Run "lxd-node doctor" here, or "lxd-node status" on another member') from error
+    if style == "json":
+        click.echo(json.dumps(report, indent=2))
+    else:
+        _print(report)
+    impacts = {finding["impact"] for finding in report["findings"]}
+    if "down" in impacts:
+        return _EXIT_DOWN
+    return _EXIT_RISK if "risk" in impacts or report["unchecked"] else 0
+
+
+def _print(report: dict[str, Any]) -> None:
+    for impact, (heading, color) in _HEADINGS.items():
+        findings = [finding for finding in report["findings"] if finding["impact"] == impact]
+        if findings:
+            click.secho(heading, fg=color, bold=True)
+        for finding in findings:
+            where = f"On {', '.join(finding['members'])}: " if finding["members"] else ""
+            click.echo(f"  {escape_unprintable(where + finding['message'])}")
+            click.echo(f"    Fix: {escape_unprintable(finding['remedy'])}\n")
+    if report["unchecked"]:
+        click.secho("NOT CHECKED", fg="yellow", bold=True)
+        for reason in report["unchecked"].values():
+            click.echo(f"  {escape_unprintable(reason)}\n")
+    elif all(finding["impact"] == "notice" for finding in report["findings"]):
+        click.secho("Nothing is down, and the checks found no risk.\n", fg="green", bold=True)
+    for name, protection in report["protection"].items():
+        click.echo(f"{name + ':':<10}{protection['status']}. {protection['message']}")

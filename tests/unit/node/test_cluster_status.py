@@ -1,0 +1,103 @@
+"""How findings are worded and merged for `lxd-node status`, and how it copes with a check that hangs."""
+
+from pathlib import Path
+from typing import Any
+from unittest.mock import MagicMock
+
+import pytest
+import trio
+
+from lxdnode.drivers.linux.idmap import Range
+from lxdnode.node.diagnostics import checks, task_checks
+from lxdnode.node.diagnostics.cluster_checks import instances_at_stake
+from lxdnode.node.diagnostics.findings import Context, Finding, Report
+from lxdnode.node.diagnostics.status import merge
+from lxdnode.node.diagnostics.warnings import Warnings
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.records import INSTANCES, RUNNING, STOPPED
+from lxdnode.node.profiles import db as profile_db
+from lxdnode.node.profiles.records import Profile
+from lxdnode.node.storage.records import KIND, POOLS, Pool
+from lxdnode.node.store.tables import Tx
+from lxdnode.node.tasks import Subject, TaskRunner
+from lxdnode.raft.fsm.state import State
+
+
+def with_instance(state: str, power: str) -> Tx:
+    """Return a database in which member 1 has the instance `web`, whose ID is `id`."""
+    tx = Tx(State())
+    tx.put(POOLS, "p", Pool(name="default", driver="dir"))
+    tx.register_name(KIND, "default", "p")
+    profile_db.create(tx, Profile(name="default", devices={"root": {"type": "disk", "path": "/", "pool": "default"}}))
+    host = instance_db.Host(1, 7, Range(65536, 65536))
+    instance_db.reserve(tx, "id", instance_db.InstanceSpec(name="web"), host, "op")
+    instance_db.mark_created(tx, "id")
+    instance_db.transition(tx, "id", state, last_state__power=power)
+    return tx
+
+
+@pytest.mark.parametrize(
+    ("member", "state", "power", "sentence"),
+    [
+        (1, RUNNING, "RUNNING", "These instances are down with it, unless only its daemon or its link has failed: web"),
+        (1, STOPPED, "RUNNING", "These instances are down with it: web"),
+        (1, STOPPED, "STOPPED", ""),
+        (2, RUNNING, "RUNNING", ""),
+    ],
+)
+async def test_silent_member_names_what_should_run_on_it(member: int, state: str, power: str, sentence: str) -> None:
+    assert await instances_at_stake(with_instance(state, power).preview(), member) == sentence
+
+
+def test_findings_are_merged_and_the_worst_come_first() -> None:
+    note = Finding("Note", "low", "a note", "")
+    event = Finding("Event", "moderate", "an event", "", is_event=True)
+    risk = Finding("Risk", "high", "a risk", "")
+    outage = Finding("Outage", "moderate", "for 20s", "", "m3", cluster_wide=True, is_outage=True)
+    later = Finding("Outage", "moderate", "for 21s", "", "m3", cluster_wide=True, is_outage=True)
+    merged = merge({"m1": Report([note, event, risk, outage]), "m2": Report([later, risk])})
+    assert [(one.type, one.impact, one.members) for one in merged] == [
+        ("Outage", "down", []),
+        ("Risk", "risk", ["m1", "m2"]),
+        ("Event", "notice", ["m1"]),
+        ("Note", "notice", ["m1"]),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("other", "is_listed"),
+    [("has a late replica: disk full", False), ("is unhealthy", True)],
+)
+async def test_failing_job_names_its_object_unless_another_finding_explains_it(other: str, is_listed: bool) -> None:
+    tasks = TaskRunner()
+    tasks.record("failover", Subject("replicate", INSTANCES.name, "id"), "disk full")
+    context = MagicMock(view=with_instance(RUNNING, "RUNNING").preview())
+    context.require_daemon().node = MagicMock(tasks=tasks, **{"operations.journal.error": ""})
+    [failure] = await task_checks.check_tasks(context)
+    assert failure.message == 'Failed to replicate instance "web": disk full'
+    explained = Finding("Other", "low", other, "", entity_url="/1.0/instances/web")
+    assert (failure in task_checks.without_repetitions([failure, explained])) == is_listed
+
+
+async def test_check_that_hangs_delays_no_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
+) -> None:
+    runs = []
+
+    async def quick(_context: Context) -> list[Finding]:
+        runs.append(trio.current_time())
+        return [Finding("Quick", "low", f"run {len(runs)}", "")]
+
+    async def hanging(_context: Context) -> Any:
+        await trio.sleep_forever()
+
+    for name in list(checks.CHECKS):
+        monkeypatch.delitem(checks.CHECKS, name)
+    monkeypatch.setitem(checks.CHECKS, "quick", quick)
+    monkeypatch.setitem(checks.CHECKS, "hanging", hanging)
+    warnings = Warnings(MagicMock(node=MagicMock(directory=tmp_path, tasks=TaskRunner())))
+    nursery.start_soon(warnings.run)
+    for number in (1, 2):
+        report = await warnings.check(patience=1)
+        assert ([one.message for one in report.findings], report.pending) == ([f"run {number}"], ["hanging"])
+    assert trio.current_time() == 2
