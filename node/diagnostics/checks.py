@@ -58,7 +58,6 @@ def _in_thread(check: Callable[[Context], Iterable[Finding]]) -> Check:
 CHECKS: dict[str, Check] = {
     "members": cluster_checks.check_members,
     "clocks": cluster_checks.check_clocks,
-    "image-copies": cluster_checks.check_image_copies,
     "certificates": _in_thread(cluster_checks.check_certificates),
     "acme": _in_thread(acme_checks.check_acme),
     "single-sign-on": oidc_checks.check_single_sign_on,

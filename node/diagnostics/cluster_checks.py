@@ -1,4 +1,4 @@
-"""Diagnostic checks of the cluster's members, clocks, image copies and certificates, as this member sees them."""
+"""Diagnostic checks of the cluster's members, clocks and certificates, as this member sees them."""
 
 from collections.abc import Iterator, Sequence
 
@@ -6,8 +6,6 @@ from lxdnode.node.certificates.records import TABLES
 from lxdnode.node.cluster.health import skewed_clocks
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.failover import status as failover_status
-from lxdnode.node.images import db as image_db
-from lxdnode.node.images.replication import Shortfall
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.members import db as member_db
@@ -102,19 +100,6 @@ async def check_clocks(context: Context) -> list[Finding]:
         for number, skew in skewed_clocks(context.require_daemon().node.log.skews()).items()
         for name in [member_db.name_of(context.view, number)]
     ]
-
-
-async def check_image_copies(context: Context) -> list[Finding]:
-    """Check that no image has fewer copies than `cluster.images_minimal_replica` while members could take one."""
-    view, findings = context.view, []
-    shortfall = Shortfall(context.require_daemon().node, view)
-    for fingerprint in image_db.all_fingerprints(view):
-        if names := ", ".join(member_db.name_of(view, number) for number in shortfall.members(fingerprint)):
-            message = f"Image {fingerprint[:12]} has too few copies: it has not been copied to {names} yet"
-            remedy = f'If this persists, check the free disk space on {names}, and the log for "failed to replicate"'
-            url = f"/1.0/images/{fingerprint}"
-            findings.append(Finding("Image has too few copies", "low", message, remedy, fingerprint, url, True))
-    return findings
 
 
 def check_certificates(context: Context) -> Iterator[Finding]:

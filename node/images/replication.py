@@ -5,13 +5,10 @@ fetches the images for which it is chosen. If two members briefly disagree, the 
 """
 
 import hashlib
-import math
 from collections.abc import Callable
 
-import structlog
 import trio
 
-from lxdnode.node.errors import error_message
 from lxdnode.node.images import db
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES, PLACEMENTS
@@ -20,12 +17,13 @@ from lxdnode.node.settings.keys import IMAGE_COPIES
 from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
+from lxdnode.node.trio_util import Sliced
+from lxdnode.node.work_queue import JobKind, WorkQueue
 from lxdnode.raft.node import RaftNode
 
-logger = structlog.get_logger(__name__)
 _WAIT = 5.0
 """Seconds that an import or deletion waits for the other members. They continue afterwards."""
-_FIRST_RETRY, _LAST_RETRY = 2.0, 300.0
+_FETCH = JobKind("replicate", IMAGES.name, first_retry=2.0, last_retry=300.0)
 _TRIGGERS = (IMAGES.name, PLACEMENTS.name, MEMBERS.name, MEMBER_SETTINGS.name, SETTINGS.name)
 
 
@@ -76,19 +74,25 @@ class ImageReplicator:
 
     async def run(self, raft: RaftNode) -> None:
         """Fetch images whenever they, the members or the settings change, until cancelled."""
+        queue = WorkQueue(self._node.tasks, "image-replication", concurrency=1)
         async with trio.open_nursery() as nursery, raft.watch(*_TRIGGERS) as changes:
-            nursery.start_soon(self._fetch_when_needed)
+            nursery.start_soon(queue.run)
+            nursery.start_soon(self._request_when_needed, queue)
             async for _ in changes:
                 self._wakeup.set()
 
-    async def _fetch_when_needed(self) -> None:
-        delay = _FIRST_RETRY
+    async def _request_when_needed(self, queue: WorkQueue) -> None:
         while True:
-            self._wakeup, online = trio.Event(), self._online()
-            is_complete = await self._fetch_missing()
-            with trio.move_on_after(math.inf if is_complete else delay):
-                await self._wait_for_change(online)
-            delay = _FIRST_RETRY if is_complete else min(2 * delay, _LAST_RETRY)
+            self._wakeup = trio.Event()
+            online = self._online()
+            view = self._node.store.view()
+            shortfall = Shortfall(self._node, view)
+            async for fingerprint in Sliced(db.all_fingerprints(view)):
+                if self._node.member in shortfall.members(fingerprint):
+                    queue.request(_FETCH, fingerprint, self._fetch)
+            for job in list(queue.errors):  # Its copy may no longer be needed, which ends its finding.
+                queue.request(_FETCH, job.id, self._fetch)
+            await self._wait_for_change(online)
 
     def _online(self) -> set[int]:
         return {member.number for member in self._node.members.online()}
@@ -104,22 +108,10 @@ class ImageReplicator:
             with trio.move_on_after(max(self._node.settings.number("cluster.offline_threshold") - oldest, 1.0)):
                 await self._wakeup.wait()
 
-    async def _fetch_missing(self) -> bool:
-        """Fetch the images for which this member is chosen, and return whether all fetches succeeded."""
-        is_complete, view = True, self._node.store.view()
-        shortfall = Shortfall(self._node, view)
-        for fingerprint in db.all_fingerprints(view):
-            if self._node.member not in shortfall.members(fingerprint):
-                await trio.lowlevel.checkpoint()
-                continue
-            try:
-                await self._images.ensure_local(fingerprint)
-            except Exception as error:  # No failure may stop the daemon, or the replication of other images.
-                if db.projects_with(self._node.store.view(), fingerprint):
-                    logger.warning("failed to replicate image", fingerprint=fingerprint, error=error_message(error))
-                    is_complete = False
-            shortfall = Shortfall(self._node, self._node.store.view())
-        return is_complete
+    async def _fetch(self, fingerprint: str) -> None:
+        """Fetch an image if this member is still chosen for it."""
+        if self._node.member in Shortfall(self._node, self._node.store.view()).members(fingerprint):
+            await self._images.ensure_local(fingerprint)
 
     async def wait_for_copies(self, fingerprint: str) -> None:
         """Wait a few seconds at most until the reachable members that should have a new image have fetched it."""
