@@ -65,6 +65,7 @@ class Header:
         volume: The `user.*` keys of an instance's volume.
         disk_size: Bytes of a virtual machine's disk, or 0.
         sparse: A virtual machine's disks are sent without their holes. LXD knows only raw bytes.
+        volume_idmap: `volatile.idmap.last` of a custom volume as it is sent, which may be "". LXD sends None.
     """
 
     fs: int = RSYNC
@@ -77,6 +78,7 @@ class Header:
     volume: dict[str, str] = field(default_factory=dict)
     disk_size: int = 0
     sparse: bool = False
+    volume_idmap: str | None = None
 
 
 class _Subvolumes(msgspec.Struct):
@@ -100,6 +102,8 @@ def encode_header(header: Header) -> bytes:
         message.volumeSize = header.disk_size
     if header.sparse:
         message.sparse = True
+    if header.volume_idmap is not None:
+        message.volumeIdmap = header.volume_idmap
     if header.refresh:
         message.refresh = True
     message.rsyncFeatures.SetInParent()  # Send it even if empty, to state that there are no features.
@@ -170,6 +174,7 @@ def decode_header(data: bytes) -> Header:
         refresh=message.refresh,
         disk_size=message.volumeSize,
         sparse=message.sparse,
+        volume_idmap=message.volumeIdmap if message.HasField("volumeIdmap") else None,
         volume=_user_keys(message),
     )
 

@@ -15,7 +15,7 @@ from lxdnode.node.errors import NodeError
 _FIELDS = {
     "MigrationHeader": "1 fs int32!, 2 criu int32, 3 idmap IDMapType*, 4 snapshotNames string*, 5 snapshots Snapshot*, "
     "7 predump bool, 8 rsyncFeatures RsyncFeatures, 9 refresh bool, 12 btrfsFeatures BtrfsFeatures, "
-    "11 volumeSize int64, 1001 volumeConfig Config*, 1002 sparse bool",
+    "11 volumeSize int64, 1001 volumeConfig Config*, 1002 sparse bool, 1003 volumeIdmap string",
     "RsyncFeatures": "1 xattrs bool, 2 delete bool, 3 compress bool, 1001 links bool, 1002 acls bool, "
     "1003 checksum bool, 1004 first_pass_checksum bool, 1005 in_place bool, 1006 xxhash bool",
     "BtrfsFeatures": "1 migration_header bool, 2 header_subvolumes bool",

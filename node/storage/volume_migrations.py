@@ -12,7 +12,7 @@ from functools import partial
 import msgspec
 import structlog
 
-from lxdnode.drivers.config import InvalidKey, parse_size
+from lxdnode.drivers.config import InvalidKey, parse_size, without_empty
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import keys
@@ -73,6 +73,7 @@ class VolumeMigrations:
                 transport,
                 snapshots=tuple(map(_snapshot_message, snapshots.values())),
                 features=offered_compression(driver.config) | {"checksum"},
+                volume_idmap=source.volume(view).config.get(keys.LAST_MAP, ""),
             )
             await send(sockets, header, items, report)
 
@@ -91,6 +92,8 @@ class VolumeMigrations:
             header = await sink.receive_header()
         driver = target.volume.keys_of(self._node.store.view().get_by_name(POOLS, target.pool)[1].driver)
         target = drop_unsupported_keys(target, driver)
+        if header.volume_idmap is not None:
+            target = _with_idmap(target, header.volume_idmap, driver)
         sent = [*map(_snapshot_record, header.snapshots)]
         snapshots = await compute(validated_snapshots, sent, driver)
         old = self._copies.volume_to_refresh(target)
@@ -173,6 +176,16 @@ def drop_unsupported_keys(target: CopyTarget, driver: str) -> CopyTarget:
     if left_out := sorted(key for key, value in volume.config.items() if known.get(key) != value):
         logger.warning("dropping unsupported or unsafe volume configuration", volume=volume.name, keys=left_out)
     return replace(target, volume=msgspec.structs.replace(volume, config=known))
+
+
+def _with_idmap(target: CopyTarget, idmap: str, driver: str) -> CopyTarget:
+    """Return a migration target with the ID map that the source had once it was locked.
+
+    The one in the request is older. A restore, or the start of a container, may have changed the owners since.
+    """
+    config = {key: value for key, value in target.volume.config.items() if key != keys.LAST_MAP}
+    config |= _validated_config(driver, without_empty({keys.LAST_MAP: idmap}), target.volume.name)
+    return replace(target, volume=msgspec.structs.replace(target.volume, config=config))
 
 
 def _validated_config(driver: str, config: Mapping[str, str], owner: str) -> dict[str, str]:

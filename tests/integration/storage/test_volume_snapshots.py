@@ -322,6 +322,19 @@ def test_container_cannot_start_while_its_volume_moves(pool: Pool, pools: dict[s
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
 def test_refresh_rejects_invalid_idmap(pool: Pool) -> None:
     """The client passes on the keys that the remote server reported."""
+    with pytest.raises(ApiError, match="Invalid id map"):
+        refresh_by_migration(pool, "junk")
+
+
+@pytest.mark.parametrize("pool", ["dir"], indirect=True)
+def test_refresh_records_the_idmap_of_the_files_that_were_sent(pool: Pool) -> None:
+    """The source's files can be shifted or restored after the client has read its keys."""
+    refresh_by_migration(pool, '[{"Isuid":true,"Isgid":true,"Hostid":100000,"Nsid":0,"Maprange":65536}]')
+    assert "volatile.idmap.last" not in pool.cluster[3].get(f"{pool.url}/w")["config"]
+
+
+def refresh_by_migration(pool: Pool, idmap: str) -> None:
+    """Refresh a new volume `w` from `v`, with a request that gives `idmap` as the ID map of the source."""
     pool.do("create", "w", "--target", "m3")
     sender = pool.cluster[2]
     offered = json.loads(sender.request("POST", f"{pool.url}/v", {"name": "v", "migration": True})[2])
@@ -333,8 +346,7 @@ def test_refresh_rejects_invalid_idmap(pool: Pool) -> None:
         "secrets": offered["metadata"]["metadata"],
         "certificate": sender.get("/1.0")["environment"]["certificate"],
     }
-    with pytest.raises(ApiError, match="Invalid id map"):
-        pool.cluster[3].post(pool.url, {"name": "w", "config": {"volatile.idmap.last": "junk"}, "source": source})
+    pool.cluster[3].post(pool.url, {"name": "w", "config": {"volatile.idmap.last": idmap}, "source": source})
 
 
 @pytest.mark.release
