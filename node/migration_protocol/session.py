@@ -171,7 +171,7 @@ async def send(
     offer = header
     if native and (stream_type := _stream_type(native.format, header)):
         offer = replace(header, fs=stream_type, btrfs_features=BTRFS_FEATURES if stream_type == BTRFS else frozenset())
-    await control.send(encode_header(replace(offer, features=features)))
+    await _send_header(control, replace(offer, features=features))
     sink_header = await _receive_sink_header(control)
     if sink_header.refresh:
         wanted = {snapshot.name for snapshot in sink_header.snapshots}
@@ -247,6 +247,13 @@ def freeze_timeout(size: int = 0) -> Iterator[None]:
             f"Migration timed out: the instance was frozen for {limit:.0f} s, and the other server is still "
             "receiving its files"
         )
+
+
+async def _send_header(control: Socket, header: Header) -> None:
+    try:
+        await control.send(encode_header(header))
+    except trio.BrokenResourceError:
+        raise NodeError(_ABORTED) from None
 
 
 async def _receive_sink_header(control: Socket) -> Header:
@@ -418,7 +425,7 @@ class Sink:
         if only is not None:
             lacking = tuple(snapshot for snapshot in self.header.snapshots if snapshot.name in only)
             sink_header = replace(sink_header, refresh=True, snapshots=lacking)
-        await self._control.send(encode_header(sink_header))
+        await _send_header(self._control, sink_header)
         if taken != criu:
             raise NodeError(_LIVE_NOT_REQUESTED)
 
