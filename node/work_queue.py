@@ -170,9 +170,12 @@ class WorkQueue:
         cause = first_exception(error)
         message = error_message(cause)
         if message != self.errors.get(subject):
-            log = logger.info if isinstance(cause, Unavailable) else logger.warning
-            trace = error if is_internal_error(cause) else None
-            log(f"failed to {subject.action} an object; will retry", id=job.id, error=message, exc_info=trace)
+            log = logger.bind(action=subject.action, id=job.id)
+            if isinstance(cause, Unavailable):
+                log.info("background job is waiting", reason=message)
+            else:
+                trace = error if is_internal_error(cause) else None
+                log.warning("background job failed; will retry", error=message, exc_info=trace)
         self.errors[subject] = message
         job.not_before = now + job.kind.first_retry
         if isinstance(cause, Unavailable):  # A lost quorum or an offline member has a finding of its own.

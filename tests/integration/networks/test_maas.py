@@ -162,7 +162,7 @@ def test_malformed_maas_response_does_not_crash_daemon(cluster: Cluster, known: 
     cluster[1].post(f"{url}/snapshots", {"name": "s"})
     known.body_override = '[{"more": ' + "[" * 100_000
     cluster[1].put(url, {"restore": "s"})
-    within(10, "the failure is logged", lambda: "failed to update the MAAS device" in cluster[2].output())
+    within(10, "the failure is logged", lambda: "update the MAAS device" in cluster[2].output())
     known.body_override = ""
     cluster[2].delete(url)
 
