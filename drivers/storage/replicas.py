@@ -8,8 +8,17 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Collection
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
+from typing import NamedTuple
 
 from lxdnode.drivers.storage.base import Volume
+
+
+class Captured(NamedTuple):
+    """A copy that has been sent, and the volume that it was captured from."""
+
+    set_name: str
+    name: str
+    volume: Volume
 
 
 class Replicas(ABC):
@@ -30,6 +39,26 @@ class Replicas(ABC):
     @abstractmethod
     async def capture(self, set_name: str, name: str, volume: Volume) -> None:
         """Create a copy of a volume's current state. This is atomic, and takes no space."""
+
+    async def unchanged(self, copies: Collection[Captured]) -> set[Captured]:
+        """Return the copies that have every write to their volumes from before this call, whether synced or not.
+
+        A missing copy or volume counts as changed. This creates nothing, and may run beside any other call. It may
+        flush the pool, so ask about all copies at once.
+        """
+        candidates = await self._without_recorded_changes(copies)
+        if not candidates:
+            return candidates
+        await self.flush()  # Even a synced write may only be in the file system's log, or await its bookkeeping.
+        return await self._without_recorded_changes(candidates)
+
+    @abstractmethod
+    async def _without_recorded_changes(self, copies: Collection[Captured]) -> set[Captured]:
+        """Return the copies whose volumes have no later change that the file system has accounted for."""
+
+    @abstractmethod
+    async def flush(self) -> None:
+        """Write the pool's pending changes to disk. A `capture` right afterwards has little to wait for."""
 
     async def can_be_parent(self, snapshot: Volume, volume: Volume) -> bool:
         """Return whether a copy of a snapshot is a useful parent for newer snapshots and for the volume."""

@@ -1,18 +1,21 @@
 """Incremental replication of volumes between two pools, on btrfs and ZFS."""
 
+import mmap
 import os
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import aclosing, contextmanager
 from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.command import run
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.storage import rsync
 from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.registry import find, replicas_of
-from lxdnode.drivers.storage.replicas import Replicas
+from lxdnode.drivers.storage.replicas import Captured, Replicas
 from tests.harness.fs_compare import sample_acl
 from tests.harness.requirements import require_zfs
 from tests.harness.sample_volumes import C1, C2, SNAPSHOT
@@ -220,3 +223,98 @@ async def test_replication_reverses_without_a_full_copy(pools: list[Driver]) -> 
         (pools[0].path(C1) / name).touch()
         assert await transfer(pools, C1, f"copy{number + 1}", name) < LARGE / 4
     assert len(list(pools[0].path(C1).glob("copy*"))) == 3
+
+
+@contextmanager
+def opened(file: Path, flags: int = 0) -> Iterator[int]:
+    descriptor = os.open(file, os.O_RDWR | flags)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def overwrite(file: Path, flags: int = 0, sync: Callable[[int], None] = os.fdatasync) -> None:
+    """Replace a file's first page, as a database or QEMU does. An anonymous mapping is aligned for O_DIRECT."""
+    with opened(file, flags) as descriptor, mmap.mmap(-1, mmap.PAGESIZE) as page:
+        page.write(os.urandom(mmap.PAGESIZE))
+        os.pwrite(descriptor, page, 0)
+        sync(descriptor)
+
+
+async def is_unchanged(pool: Driver, name: str) -> bool:
+    return bool(await replicas(pool).unchanged([Captured("out", name, C1)]))
+
+
+async def test_every_write_is_a_change(pools: list[Driver]) -> None:
+    here = pools[0]
+    path = await here.create_volume(C1)
+    for file in (path / "plain", path / "in-place"):
+        file.touch()
+        if file.name == "in-place" and here.capabilities.subvolumes:
+            await run("chattr", "+C", file)
+        file.write_bytes(os.urandom(4 * mmap.PAGESIZE))
+    with opened(path / "in-place") as descriptor, mmap.mmap(descriptor, 0) as mapping:
+
+        def store(*, is_synced: bool) -> None:
+            mapping[:8] = os.urandom(8)
+            if is_synced:
+                mapping.flush()
+
+        changes: dict[str, Callable[[], object]] = {
+            "fsync": lambda: overwrite(path / "plain", sync=os.fsync),
+            "unsynced": lambda: overwrite(path / "plain", sync=lambda _descriptor: None),
+            "in-place": lambda: overwrite(path / "in-place"),
+            "msync": lambda: store(is_synced=True),
+            "msync-of-the-same-page": lambda: store(is_synced=True),
+            "mode": lambda: (path / "plain").chmod(0o600),
+            "deletion": (path / "plain").unlink,
+        }
+        if here.capabilities.subvolumes:  # The others take too long in the lab.
+            subvolumes.create(path / "nested")
+            subvolumes.create(path / "nested/inner")
+            (path / "nested/inner/file").write_bytes(bytes(mmap.PAGESIZE))
+
+            def protect() -> None:
+                with open_directory(path / "nested") as nested:
+                    subvolumes.set_read_only(nested, True)
+
+            changes = {
+                "direct": lambda: overwrite(path / "plain", os.O_DIRECT),
+                "direct-in-place": lambda: overwrite(path / "in-place", os.O_DIRECT),
+                "synchronous": lambda: overwrite(path / "in-place", os.O_DIRECT | os.O_DSYNC, lambda _descriptor: None),
+                "unsynced-store": lambda: store(is_synced=False),
+                "attribute": lambda: os.setxattr(path / "plain", "user.note", b"1"),
+                "times": lambda: os.utime(path / "plain", (1, 1)),
+                "truncation": lambda: os.truncate(path / "plain", mmap.PAGESIZE),
+                **changes,
+                "nested-write": lambda: overwrite(path / "nested/inner/file"),
+                "nested-deletion": lambda: subvolumes.delete(path / "nested/inner"),
+                "nested-creation": lambda: subvolumes.create(path / "nested/inner"),
+                "nested-flag": protect,
+            }
+        parent = "first"
+        await transfer(pools, C1, parent, "")
+        for name, change in changes.items():
+            assert await is_unchanged(here, parent), name
+            change()
+            assert not await is_unchanged(here, parent), name
+            await transfer(pools, C1, name, parent)
+            async with replicas(pools[1]).opened("in", name) as files:
+                assert (files / "in-place").read_bytes() == mapping[:], name
+            parent = name
+
+
+async def test_only_changes_of_the_volume_itself_count(pools: list[Driver]) -> None:
+    here = pools[0]
+    path = await here.create_volume(C1)
+    (path / "note").write_text("old")
+    await here.copy_volume(C1, SNAPSHOT)
+    (path / "note").write_text("new")
+    await transfer(pools, C1, "a", "")
+    await here.copy_volume(C1, C2)
+    (here.path(C2) / "note").write_text("other")
+    assert await is_unchanged(here, "a")
+    assert not await is_unchanged(here, "missing")
+    await here.restore_volume(SNAPSHOT, C1)
+    assert not await is_unchanged(here, "a")

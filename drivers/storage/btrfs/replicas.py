@@ -13,11 +13,12 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.btrfs import nesting, staging, streams, subvolumes
 from lxdnode.drivers.storage.btrfs.nesting import NestedSubvolume
-from lxdnode.drivers.storage.replicas import Replicas
+from lxdnode.drivers.storage.replicas import Captured, Replicas
 
 _PREFIX = ".replica-"
 _TOP = "0"
@@ -49,6 +50,30 @@ class BtrfsReplicas(Replicas):
 
     async def capture(self, set_name: str, name: str, volume: Volume) -> None:
         await self._pool.copy_volume(volume, (await self._created_area(set_name)).volume(Path(name, _TOP)))
+
+    async def _without_recorded_changes(self, copies: Collection[Captured]) -> set[Captured]:
+        return await trio.to_thread.run_sync(lambda: set(filter(self._is_unchanged, copies)))
+
+    def _is_unchanged(self, copy: Captured) -> bool:
+        volume = self._pool.path(copy.volume)
+        top = self._area(copy.set_name).path / copy.name / _TOP
+        try:
+            if not _has_all_changes(subvolumes.identify(top), subvolumes.identify(volume)):
+                return False
+            nested = nesting.find(volume)
+            if nested.keys() != {NestedSubvolume(*fields) for fields in json.loads(top.with_name(_LAYOUT).read_text())}:
+                return False
+            for inner, number in nested.items():
+                part = subvolumes.identify(staging.extracted_path(top, inner))
+                with open_directory(volume) as directory, subvolumes.open_by_id(directory, number) as source:
+                    if not _has_all_changes(part, subvolumes.identify_open(source)):
+                        return False
+        except (DriverError, OSError, json.JSONDecodeError):  # A replication replaces the copy, or reports the error.
+            return False
+        return True
+
+    async def flush(self) -> None:
+        await trio.to_thread.run_sync(subvolumes.sync, self._pool.mount_point)
 
     async def send(self, set_name: str, name: str, parent: str) -> AsyncGenerator[bytes, None]:
         area = self._area(set_name)
@@ -107,6 +132,10 @@ class BtrfsReplicas(Replicas):
                 await fsutil.remove(Path(copy))
         if not kept and area.path.exists():
             await self._pool.delete_volume(area.volume())
+
+
+def _has_all_changes(copy: subvolumes.Identity, source: subvolumes.Identity) -> bool:
+    return copy.parent == source.uuid and source.changed <= copy.created
 
 
 async def _complete(copy: Path, nested: Sequence[NestedSubvolume]) -> None:

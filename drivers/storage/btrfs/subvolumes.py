@@ -36,7 +36,7 @@ _CHILD = struct.Struct("QQ")
 _COUNT_AT, _DESCRIPTION_SIZE = 4088, 504
 _DESCRIPTION = struct.Struct("Q256sQQ")
 """A subvolume's ID, name, parent subvolume ID and parent directory inode."""
-_IDENTITY = struct.Struct("Q288x16s16s16sQ")
+_IDENTITY = struct.Struct("Q288x16s16s16sQQ")
 _SET_RECEIVED, _RECEIVED = 0xC0C89425, struct.Struct("16sQ176x")
 _FS_INFO, _FILE_SYSTEM = 0x8400941F, struct.Struct("16x16s992x")
 
@@ -60,6 +60,7 @@ class Identity(NamedTuple):
         parent: UUID of the subvolume that this one is a snapshot of.
         received: UUID of the sent subvolume that this one was received from.
         changed: Transaction ID of the last change.
+        created: ID of the transaction that created it. A snapshot has all changes up to that one, and no later ones.
     """
 
     number: int
@@ -67,12 +68,18 @@ class Identity(NamedTuple):
     parent: bytes
     received: bytes
     changed: int
+    created: int
 
 
 def identify(path: Path) -> Identity:
     """Return the IDs of the subvolume that contains a directory."""
     with wrap_errors(f"Failed to read btrfs subvolume {path}"), open_directory(path) as descriptor:
-        return Identity(*_IDENTITY.unpack_from(fcntl.ioctl(descriptor, _DESCRIBE, bytes(_DESCRIPTION_SIZE))))
+        return identify_open(descriptor)
+
+
+def identify_open(subvolume: int) -> Identity:
+    """Return the IDs of an open subvolume."""
+    return Identity(*_IDENTITY.unpack_from(fcntl.ioctl(subvolume, _DESCRIBE, bytes(_DESCRIPTION_SIZE))))
 
 
 def file_system(path: Path) -> str:

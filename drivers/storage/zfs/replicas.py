@@ -8,7 +8,7 @@ found by their name alone, because deleting a dataset moves them to its clones.
 import re
 import subprocess
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Collection
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -18,9 +18,9 @@ from lxdnode.drivers import command
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.base import Kind, Volume
-from lxdnode.drivers.storage.replicas import Replicas
+from lxdnode.drivers.storage.replicas import Captured, Replicas
 from lxdnode.drivers.storage.zfs import quotas, streams
-from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, get, zfs
+from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, get, sync, zfs
 from lxdnode.drivers.storage.zfs.datasets import REPLICA_SNAPSHOT
 from lxdnode.drivers.storage.zfs.driver import Zfs, dataset_name
 
@@ -57,7 +57,18 @@ class ZfsReplicas(Replicas):
         return {name for own, name in await self._received() & (await self._snapshots()).keys() if own == set_name}
 
     async def capture(self, set_name: str, name: str, volume: Volume) -> None:
-        await zfs("snapshot", f"{self._datasets.path(dataset_name(volume))}@replica-{set_name}.{name}")
+        await zfs("snapshot", self._captured(set_name, name, volume))
+
+    def _captured(self, set_name: str, name: str, volume: Volume) -> str:
+        return f"{self._datasets.path(dataset_name(volume))}@replica-{set_name}.{name}"
+
+    async def _without_recorded_changes(self, copies: Collection[Captured]) -> set[Captured]:
+        options = ("-H", "-p", "-r", "-t", "filesystem,snapshot", "-o", "name,createtxg,written")
+        current = current_snapshots(await zfs("list", *options, self._datasets.base))
+        return {copy for copy in copies if self._captured(*copy) in current}
+
+    async def flush(self) -> None:
+        await sync(self._datasets.base)
 
     async def can_be_parent(self, snapshot: Volume, volume: Volume) -> bool:
         async with self._datasets.temporary_snapshots(dataset_name(snapshot), dataset_name(volume)) as [old, new]:
@@ -142,6 +153,24 @@ class ZfsReplicas(Replicas):
         await self._datasets.release_snapshots(
             [snapshot for (own, name), snapshot in snapshots if own == set_name and name not in kept]
         )
+
+
+def current_snapshots(listing: Collection[Sequence[str]]) -> set[str]:
+    """Return the names of the snapshots after which nothing was written to their datasets.
+
+    Args:
+        listing: The `name`, `createtxg` and `written` of datasets and their snapshots. Each `written` counts the bytes
+            since the previous snapshot, which include the metadata that a deletion rewrites.
+    """
+    unwritten = {name for name, _txg, written in listing if "@" not in name and written == "0"}
+    snapshots = [(int(txg), name, written) for name, txg, written in listing if "@" in name]
+    current = set[str]()
+    for _txg, name, written in sorted(snapshots, reverse=True):
+        if dataset_of(name) in unwritten:
+            current.add(name)
+        if written != "0":
+            unwritten.discard(dataset_of(name))
+    return current
 
 
 def _holder(set_name: str, name: str) -> Volume:

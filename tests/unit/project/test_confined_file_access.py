@@ -72,6 +72,8 @@ ALLOWED_CALLS = {
     "drivers/storage/btrfs/replicas.py: trio.Path(copy, _LAYOUT).read_text": "our file beside a replica",
     "drivers/storage/btrfs/replicas.py: trio.Path(area.path, name, _LAYOUT).write_text": "the same",
     "drivers/storage/btrfs/replicas.py: unfinished.write_text": "the same",
+    "drivers/storage/btrfs/replicas.py: top.with_name(_LAYOUT).read_text": "the same",
+    "drivers/storage/btrfs/replicas.py: open_directory": "the top of a volume",
     "drivers/storage/btrfs/streams.py: command.run": "the top of a subvolume, of which the kernel makes a stream",
     "drivers/storage/btrfs/streams.py: command.running": "the same",
     "drivers/storage/btrfs/streams.py: trio.open_file": _OWN,
