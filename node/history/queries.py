@@ -45,7 +45,7 @@ from lxdnode.raft.storage.disk import Disk
 
 _CHANGED = "(hidden, changed)"
 REPLICATION = "replication"
-"""The author of the frequent updates of standby replicas, which are shown only if that author is asked for."""
+"""The author of the changes to standby replicas, which are shown only if that author is asked for."""
 MAX_SHOWN_BYTES = 16 * 1024
 """For records larger than this many bytes, the history shows only the size."""
 MAX_ENTRIES = 1000

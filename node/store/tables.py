@@ -259,6 +259,8 @@ class Tx(View):
         self.level = state.level
         self.is_mandatory = False
         """Whether this records what has happened on a host, so that budgets and address checks must not refuse it."""
+        self.is_routine = False
+        """Whether this is frequent bookkeeping, which the history omits."""
         self.generated: set[str] = set()
         """The MAC addresses that this transaction has chosen at random. They need no search for conflicts."""
         self.restored: set[str] = set()
@@ -399,6 +401,7 @@ class Tx(View):
             expects=self._preconditions(),
             writes=tuple(_write(key, value) for key, value in self._writes.items()),
             events=tuple(self._events),
+            is_routine=self.is_routine,
         )
 
 

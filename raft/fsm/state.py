@@ -147,8 +147,8 @@ def outcome_of(result: TxResult) -> Outcome:
 class ApplyResult:
     """Result of applying one log entry: the new state, transaction outcomes, written keys and events.
 
-    `replaced` holds each committed transaction's position in the entry and the values that its writes replaced. `at` is
-    the latest timestamp of those transactions, or 0 if there are none.
+    `replaced` holds each committed transaction's position in the entry and the values that its writes replaced, except
+    for routine ones. `at` is the latest timestamp of the committed transactions, or 0 if there are none.
     """
 
     state: State
@@ -175,7 +175,8 @@ def apply(state: State, index: int, transactions: Sequence[Transaction]) -> Appl
             continue
         outcome = _check_preconditions(state, index, transaction)
         if isinstance(outcome, Committed):
-            replaced.append((position, tuple(_value(state, write) for write in transaction.writes)))
+            if not transaction.is_routine:
+                replaced.append((position, tuple(_value(state, write) for write in transaction.writes)))
             at = max(at, transaction.at)
             state = _write(state, index, transaction)
             keys.update(((write.table, write.group, write.name), None) for write in transaction.writes)

@@ -72,6 +72,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
         location: Name of the member that caused the events.
         requestor: The client that caused the change, or {} if there is none.
         is_update: A client has asked for just this change. It is neither a step of other work nor a rollback.
+        is_routine: The history omits it. It is so frequent that it would displace other changes, and has no events.
     """
 
     id: str
@@ -87,6 +88,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     location: str = ""
     requestor: dict[str, str] = {}
     is_update: bool = False
+    is_routine: bool = False
 
     @property
     def attributed_events(self) -> list[Event]:

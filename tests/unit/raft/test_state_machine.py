@@ -153,6 +153,12 @@ def test_only_committed_transaction_raises_schema_version() -> None:
     assert apply(State(), 1, [_change(level=2)]).state.level == 2
 
 
+def test_routine_transaction_is_applied_but_not_kept_for_the_history() -> None:
+    routine = _change(Put("t", "g", "n", b"x"), id="routine", is_routine=True)
+    applied = apply(State(), 1, [routine, _change(Put("t", "g", "n", b"y"))])
+    assert applied.replaced == ((1, (b"x",)),)
+
+
 def test_corrupt_snapshot_is_rejected() -> None:
     state = _play(State(), [[_change(Put("t", "g", str(number), b"x"))] for number in range(30)])
     head = SnapshotHeader(Identity("c", 1, 1), state.index, 1, Members((1,)), state.level)
