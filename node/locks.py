@@ -57,12 +57,13 @@ class Action(Enum):
     DELETE_SNAPSHOT = "delete a snapshot", Effect.SNAPSHOTS, _SHORT
     SNAPSHOT = "snapshot", Effect.READS_FILES, _LONG
     SCHEDULED = "scheduled snapshot", Effect.READS_FILES, _LONG
-    """A scheduled snapshot, expiry or replication. Clients cannot predict it, so they wait instead of failing."""
+    """A scheduled snapshot or expiry. Clients cannot predict it, so they wait instead of failing."""
     COPY = "copy", Effect.READS_FILES, _LONG
     BACKUP = "backup", Effect.READS_FILES, _LONG
     MIGRATE = "migrate", Effect.READS_FILES, _LONG
     PUBLISH = "publish", Effect.READS_FILES, _LONG
     REPLICATE = "replicate", Effect.READS_FILES, _LONG
+    """The capture for a replication. Clients wait for it, as for `SCHEDULED`."""
     CREATE = "create", Effect.REPLACES_FILES, _LONG
     MOVE = "move", Effect.REPLACES_FILES, _LONG
     MOVE_TO_POOL = "move to another pool", Effect.REPLACES_FILES, _LONG
@@ -254,8 +255,8 @@ class Locks:
 
     @property
     def is_any_object_held(self) -> bool:
-        """Whether any instance or volume is locked."""
-        return any(map(self.holder, self._holders))
+        """Whether any instance or volume is locked, except for a replication, which is frequent and changes none."""
+        return any(self.holder(id) not in (None, Action.REPLICATE) for id in self._holders)
 
     @property
     def held(self) -> dict[str, Action | str]:

@@ -11,6 +11,7 @@ from lxdnode.drivers.storage import registry
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.failover.freshness import Report
 from lxdnode.node.failover.records import (
     DIVERGENCES,
     FAILING_OVER,
@@ -189,7 +190,8 @@ def put_replica(tx: Tx, id: str, owner: int, standby: int, replica: Replica, mov
     Raises:
         NodeError: The instance has another owner or another standby by now.
     """
-    current_replica(tx, id, owner, standby, move)
+    previous = current_replica(tx, id, owner, standby, move)
+    tx.is_routine = bool(previous.copies and replica.copies)
     for member, other in list(replicas_of(tx, id)) if replica.copies else ():
         if member != standby:
             is_awaited = member == expand(tx.peek, id).status.evacuated_from
@@ -335,13 +337,16 @@ def _takeover_reason(view: View, id: str, member: int, release: Release | None) 
     raise NodeError("The instance no longer needs a failover, or is being moved")
 
 
-def take_over(tx: Tx, id: str, host: instance_db.Host, release: Release | None = None) -> None:
+def take_over(
+    tx: Tx, id: str, host: instance_db.Host, release: Release | None = None, report: Report | None = None
+) -> None:
     """Make an instance and its custom volumes belong to the member at `host`, which must then call `finish`.
 
     The records are rolled back to what the member's replica has, as far as they describe files.
 
     Args:
         release: The old member's confirmation. Without one, its lease must have expired.
+        report: The old member's last one, which tells until when the replica was current.
 
     Raises:
         NodeError: The instance's member is back, or the instance cannot be taken over.
@@ -370,7 +375,8 @@ def take_over(tx: Tx, id: str, host: instance_db.Host, release: Release | None =
     is_complete = all(is_final and copy_of(replica, one) for group in replicated_volumes(tx, instance) for one in group)
     if release and not is_complete and (handover := pending_handover(tx, id)) and not handover.accepts_loss:
         raise NodeError("A snapshot was created after its last replication. Try again")
-    _record_failover(tx, instance, host.member, reason, 0.0 if is_complete else replica.taken_at)
+    current_at = (report or Report()).current_at(replica)
+    _record_failover(tx, instance, host.member, reason, 0.0 if is_complete else current_at)
     is_fenced_member = is_fenced(tx, id)
     instance_db.transition(tx, id, STOPPED, stateful=False)
     move_db.begin(tx, id, instance.name, FAILING_OVER, is_abandoned=is_fenced_member)
@@ -381,7 +387,7 @@ def take_over(tx: Tx, id: str, host: instance_db.Host, release: Release | None =
             volumes_db.change_member(tx, tx.get_by_name(POOLS, volume.pool)[0], volume.id, host.member)
         if volume in left:
             _roll_back_to_replica(tx, replica, volume, snapshots)
-    _add_events(tx, instance, host.member, reason, replica if left else None)
+    _add_events(tx, instance, host.member, reason, current_at if left else 0.0)
 
 
 def _record_failover(tx: Tx, instance: Expanded, target: int, reason: str, lost_since: float) -> None:
@@ -432,11 +438,11 @@ def _replace_keys(config: Mapping[str, str], keys: tuple[str, ...], values: Mapp
     return {key: value for key, value in config.items() if key not in keys} | dict(values)
 
 
-def _add_events(tx: Tx, instance: Expanded, target: int, reason: str, replica: Replica | None) -> None:
+def _add_events(tx: Tx, instance: Expanded, target: int, reason: str, current_at: float) -> None:
     view, source = tx.preview(), instance.record.member
     context = {"from": name_of(view, source), "to": name_of(view, target), "reason": reason}
-    if replica:
-        context["replica_taken_at"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(replica.taken_at))
+    if current_at:
+        context["replica_taken_at"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(current_at))
     tx.event(
         "instance-failed-over", lifecycle_events.url("instances", instance.name, project=instance.project), **context
     )

@@ -8,7 +8,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.failover import db, status
+from lxdnode.node.failover import db, freshness, status
 from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.handover import Releases
 from lxdnode.node.failover.planned_moves import PlannedMoves
@@ -107,6 +107,7 @@ class Failover:
             self._jobs = jobs
             self._eligible = {}
             self.lease.on_fenced = self._on_fenced
+            self.replication.begin_reports()
             try:
                 jobs.request(_SWEEP, "", self._sweep)
                 self._follow(jobs, None)
@@ -232,10 +233,10 @@ class Failover:
             return _FIRST_RETRY
         if instance.record.phase == "created":  # Otherwise the end of its move calls for the next replication.
             try:
-                await self.replication.replicate(id)
+                await self.replication.refresh(id)
             except Interrupted:
                 return _FIRST_RETRY
-        return max(started + status.interval(instance) - trio.current_time(), _FIRST_RETRY)
+        return max(freshness.next_due(started, status.interval(instance)) - trio.current_time(), _FIRST_RETRY)
 
     async def _sweep(self, _id: str) -> None:
         for id in await self.replication.cached():

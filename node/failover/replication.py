@@ -1,16 +1,16 @@
 """Replicate the volumes of this member's protected instances to their standby members.
 
 The owner captures read-only copies and asks the standby to fetch them (`standby.py`). It keeps the last copy of each
-volume as the parent of the next stream.
+volume as the parent of the next stream, and to tell whether the volume has changed (`freshness.py`).
 """
 
 import math
 import time
 import uuid
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Set
 from contextlib import aclosing, asynccontextmanager, nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 import msgspec
@@ -18,9 +18,10 @@ import trio
 
 from lxdnode.drivers.storage import registry, rsync
 from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume
-from lxdnode.drivers.storage.replicas import Replicas
+from lxdnode.drivers.storage.replicas import Captured, Replicas
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.failover import db
+from lxdnode.node.failover import db, freshness, status
+from lxdnode.node.failover.change_detection import ChangeDetector
 from lxdnode.node.failover.records import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
 from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.instances import failover_policy, intents
@@ -44,6 +45,8 @@ SENT = "sent-"
 """Prefix of the set of copies that an instance's own member keeps."""
 _REPLACE_AFTER = 600.0
 """Seconds for which a standby may be offline, as for a reboot, before a complete transfer to another one begins."""
+_VERIFY_AFTER = 300.0
+"""Seconds after which the standby of an unchanged instance is asked whether it could still start the replica."""
 _CONFLICTS = (Effect.REPLACES_FILES, Effect.SNAPSHOTS)
 """Actions with these effects abort the transfer, which ZFS would wait for."""
 
@@ -57,7 +60,8 @@ class ReplicaRequest(msgspec.Struct):
 
     Attributes:
         replica: What the standby has afterwards.
-        parents: The copies that it must fetch, in order, each with the name of its parent or "".
+        parents: The copies that it must fetch, in order, each with the name of its parent or "". Without any, it only
+            checks that it has the replica.
         move: The operation of the move that this is a pass of, or "".
     """
 
@@ -65,6 +69,27 @@ class ReplicaRequest(msgspec.Struct):
     replica: Replica
     parents: dict[str, str]
     move: str = ""
+
+
+@dataclass
+class _Progress:
+    """What this daemon process knows about an instance's replication beyond the database.
+
+    Attributes:
+        confirmed: The key of the replica that was last found to be current, and the Unix time of that.
+        outdated: The key of a replica that is known to lack a change.
+        interval: The configured seconds between replications.
+        started: When the running replication began, on trio's clock, or infinity.
+        verified: When the standby last confirmed that it has the replica, on trio's clock.
+        duration: As in `freshness.Report`, whatever its length.
+    """
+
+    confirmed: tuple[bytes, int] | None = None
+    outdated: bytes = b""
+    interval: float = math.inf
+    started: float = math.inf
+    verified: float = -math.inf
+    duration: float = 0.0
 
 
 def replicas_in(storage: Storage, pool: str) -> Replicas:
@@ -99,31 +124,94 @@ class Replication:
         self._queue = turns.Queue(turns.SCHEDULED)
         self._offered: dict[str, tuple[ReplicaRequest, Sender]] = {}
         self._running: dict[str, trio.CancelScope] = {}
+        self._changes = ChangeDetector()
+        self._progress = defaultdict[str, _Progress](_Progress)
 
-    async def replicate(self, id: str) -> float:
-        """Bring an instance's replica up to date, choosing a standby if necessary. Return its new `taken_at`."""
+    def begin_reports(self) -> None:
+        """Have this member's heartbeats carry a `freshness.Report` from now on."""
+        self._node.members.own_replication_report = partial(self._report, time.time())
+
+    def _report(self, since: float) -> bytes:
+        confirmed = dict(one.confirmed for one in self._progress.values() if one.confirmed)
+        durations = {id: math.ceil(one.duration) for id, one in self._progress.items() if one.duration > one.interval}
+        return msgspec.msgpack.encode(freshness.Report(since, confirmed, durations))
+
+    async def refresh(self, id: str) -> None:
+        """Like `replicate`, but only confirm the replica if the instance has not changed. That locks nothing."""
+        view = self._node.store.view()
+        instance = self._reports.expand_with_pending(id)
+        progress = self._progress[id]
+        progress.interval = status.interval(instance)
+        standby = _standby_of(view, id)
+        replica = view.get(REPLICAS, str(standby), id)
+        now = time.time()
+        if replica is None or not await self._is_current(view, instance, replica):
+            await self.replicate(id)
+            return
+        progress.confirmed = (freshness.key_of(replica), int(now))
+        progress.duration = 0.0
+        is_due = trio.current_time() - progress.verified > _VERIFY_AFTER and standby in self._node.members.reachable()
+        if is_due or self._choose_standby(view, instance, standby) != standby:
+            await self.replicate(id, replica)
+
+    async def _is_current(self, view: View, instance: Expanded, replica: Replica) -> bool:
+        """Return whether a replica has all of an instance's volumes and snapshots, with every write until now."""
+        progress = self._progress[instance.id]
+        volumes = [volume for group in db.replicated_volumes(view, instance) for volume in group]
+        wanted = {volume: db.file_state(view, instance, volume) for volume in volumes}
+        if progress.outdated == freshness.key_of(replica) or wanted != {
+            one.volume: one.state for one in replica.copies
+        }:
+            return False
+        by_pool = defaultdict[str, set[Captured]](set)
+        for copy in (copy for copy in replica.copies if not copy.volume.kind.is_snapshot):
+            by_pool[copy.volume.pool].add(Captured(SENT + instance.id, copy.name, host_volume(copy.volume)))
+        for pool, copies in by_pool.items():
+            if not await self._changes.is_unchanged(pool, replicas_in(self._storage, pool), copies):
+                progress.outdated = freshness.key_of(replica)  # The retries for an offline standby need not ask again.
+                return False
+        return True
+
+    async def replicate(self, id: str, current: Replica | None = None) -> float:
+        """Bring an instance's replica up to date, choosing a standby if necessary. Return its new `taken_at`.
+
+        Args:
+            current: A replica that is known to be up to date. If the standby has that one, nothing is transferred.
+        """
         node = self._node
         async with node.locks.hold_named(SENT + id, "replicate"):
             if not intents.has_replicated_move(node.local_state, id):
+                progress = self._progress[id]
+                progress.started = trio.current_time()
                 try:
                     with self._running.setdefault(id, trio.CancelScope()):
                         project = expand(node.store.view(), id).project
                         async with self._queue.turn(project, is_tenant=turns.is_tenant(node.store.view(), project)):
-                            return await self._replicate(id)
+                            taken_at = await self._replicate(id, current)
+                        progress.verified = trio.current_time()
+                        progress.duration = progress.verified - progress.started
+                        return taken_at
                 finally:
+                    progress.started = math.inf
                     del self._running[id]
         raise Interrupted("The instance is being moved")
 
-    async def _replicate(self, id: str) -> float:
+    async def _replicate(self, id: str, current: Replica | None) -> float:
         node = self._node
         await node.store.confirm()
         standby = await self._assign_standby(id)
         previous = db.current_replica(node.store.view(), id, node.member, standby)
         await self._prune(id, previous)
+        if previous == current:
+            await self._request(id, standby, ReplicaRequest(node.member, previous, {}))
+            return previous.taken_at
         async with self._locked(id):
             request = await self._capture(id, previous)
         with node.locks.session(id, _CONFLICTS):
-            await self._request(id, standby, request)
+            try:
+                await self._request(id, standby, request)
+            except Unavailable as error:  # That would be retried without a backoff, each time with a new capture.
+                raise NodeError(str(error)) if standby in node.members.reachable() else error from None
             await self._prune(id, request.replica)
             return request.replica.taken_at
         raise Interrupted("The transfer was aborted for another operation on the instance")
@@ -177,11 +265,13 @@ class Replication:
         request, sender = offer
         pool = next(copy.volume.pool for copy in request.replica.copies if copy.name == name)
         blocks = replicas_in(self._storage, pool).send(SENT + id, name, request.parents[name])
+        progress = self._progress[id]
         with sender.sending():
             async with aclosing(blocks):
                 async for block in blocks:
                     if self._offered.get(id) is not offer:
                         raise NodeError("This replication was aborted")
+                    progress.duration = max(progress.duration, trio.current_time() - progress.started)
                     yield block
 
     async def cached(self) -> set[str]:
@@ -191,6 +281,7 @@ class Replication:
 
     async def forget(self, id: str) -> None:
         """Delete the parent copies of an instance that this member no longer replicates."""
+        self._progress.pop(id, None)
         if has_diverged(self._node.store.view(), self._node.member, id):
             return  # `is_unchanged` needs them.
         async with self._node.locks.hold_named(SENT + id, "replicate"):
@@ -235,7 +326,7 @@ class Replication:
         """Lock an instance and its replicated volumes."""
         while True:
             volumes = self._custom_volumes(id)
-            async with self._node.locks.hold_together([id], volumes, Action.SCHEDULED):
+            async with self._node.locks.hold_together([id], volumes, Action.REPLICATE):
                 check_created(intents.readable(self._node, id))
                 if volumes == self._custom_volumes(id):  # Otherwise its disks have changed during the wait.
                     await self._storage.volumes.snapshots.prepare_locked(volumes, Action.REPLICATE)
@@ -275,6 +366,8 @@ class Replication:
         # One volume needs no freeze: its copy is what a power cut would leave. Nor does a copy that is never started.
         needs_freeze = len(groups) > 1 and failover_policy.is_eligible(view, id)
         freezer = freezer_for(self._runner.live(id)) if needs_freeze else None
+        for pool in {group[-1].pool for group in groups} if freezer else ():  # This shortens the freeze.
+            await replicas_in(self._storage, pool).flush()
         async with freezer() if freezer else nullcontext():
             taken_at = time.time()
             await self._capture_each(id, (copy for copy in new if not copy.volume.kind.is_snapshot))

@@ -51,6 +51,8 @@ class Standby:
             if not (reused | set(request.parents.values())) - {"", *request.parents} <= present:
                 await self._transact(partial(put, replica=Replica()))
                 raise NodeError(f"The replica is missing on {name_of(node.store.view(), node.member)}: starting again")
+            if not request.parents:
+                return
             if present - {copy.name for copy in previous.copies}:
                 # An earlier commit with an unknown outcome may name these copies. Now it can no longer succeed.
                 await self._transact(partial(_put_unchanged, id=id, put=put, member=node.member, replica=previous))

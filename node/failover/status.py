@@ -7,12 +7,13 @@ from datetime import datetime
 
 import msgspec
 
-from lxdnode.node.failover import db
+from lxdnode.node.failover import db, freshness
 from lxdnode.node.failover.records import (
     FAILING_OVER,
     FAILOVERS,
     HANDOVERS,
     LEASES,
+    Replica,
     pending_handover,
     replicas_of,
 )
@@ -25,9 +26,6 @@ from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import to_datetime
 
-_LATE_FACTOR, _LATE_MARGIN = 2, 30
-"""A replica is late once it is older than this many intervals plus this many seconds."""
-
 
 class LastFailover(msgspec.Struct):
     """An instance's latest failover.
@@ -35,8 +33,8 @@ class LastFailover(msgspec.Struct):
     Attributes:
         source: The member that it left.
         count: Number of failovers that it has had.
-        lost_since: The time of the replica from which it was started, or null if it got all of its data. Any later
-            writes on the old member are missing.
+        lost_since: When the replica from which it was started was last known to be current, or null if it got all of
+            its data. Any later writes on the old member are missing.
     """
 
     at: datetime
@@ -51,10 +49,13 @@ class FailoverStatus(msgspec.Struct):
 
     Attributes:
         status: `Protected`, `Degraded` if its replica is late, `Unprotected` or `Failing over`.
-        message: Why it is not `Protected`.
+        message: Why it is not `Protected`, or that slow transfers lengthen its interval.
         standby: The member that has or receives the replica. It is "" on shared storage.
-        replica_taken_at: When the state in the newest complete replica was current, or null.
+        replica_taken_at: When the newest complete replica was last known to have all writes, or null. It advances
+            without a transfer while the instance does not change.
         replica_age: Seconds since then: the writes that a failover would lose now.
+        replica_interval: Seconds between replications. It exceeds the configured value while they take longer.
+        replica_late: The replica is much older than that interval allows.
         last_failover: Null if it has never failed over.
         bound_addresses: A phrase for each address that would not follow it to another member. It is null
             outside the administrators' list, because it names the forwards of shared networks.
@@ -68,6 +69,8 @@ class FailoverStatus(msgspec.Struct):
     standby: str = ""
     replica_taken_at: datetime | None = None
     replica_age: int | None = None
+    replica_interval: int | None = None
+    replica_late: bool = False
     last_failover: LastFailover | None = None
     bound_addresses: list[str] | None = None
 
@@ -96,8 +99,7 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     replicas = [(member, replica) for member, replica in replicas_of(view, instance.id) if member != owner]
     complete = [pair for pair in replicas if pair[1].copies and not db.missing_volume(view, instance, pair[1])]
     for member, replica in complete[:1]:
-        status.replica_taken_at = to_datetime(replica.taken_at)
-        status.replica_age = max(round(time.time() - replica.taken_at), 0)
+        _describe_replica(status, instance, replica, freshness.report_of(members, owner))
         status.standby = name_of(view, member)
     if replicas and not complete:
         status.standby = name_of(view, replicas[0][0])
@@ -115,15 +117,25 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     elif failure:
         status.status = "Failing over"
         status.message = failure
-    elif is_late(instance, status):
+    elif status.replica_late:
         status.status = "Degraded"
-        status.message = f"its replica is {status.replica_age} seconds old"
+        status.message = ", and ".join(
+            filter(None, (f"its replica is {status.replica_age} seconds old", status.message))
+        )
     return status
 
 
-def is_late(instance: Expanded, status: FailoverStatus) -> bool:
-    """Return whether an instance's replica is much older than its interval allows."""
-    return (status.replica_age or 0) > _LATE_FACTOR * interval(instance) + _LATE_MARGIN
+def _describe_replica(status: FailoverStatus, instance: Expanded, replica: Replica, report: freshness.Report) -> None:
+    now = time.time()
+    current_at = report.current_at(replica)
+    configured = interval(instance)
+    duration = report.durations.get(instance.id, 0)
+    status.replica_taken_at = to_datetime(current_at)
+    status.replica_age = max(round(now - current_at), 0)
+    status.replica_interval = max(configured, duration)
+    status.replica_late = freshness.is_late(status.replica_age, configured, duration, now - report.since)
+    if duration > configured:
+        status.message = f"slow transfers lengthen its replication interval from {configured} to {duration} seconds"
 
 
 def is_down(view: View, instance: Expanded, members: Members) -> bool:

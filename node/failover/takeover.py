@@ -10,7 +10,7 @@ import structlog
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable, error_message
-from lxdnode.node.failover import db, handover
+from lxdnode.node.failover import db, freshness, handover
 from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.records import Divergence, Handover, pending_handover
 from lxdnode.node.failover.replication import host_volume
@@ -98,7 +98,9 @@ class Takeovers:
         view = self._node.store.view()
         instance = expand(view, id)
         request = f"fail over instance {instance.qualified_name} from {name_of(view, instance.record.member)}"
-        await self._transact(partial(db.take_over, id=id, host=self._instances.host, release=release), request)
+        report = freshness.report_of(self._node.members, instance.record.member)
+        take_over = partial(db.take_over, id=id, host=self._instances.host, release=release, report=report)
+        await self._transact(take_over, request)
         logger.warning("taking over instance", instance=instance.qualified_name)
 
     async def _create_volumes(self, instance: Expanded) -> Divergence | None:

@@ -1,6 +1,6 @@
 """Current role, reachability and status of the cluster members, as seen from this member."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import msgspec
@@ -39,6 +39,8 @@ class Members:
         """Whether this member has protected instances, and has failed to renew their lease for a few seconds."""
         self.own_failed_pools: tuple[str, ...] = ()
         """Names of the pools on which this member cannot run instances."""
+        self.own_replication_report: Callable[[], bytes] = bytes
+        """Returns this member's encoded `failover.freshness.Report`."""
 
     async def send_reports(self, raft: RaftNode) -> None:
         """Keep the report that is sent with this member's heartbeats current, until cancelled."""
@@ -48,13 +50,13 @@ class Members:
             change = abs(memory.memory_available - reported.memory_available)
             if memory.memory_total != reported.memory_total or change > memory.memory_total * _MEMORY_TOLERANCE:
                 reported = memory
-            raft.report(local_report(reported, self._own_flags()))
+            raft.report(local_report(reported, self._own_flags(), self.own_replication_report()))
             await trio.sleep(_REPORT_INTERVAL)
 
     def announce_shutdown(self) -> None:
         """Tell the other members that this one is shutting down, so that the leader replaces it as a voter."""
         self._is_stopping = True
-        self._store.log.report(local_report(flags=self._own_flags()))
+        self._store.log.report(local_report(None, self._own_flags(), self.own_replication_report()))
 
     def _own_flags(self) -> "_Flags":
         return _Flags(self._is_stopping, self.lacks_lease, self.own_failed_pools)
@@ -70,6 +72,13 @@ class Members:
         """Return the IDs of the members that report `lacks_lease`, for example because their disk is full."""
         reports = self._store.log.reports().items()
         return {number for number, report in reports if report and _flags_decoder.decode(report).lacks_lease}
+
+    def replication_report(self, member: int) -> bytes:
+        """Return what a member last reported about the replicas of its instances, or b""."""
+        if member == self._store.member:
+            return self.own_replication_report()
+        report = self._store.log.reports().get(member)
+        return _replication_decoder.decode(report).replication if report else b""
 
     def role(self, member: Member) -> str:
         """Return a member's Raft role: leader, voter or spare."""
@@ -156,6 +165,10 @@ class Memory(msgspec.Struct, frozen=True):
     memory_available: int = 0
 
 
+class _Replication(msgspec.Struct, frozen=True):
+    replication: bytes = b""
+
+
 class _Flags(msgspec.Struct, frozen=True):
     stopping: bool = False
     lacks_lease: bool = False
@@ -165,15 +178,17 @@ class _Flags(msgspec.Struct, frozen=True):
 _decoder = msgspec.msgpack.Decoder(DaemonVersion)
 _flags_decoder = msgspec.msgpack.Decoder(_Flags)
 _memory_decoder = msgspec.msgpack.Decoder(Memory)
+_replication_decoder = msgspec.msgpack.Decoder(_Replication)
 
 
 def _read_memory() -> Memory:
     return Memory(host_memory.usable(), host_memory.available())
 
 
-def local_report(memory: Memory | None = None, flags: _Flags | None = None) -> bytes:
-    """Return what this member sends with its heartbeats: its version, its memory and the given flags."""
-    parts = DaemonVersion(VERSION, SCHEMA_VERSION), memory or _read_memory(), flags or _Flags()
+def local_report(memory: Memory | None = None, flags: _Flags | None = None, replication: bytes = b"") -> bytes:
+    """Return what this member sends with its heartbeats: its version, its memory, its flags and its replication."""
+    version = DaemonVersion(VERSION, SCHEMA_VERSION)
+    parts = version, memory or _read_memory(), flags or _Flags(), _Replication(replication)
     return msgspec.msgpack.encode({key: value for part in parts for key, value in msgspec.structs.asdict(part).items()})
 
 

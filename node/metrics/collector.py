@@ -189,7 +189,7 @@ class Metrics:
                 samples.add("lxd_node_failover_last_timestamp_seconds", status.last_failover.at.timestamp(), *labels)
             if status.replica_age is not None:
                 samples.add("lxd_node_failover_replica_age_seconds", status.replica_age, *labels, status.standby)
-                samples.add("lxd_node_failover_replica_late", failover_status.is_late(instance, status), *labels)
+                samples.add("lxd_node_failover_replica_late", status.replica_late, *labels)
         # A dead member cannot report its own instances.
         leased = {id for _member, lease in view.all(LEASES) for id in lease.containers if self._node.log.is_leader}
         for instance in (expand(view, id) for id in sorted(leased) if view.get(INSTANCES, id)):

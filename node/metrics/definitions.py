@@ -97,13 +97,13 @@ MEMBER_METRICS = (
         "lxd_node_failover_replica_late",
         "gauge",
         ("name", "project"),
-        "1 if the replica of one of this member's instances is older than two intervals and 30 seconds.",
+        "1 if the replica of one of this member's instances is older than two actual intervals and 30 seconds.",
     ),
     Metric(
         "lxd_node_failover_replica_age_seconds",
         "gauge",
         ("name", "project", "standby"),
-        "Age of the newest complete replica of one of this member's instances.",
+        "Seconds since the replica of one of this member's instances was last known to be current.",
     ),
     Metric(
         "lxd_node_external_address_up",

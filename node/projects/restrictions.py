@@ -19,6 +19,7 @@ from lxdnode.drivers.network import acl
 from lxdnode.drivers.storage.keys import without_unsafe_options
 from lxdnode.drivers.storage.snapshot_keys import is_never
 from lxdnode.node.errors import Forbidden
+from lxdnode.node.instances.config.instance_keys import DEFAULT_FAILOVER_INTERVAL
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.networks.records import (
@@ -43,7 +44,6 @@ POOL_ACCESS = "restricted.storage-pools.access"
 CLUSTER_GROUPS = "restricted.cluster.groups"
 BACKUPS, SNAPSHOTS, TARGET = "restricted.backups", "restricted.snapshots", "restricted.cluster.target"
 _MIN_PROBE_INTERVAL = 5
-_MIN_REPLICATION_INTERVAL = 60
 _MAX_AUTOSTART_DELAY = 30
 """Seconds for which an instance may delay the autostart of other projects' instances. A slow start can do the same."""
 MAX_ACLS = 8
@@ -151,7 +151,7 @@ def _is_long_delay(project: Project, value: str) -> bool:
 
 
 def _is_short_interval(project: Project, value: str) -> bool:
-    return not value.isdecimal() or int(value) < _MIN_REPLICATION_INTERVAL
+    return not value.isdecimal() or int(value) < DEFAULT_FAILOVER_INTERVAL
 
 
 def _probes_too_often(project: Project, value: str) -> bool:
@@ -260,7 +260,7 @@ KEY_RULES = {
         LOWLEVEL, _is_long_delay, f"Delays of more than {_MAX_AUTOSTART_DELAY} seconds are forbidden"
     ),
     "cluster.failover.interval": _KeyRule(
-        LOWLEVEL, _is_short_interval, f"Intervals of less than {_MIN_REPLICATION_INTERVAL} seconds are forbidden"
+        LOWLEVEL, _is_short_interval, f"Intervals of less than {DEFAULT_FAILOVER_INTERVAL} seconds are forbidden"
     ),
     "cluster.failover.standby": _KeyRule(TARGET, reason="Choosing cluster members is forbidden"),
     "healthcheck.interval": _KeyRule(

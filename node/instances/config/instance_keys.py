@@ -43,7 +43,7 @@ UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
 FAILOVER, FAILOVER_INTERVAL, FAILOVER_STANDBY = (f"cluster.failover{part}" for part in ("", ".interval", ".standby"))
 PLACEMENT_GROUP = "placement.group"
 START_PROTECTION = "security.protection.start"
-DEFAULT_FAILOVER_INTERVAL = 60
+DEFAULT_FAILOVER_INTERVAL = 10
 DEFAULT_VM_MEMORY = "1GiB"
 SYSCTL = "linux.sysctl."
 _NAMESPACED_SYSCTLS = """
@@ -124,7 +124,7 @@ INSTANCE_KEYS = Table(
             between("replication interval", 5, 7 * 24 * 3600),
             str(DEFAULT_FAILOVER_INTERVAL),
             live=True,
-            doc="Seconds between replications of the instance's btrfs and ZFS volumes to its standby",
+            doc="Seconds between replications of the instance's btrfs and ZFS volumes, if they have changed",
         ),
         Key(
             FAILOVER_STANDBY, live=True, doc="The member that should hold the replica; by default, the cluster chooses"

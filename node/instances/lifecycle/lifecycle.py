@@ -659,7 +659,7 @@ class Lifecycle:
             # No client has asked for a scheduled snapshot or for the cleanup after an exit or a transfer, so none
             # expects "busy". `lxc move` deletes the instance as soon as the other server has it.
             while (
-                (holder := self._node.locks.other_holder(id)) in (Action.SCHEDULED, Action.RECOVER)
+                (holder := self._node.locks.other_holder(id)) in (Action.SCHEDULED, Action.REPLICATE, Action.RECOVER)
                 or (holder is Action.STOP and id in self._exited)
                 or (holder is Action.MIGRATE and id in self.transfers.delivered)
                 or self._looks_finished(id, holder)

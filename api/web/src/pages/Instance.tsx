@@ -108,10 +108,11 @@ function WhileRunning({ instance, kind }: { instance: InstanceType; kind: "exec"
 
 function Overview({ instance }: Pick<Props, "instance">) {
   const { api, link, isClustered, may } = useScope();
-  // Usage causes no events, so it is sampled while the page is visible.
+  // Usage and the confirmations of a replica cause no events, so they are sampled while the page is visible.
+  const isSampled = isActive(instance) || "cluster.failover" in instance.expanded_config;
   const loaded = useApi<InstanceState>(
     instance.status === "Error" ? null : api(urls.instances.state(instance.name)),
-    isActive(instance) ? SAMPLE_SECONDS : undefined,
+    isSampled ? SAMPLE_SECONDS : undefined,
   );
   const state = loaded.data;
   const readings = useReadings(loaded, LIVE_SECONDS / SAMPLE_SECONDS + 2);

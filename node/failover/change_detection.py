@@ -1,0 +1,34 @@
+"""Find out whether volumes have changed since their last replication, with one check of a pool for many callers."""
+
+from collections import defaultdict
+from collections.abc import Set
+from dataclasses import dataclass, field
+
+import trio
+
+from lxdnode.drivers.storage.replicas import Captured, Replicas
+
+
+@dataclass
+class _Batch:
+    copies: set[Captured] = field(default_factory=set)
+    unchanged: set[Captured] | None = None
+
+
+class ChangeDetector:
+    """Merges the questions that arrive while a pool is being checked into the next check."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[str, _Batch] = {}
+        self._locks = defaultdict[str, trio.Lock](trio.Lock)
+
+    async def is_unchanged(self, pool: str, replicas: Replicas, copies: Set[Captured]) -> bool:
+        """Return whether copies in one pool have every write from before this call. Raises DriverError."""
+        batch = self._waiting.setdefault(pool, _Batch())
+        batch.copies |= copies
+        async with self._locks[pool]:
+            if self._waiting.get(pool) is batch:  # A check that began before a call cannot answer it.
+                del self._waiting[pool]
+            if batch.unchanged is None:
+                batch.unchanged = await replicas.unchanged(batch.copies)
+        return copies <= batch.unchanged

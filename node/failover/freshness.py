@@ -1,0 +1,77 @@
+"""Decide how current a replica is, and when it is replicated next.
+
+A replica's record has the time of its capture. While the instance does not change, its member confirms the replica
+again and again, in the report that travels with its heartbeats. Rejected: a commit for each confirmation, which would
+make idle instances fill the log. A confirmation names the replica's copies and never becomes false, so a lost or old
+report only makes the replica look older than it is.
+"""
+
+import functools
+import hashlib
+import math
+
+import msgspec
+
+from lxdnode.node.failover.records import Replica
+from lxdnode.node.instances.config.instance_keys import DEFAULT_FAILOVER_INTERVAL
+from lxdnode.node.members.members import Members
+
+_LATE_FACTOR = 2
+_LATE_MARGIN = 30
+"""A replica is late once it is older than `_LATE_FACTOR` intervals plus this many seconds."""
+_TOLERATED_DURATION = 120
+"""Seconds up to which slow replications may lengthen the interval without making the replica late."""
+
+
+class Report(msgspec.Struct, frozen=True):
+    """What a member tells the others about the replication of its instances.
+
+    Attributes:
+        since: Unix time at which its daemon began to replicate.
+        confirmed: By `key_of`, the latest Unix time at which a replica lacked no write.
+        durations: By instance ID, the seconds of the latest replication, if it took longer than the interval. One that
+            is still running counts up to its latest progress.
+    """
+
+    since: float = math.inf
+    confirmed: dict[bytes, int] = {}
+    durations: dict[str, int] = {}
+
+    def current_at(self, replica: Replica) -> float:
+        """Return the Unix time up to which a replica is known to have all writes, or 0 if it is empty."""
+        return max(replica.taken_at, self.confirmed.get(key_of(replica), 0))
+
+
+def key_of(replica: Replica) -> bytes:
+    """Return a short value that identifies the data in a replica."""
+    return hashlib.blake2b("".join(copy.name for copy in replica.copies).encode(), digest_size=8).digest()
+
+
+def report_of(members: Members, member: int) -> Report:
+    """Return a member's latest report, which is kept after its death. It is empty if none has arrived."""
+    return _decode(members.replication_report(member))
+
+
+@functools.lru_cache(maxsize=32)  # A list of instances asks once for each.
+def _decode(encoded: bytes) -> Report:
+    return msgspec.msgpack.decode(encoded, type=Report) if encoded else Report()
+
+
+def is_late(age: float, interval: int, duration: int, uptime: float) -> bool:
+    """Return whether a replica is much older than its interval allows. All arguments are in seconds.
+
+    Args:
+        duration: That of a slow replication, or 0.
+        uptime: For how long the instance's daemon has been replicating. A new one has yet to confirm the replicas.
+    """
+    allowed = _LATE_FACTOR * max(interval, min(duration, _TOLERATED_DURATION)) + _LATE_MARGIN
+    return age > allowed and uptime > _LATE_MARGIN
+
+
+def next_due(started: float, interval: int) -> float:
+    """Return when the replication that follows one from the time `started` is due, at most `interval` seconds later.
+
+    The times of a member's instances coincide, so that one flush of a pool serves them all.
+    """
+    step = math.gcd(interval, DEFAULT_FAILOVER_INTERVAL)
+    return started // step * step + interval
