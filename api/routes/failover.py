@@ -88,6 +88,21 @@ async def send_diverged(request: ApiRequest) -> None:
     await request.services.instances.failover.diverged.send(request.arguments["id"], volume, request.socket)
 
 
+@blueprint.api_route("GET", "/internal/containers/<id>/differences", permission=Permission.ADMIN, long_running=True)
+async def send_differences(request: ApiRequest) -> Response:
+    """Stream a volume's changes to the member that has taken over its instance, as the new copy `copy` of `parent`.
+
+    The query also has the volume's fields.
+    """
+    if request.caller.member is None:
+        raise Forbidden()
+    id = request.arguments["id"]
+    volume = msgspec.convert(dict(request.query), VolumeRef)
+    failover = request.services.instances.failover
+    failover.diverged.check_settled(id, volume)
+    return raw(await failover.differences.send(id, volume, request.query["copy"], request.query["parent"]))
+
+
 @blueprint.api_route(
     "POST", "/internal/containers/<id>/replica", permission=Permission.ADMIN, long_running=True, body=ReplicaRequest
 )

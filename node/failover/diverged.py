@@ -1,5 +1,6 @@
 """Handle the volumes that a failover has left on the old member: fetch their files, then delete or keep them."""
 
+from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 from urllib.parse import urlencode
@@ -29,7 +30,7 @@ from lxdnode.node.storage.manager import Storage
 from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)
-_IDLE_TIMEOUT = 300.0
+IDLE_TIMEOUT = 300.0
 """Seconds without data after which the old member's disk counts as hung. rsync computes checksums in silence."""
 _STARTUP_TIMEOUT = 30.0
 _RETRY_INTERVAL = 0.5
@@ -46,15 +47,8 @@ class DivergedData:
 
     # On the new member
 
-    async def fetch(self, id: str) -> Divergence | None:
-        """Update the volumes that were created from an instance's replica with the files on its old member.
-
-        This uses rsync, because a read-only pool cannot take the snapshot that a send stream needs. After an error, the
-        volumes are a mixture of both states.
-
-        Returns:
-            What was fetched, or None if there is nothing newer or the old member is offline.
-        """
+    async def find_newer(self, id: str) -> tuple[int, Divergence] | None:
+        """Return an instance's old member and its volumes, or None if they have nothing newer or it is offline."""
         node = self._node
         view = node.store.view()
         past = view.get(FAILOVERS, id)
@@ -64,11 +58,18 @@ class DivergedData:
         if left is None or not left.states:
             return None
         await self._wait_until_serving(past.source)
-        for volume in (volume for volume in left.volumes if not volume.kind.is_snapshot):
-            receive = partial(self._receive, id, past.source, volume)
-            if not await run_until(receive, partial(node.peers.wait_offline, past.source)):
+        return past.source, left
+
+    async def fetch(self, member: int, left: Divergence, done: Collection[str]) -> None:
+        """Update the volumes that were created from a replica, except the IDs `done`, with the files on `member`.
+
+        This uses rsync, which reads everything, because a read-only pool cannot take the snapshot that a send stream
+        needs. After an error, the volumes are a mixture of both states.
+        """
+        for volume in (volume for volume in left.volumes if not volume.kind.is_snapshot and volume.id not in done):
+            receive = partial(self._receive, left.container, member, volume)
+            if not await run_until(receive, partial(self._node.peers.wait_offline, member)):
                 raise Unavailable("The old member has gone offline")
-        return left
 
     async def _wait_until_serving(self, member: int) -> None:
         """Wait for a member that has just returned. It sends heartbeats before it listens and mounts its pools."""
@@ -87,7 +88,7 @@ class DivergedData:
                 self._node.peers.connected(member) as stream,
                 open_member_websocket(stream, f"/internal/containers/{id}/diverged?{query}") as socket,
             ):
-                channel = FilesystemChannel(socket, idle_timeout=_IDLE_TIMEOUT)
+                channel = FilesystemChannel(socket, idle_timeout=IDLE_TIMEOUT)
                 await rsync.receive(path, channel, features=live_sync.features(is_last=True))
                 await channel.receive()
             await fsutil.sync(path)
@@ -95,11 +96,15 @@ class DivergedData:
 
     # On the old member
 
-    async def send(self, id: str, volume: VolumeRef, socket: Socket) -> None:
-        """Send the files of one of an instance's volumes to its new member. This member's database may be stale."""
+    def check_settled(self, id: str, volume: VolumeRef) -> None:
+        """Raise NodeError if one of an instance's volumes must not be sent, because it was being changed in a crash."""
         local_state = self._node.local_state
         if id in intents.instances_with_intents(local_state) or volume_snapshots.has_intents(local_state, volume.id):
             raise NodeError("An interrupted operation has left the instance's files in an unknown state")
+
+    async def send(self, id: str, volume: VolumeRef, socket: Socket) -> None:
+        """Send the files of one of an instance's volumes to its new member. This member's database may be stale."""
+        self.check_settled(id, volume)
         driver = self._storage.driver(volume.pool)
 
         async def check_readable() -> None:  # An empty mount point would empty the receiver's volume.

@@ -9,6 +9,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.failover import db, freshness, status
+from lxdnode.node.failover.differences import Differences
 from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.handover import Releases
 from lxdnode.node.failover.planned_moves import PlannedMoves
@@ -88,7 +89,10 @@ class Failover:
         self.move_recovery = MoveRecovery(node, storage, instances, self.planned_moves)
         self.releases = Releases(node, storage, instances, self.replication, reports, lease)
         self.diverged = DivergedData(node, storage, instances.runner, self.replication)
-        self._takeovers = Takeovers(node, storage, instances, self.standby, self.diverged, reports, lease, maas)
+        self.differences = Differences(node, storage, self.replication)
+        self._takeovers = Takeovers(
+            node, storage, instances, self.standby, self.diverged, self.differences, reports, lease, maas
+        )
         self._limiter = trio.CapacityLimiter(_MAX_TAKEOVERS)
         self._jobs: WorkQueue | None = None
         self._eligible: dict[str, object] = {}

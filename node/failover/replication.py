@@ -218,7 +218,7 @@ class Replication:
 
     @asynccontextmanager
     async def preempted(self, id: str) -> AsyncIterator[None]:
-        """Lock the parent copies of a moving instance. A replication may have them, and be waiting for the move."""
+        """Lock the parent copies of an instance that is leaving. A replication may have them, and wait for that."""
         if scope := self._running.get(id):
             scope.cancel()
         async with self._node.locks.hold_named(SENT + id, "move"):

@@ -1,6 +1,6 @@
 """Keep the replicas of other members' instances: receive them, turn them into volumes, and delete them."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -111,13 +111,18 @@ class Standby:
                 raise NodeError(f'An orphaned volume is in the way: adopt {location}, or delete it with "forget"')
         return None
 
-    async def promote(self, instance: Expanded) -> None:
-        """Create an instance's volumes from its replica, replacing those of an interrupted attempt."""
+    async def promote(self, instance: Expanded, newer: Mapping[str, str] | None = None) -> None:
+        """Create an instance's volumes from its replica, replacing those of an interrupted attempt.
+
+        Args:
+            newer: The names of received copies to use instead of the replica's, by volume ID.
+        """
         async with self._node.locks.hold_named(RECEIVED + instance.id, "failover"):
             for volume, copy in self._copies(instance):
                 await self._storage.driver(volume.pool).delete_volume(host_volume(volume))
                 replicas = replicas_in(self._storage, volume.pool)
-                await replicas.promote(RECEIVED + instance.id, copy.name, host_volume(volume))
+                name = newer.get(volume.id, copy.name) if newer else copy.name
+                await replicas.promote(RECEIVED + instance.id, name, host_volume(volume))
 
     def is_obsolete(self, view: View, id: str) -> bool:
         """Return whether this member has a replica that `dispose` would remove."""

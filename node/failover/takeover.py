@@ -11,6 +11,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.failover import db, freshness, handover
+from lxdnode.node.failover.differences import Differences
 from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.records import Divergence, Handover, pending_handover
 from lxdnode.node.failover.replication import host_volume
@@ -45,6 +46,7 @@ class Takeovers:
         instances: Lifecycle,
         standby: Standby,
         diverged: DivergedData,
+        differences: Differences,
         reports: StatusWriter,
         lease: LeaseHolder,
         maas: Registration,
@@ -57,6 +59,7 @@ class Takeovers:
         self._instances = instances
         self._standby = standby
         self._diverged = diverged
+        self._differences = differences
         self._failed_starts = Counter[str]()
 
     async def take_over(self, id: str) -> bool:
@@ -105,9 +108,13 @@ class Takeovers:
 
     async def _create_volumes(self, instance: Expanded) -> Divergence | None:
         """Create an instance's local volumes with the newest data available, and return what the old member gave."""
-        await self._standby.promote(instance)
         try:
-            return await self._diverged.fetch(instance.id)
+            if found := await self._diverged.find_newer(instance.id):
+                member, left = found
+                newer = await self._differences.receive(member, left)
+                await self._standby.promote(instance, newer)
+                await self._diverged.fetch(member, left, newer)
+                return left
         except (NodeError, DriverError, OSError) as error:
             logger.warning(
                 "cannot fetch the newest data from the old member: using the replica",

@@ -4,14 +4,18 @@ import json
 import os
 import signal
 import tarfile
+import time
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.storage.btrfs import subvolumes
 from tests.harness import failover, snapshot_history
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.failover import PATIENT, forget_orphans, shorten_lease
+from tests.harness.programs import patched_daemon, takeovers
 from tests.harness.receivers import receivers
 from tests.harness.servers import PREFIX
 
@@ -22,7 +26,9 @@ VOLUME = "/1.0/storage-pools/default/volumes/custom/data"
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path, image: bytes) -> Iterator[Cluster]:
-    with failover.failover_cluster(Cluster(directory / "c", 3, PREFIX + "f"), image, PATIENT) as created:
+    created = Cluster(directory / "c", 3, PREFIX + "f")
+    created[2].program = patched_daemon(takeovers.hold_before_fetch)
+    with failover.failover_cluster(created, image, PATIENT):
         yield created
 
 
@@ -177,6 +183,117 @@ def test_launch_on_a_dir_pool_cannot_ask_for_protection(web: Daemon) -> None:
         web.delete("/1.0/storage-pools/plain")
 
 
+def copies(member: Daemon) -> set[Path]:
+    return {copy for area in replica_data(member) for copy in area.iterdir()}
+
+
+def wait_until_current(*members: Daemon) -> float:
+    """Wait until members say that the replica has all writes until now, and return that time."""
+    now = time.time()
+
+    def is_current() -> bool:
+        times = (failover.status(member, NAME)["replica_taken_at"] for member in members)
+        return all(datetime.fromisoformat(at).timestamp() > now for at in times)
+
+    within(30, "the replica is current", is_current)
+    return now
+
+
+def wait_until_idle(cluster: Cluster) -> float:
+    """Wait until the replica becomes newer on all members without a copy or a commit, and return the time before."""
+    cluster[3].patch(URL, {"config": {"cluster.failover.interval": "5"}})
+
+    def traces() -> object:
+        rows = cluster[1].command("store", "dump").stdout.splitlines()
+        return copies(cluster[1]), copies(cluster[2]), [row for row in rows if b'"replicas"' in row]
+
+    def is_idle() -> float:  # The guest's boot and the new interval still cause a few writes.
+        before = traces()
+        checked = wait_until_current(*cluster.members)
+        assert traces() == before
+        return checked
+
+    return float(within(60, "nothing is replicated", is_idle))
+
+
+@pytest.mark.slow
+def test_idle_replica_stays_current_without_transfers(cluster: Cluster, web: Daemon) -> None:
+    wait_until_idle(cluster)
+    entries = web.get("/internal/history?author=replication")["entries"]
+    web.lxc("exec", NAME, "--", "dd", "if=/etc/hostname", "of=/root/synced", "conv=fsync")
+    wait_until_current(web)
+    assert [copy for copy in copies(cluster[2]) if (copy / "0/rootfs/root/synced").exists()]
+    assert web.get("/internal/history?author=replication")["entries"] == entries
+
+
+@pytest.mark.release
+def test_failover_of_an_idle_container_dates_the_loss_from_the_last_check(cluster: Cluster, web: Daemon) -> None:
+    checked = wait_until_idle(cluster)
+    shorten_lease(web, cluster[1])
+    failover.power_off(cluster[1])
+    died = time.time()
+    failover.wait_running(web, NAME, not_on=cluster[1])
+    failover.set_threshold(web, PATIENT)
+    assert (
+        checked < datetime.fromisoformat(failover.status(web, NAME)["last_failover"]["lost_since"]).timestamp() < died
+    )
+    cluster[1].start().wait_ready()
+    wait_until_set_aside(cluster[1])
+
+
+def wait_until_set_aside(old: Daemon) -> None:
+    volume = old.mounted / "storage-pools/default/containers" / NAME
+    within(30, "the old data is set aside", lambda: not volume.exists())
+    forget_orphans(old)
+
+
+@pytest.mark.slow
+def test_only_differences_are_fetched_from_a_host_that_returns_during_the_takeover(
+    cluster: Cluster, web: Daemon
+) -> None:
+    """The complete fetch would make the nested subvolume a directory."""
+    root = f"storage-pools/default/containers/{NAME}/rootfs/root"
+    subvolumes.create(cluster[1].mounted / root / "nested")
+    large = os.urandom(8 << 20)
+    (cluster[1].mounted / root / "nested/large").write_bytes(large)
+    replicate(web)
+    write(web, "/root/note", "after the replication")
+    hold = Path(f"{cluster[2].directory}.fetch")
+    hold.touch()
+    try:
+        shorten_lease(web, cluster[1])
+        failover.power_off(cluster[1])
+        within(failover.FAILOVER_TIMEOUT, "m2 takes over", lambda: failover.status(web, NAME)["location"] == "m2")
+        failover.set_threshold(web, PATIENT)
+        cluster[1].start().wait_ready()
+        failover.wait_for_voters(cluster)
+        before = snapshot_history.received(cluster[2])
+    finally:
+        hold.unlink()
+    failover.wait_running(web, NAME, not_on=cluster[1])
+    assert snapshot_history.received(cluster[2]) - before < len(large) / 4
+    assert read(web, "/root/note") == "after the replication"
+    assert subvolumes.is_subvolume(cluster[2].mounted / root / "nested")
+    assert (cluster[2].mounted / root / "nested/large").read_bytes() == large
+    assert failover.status(web, NAME)["last_failover"]["lost_since"] is None
+    wait_until_set_aside(cluster[1])
+
+
+@pytest.mark.release
+def test_slow_link_lengthens_the_interval_without_a_warning(cluster: Cluster, web: Daemon) -> None:
+    web.patch(URL, {"config": {"cluster.failover.interval": "5"}})
+    cluster.switch.throttle(2, 8000)
+    try:
+        web.call("POST", f"{URL}/files?path=/root/large", os.urandom(15 << 20))
+        within(60, "the status says so", lambda: "slow transfers lengthen" in failover.status(web, NAME)["message"])
+        status = failover.status(web, NAME)
+        assert (status["status"], status["replica_late"]) == ("Protected", False) and status["replica_interval"] > 5
+        assert "out of date" not in warnings(web)
+    finally:
+        cluster.switch.unthrottle(2)
+    within(60, "the interval is short again", lambda: failover.status(web, NAME)["replica_interval"] == 5)
+
+
 @pytest.mark.release
 def test_protection_is_refused_with_the_reason(cluster: Cluster, web: Daemon) -> None:
     devices = {
@@ -234,6 +351,12 @@ def check_unusable_standby(api: Daemon) -> None:
     wait_for(status="Protected", standby="m2")
 
 
+def heartbeat_age(api: Daemon, name: str) -> float:
+    return float(
+        next(one["heartbeat_age"] for one in api.get("/internal/cluster/status")["members"] if one["name"] == name)
+    )
+
+
 @pytest.mark.release
 def test_offline_standby_is_reported(cluster: Cluster, web: Daemon) -> None:
     owner = cluster[1]
@@ -242,7 +365,12 @@ def test_offline_standby_is_reported(cluster: Cluster, web: Daemon) -> None:
     cluster[2].kill()
     try:
         offline = "its standby m2 is offline"
+        within(30, "m2 counts as unreachable", lambda: heartbeat_age(owner, "m2") > 3)
+        before = copies(owner)
+        owner.patch(URL, {"config": {"cluster.failover.interval": "5"}})
+        write(owner, "/root/note", "changed")
         within(30, offline, lambda: failover.status(owner, NAME)["message"] == offline)
+        assert copies(owner) == before
     finally:
         cluster[2].start().wait_ready()
         owner.lxc("config", "unset", "cluster.offline_threshold")

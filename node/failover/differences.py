@@ -1,0 +1,93 @@
+"""Fetch the writes that a replica lacks from an old member that is online during the takeover, as native streams.
+
+The streams start from the copies that both members have, so their cost does not grow with the size of the volumes.
+"""
+
+import uuid
+from collections.abc import AsyncGenerator, AsyncIterator
+from functools import partial
+from urllib.parse import urlencode
+
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.errors import NodeError, Unavailable, error_message
+from lxdnode.node.failover.diverged import IDLE_TIMEOUT
+from lxdnode.node.failover.records import Divergence, VolumeRef
+from lxdnode.node.failover.replication import SENT, Replication, host_volume, replicas_in
+from lxdnode.node.failover.standby import RECEIVED
+from lxdnode.node.state import Node
+from lxdnode.node.storage.manager import Storage
+from lxdnode.node.trio_util import run_until
+
+logger = structlog.get_logger(__name__)
+
+
+class Differences:
+    """Both members' sides of that transfer."""
+
+    def __init__(self, node: Node, storage: Storage, replication: Replication) -> None:
+        self._node = node
+        self._storage = storage
+        self._replication = replication
+
+    async def receive(self, member: int, left: Divergence) -> dict[str, str]:
+        """On the new member, add a copy of each volume's final state on `member` to the data of the replica.
+
+        Returns:
+            The names of the new copies, by volume ID. A volume is missing if it could not be streamed, as from a
+            read-only pool.
+
+        Raises:
+            Unavailable: The old member has gone offline, or its disk hangs.
+        """
+        peers = self._node.peers
+        names = {}
+        async with self._node.locks.hold_named(RECEIVED + left.container, "failover"):
+            for volume in (volume for volume in left.volumes if not volume.kind.is_snapshot):
+                receive = partial(self._receive, member, left, volume)
+                try:
+                    name = await run_until(receive, partial(peers.wait_offline, member))
+                except (NodeError, DriverError, OSError) as error:
+                    logger.info("cannot fetch only the differences", volume=volume.name, error=error_message(error))
+                    continue
+                if name is None:
+                    raise Unavailable("The old member has gone offline, or has stopped sending")
+                names[volume.id] = name
+        return names
+
+    async def _receive(self, member: int, left: Divergence, volume: VolumeRef) -> str | None:
+        """Return the name of a volume's new copy, or None if no data has arrived for too long."""
+        name = uuid.uuid4().hex
+        parent = left.copies[volume.id]
+        fields = {"id": volume.id, "pool": volume.pool, "kind": volume.kind.value, "name": volume.name}
+        query = urlencode(fields | {"copy": name, "parent": parent})
+        url = f"/internal/containers/{left.container}/differences?{query}"
+        with trio.move_on_after(IDLE_TIMEOUT) as idle:
+            async with self._node.peers.exchange(member, "GET", url) as exchange:
+                if exchange.status != 200:
+                    raise NodeError(f"The old member returned HTTP status {exchange.status}")
+                replicas = replicas_in(self._storage, volume.pool)
+                await replicas.receive(RECEIVED + left.container, name, parent, _extending(idle, exchange.chunks()))
+            return name
+        return None
+
+    async def send(self, id: str, volume: VolumeRef, name: str, parent: str) -> AsyncGenerator[bytes, None]:
+        """On the old member, capture one of an instance's volumes as the copy `name`, and return its stream.
+
+        Raises:
+            NodeError, DriverError: The pool cannot take a snapshot.
+        """
+        if failure := await self._storage.driver(volume.pool).describe_failure():
+            raise NodeError(failure)
+        replicas = replicas_in(self._storage, volume.pool)
+        async with self._replication.preempted(id):
+            await replicas.capture(SENT + id, name, host_volume(volume))
+        return replicas.send(SENT + id, name, parent)
+
+
+async def _extending(idle: trio.CancelScope, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    async for chunk in chunks:
+        idle.deadline = trio.current_time() + IDLE_TIMEOUT
+        yield chunk
