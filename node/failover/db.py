@@ -46,6 +46,8 @@ from lxdnode.node.store.tables import Tx, View
 DIVERGED = "-diverged-"
 """What follows the original name of a volume that a failover has left behind, and precedes the time."""
 _MAX_NAME_LENGTH = 63
+_STARTS_FIRST = 30.0
+"""Seconds after an instance's failover for which the starts of other instances may delay its replication."""
 _FILE_KEYS = ("volatile.last_state.idmap", "volatile.apply_template")
 """The keys that describe the files of a root volume. They are rolled back together with the files."""
 
@@ -279,6 +281,19 @@ def unstarted_on(view: View, instance: Expanded) -> tuple[int, ...]:
     past = view.get(FAILOVERS, instance.id)
     is_waiting = past and past.last_used_at == instance.status.last_used_at and failover_policy.should_run(instance)
     return past.tried if past and is_waiting else ()
+
+
+def awaits_other_starts(view: View, id: str, now: float) -> bool:
+    """Return whether an instance has just failed over, and others of its former member have yet to start.
+
+    Its first replication, a complete one, would slow them down. `now` is the Unix time.
+    """
+    past = view.get(FAILOVERS, id)
+    lease = view.get(LEASES, str(past.source)) if past else None
+    if past is None or lease is None or not 0 <= now - past.at < _STARTS_FIRST:
+        return False
+    others = (expand(view, other) for other in lease.targets if other != id and view.get(INSTANCES, other))
+    return any(other.record.member == past.source or unstarted_on(view, other) for other in others)
 
 
 def handover_obstacle(view: View, id: str, source: int) -> str:

@@ -1,5 +1,6 @@
 """Run this member's failover work in response to database changes, and retry what fails."""
 
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 
@@ -231,6 +232,8 @@ class Failover:
             await self.replication.forget(id)
             return None
         started, instance = trio.current_time(), expand(self._node.store.view(), id)
+        if db.awaits_other_starts(self._node.store.view(), id, time.time()):
+            return _FIRST_RETRY
         if pool := failover_policy.failed_pool(instance, self._node.members, self._node.member):  # It may hang.
             raise NodeError(f'Storage pool "{pool}" has failed')
         if self.lease.is_handing_over(id):  # The release replicates, and the target must get exactly that replica.

@@ -69,7 +69,7 @@ class Takeovers:
         # The volumes are this member's before their data is here. An expiry would then delete only a record.
         volumes = disks.volume_ids(view, expand(view, id)) if view.get(INSTANCES, id) else []
         async with node.locks.hold_together([id], volumes, Action.MOVE):
-            await node.store.confirm()
+            await node.store.catch_up()  # Many takeovers at once make a barrier slow.
             if db.is_assigned(node.store.view(), id, node.member):
                 await self._standby.check_promotable(expand(node.store.view(), id))
                 await self._commit(id, None)

@@ -17,7 +17,7 @@ from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.failover import db, status
 from lxdnode.node.failover.monitor import ColdStart
-from lxdnode.node.failover.records import HANDOVERS, LEASES, Handover, Lease
+from lxdnode.node.failover.records import FAILOVERS, HANDOVERS, LEASES, Handover, Lease, PastFailover
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.config.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER, FAILOVER_INTERVAL
 from lxdnode.node.instances.fencing import lease as lease_module
@@ -176,6 +176,19 @@ async def test_container_is_not_taken_from_an_offline_member_before_the_expiry(m
 async def test_interval_that_an_earlier_release_imported_is_ignored(member: Member) -> None:
     await member.commit(lambda tx: configure(tx, "one", {FAILOVER_INTERVAL: "soon"}))
     assert status.interval(member.instance("one")) == DEFAULT_FAILOVER_INTERVAL
+
+
+@pytest.mark.parametrize(
+    ("targets", "now", "expected"),
+    [({"one": 2, "two": 2}, 129, True), ({"one": 2, "two": 2}, 131, False), ({"one": 2, "deleted": 2}, 101, False)],
+)
+async def test_replication_waits_briefly_for_the_other_takeovers(
+    member: Member, targets: dict[str, int], now: float, expected: bool
+) -> None:
+    tx = Tx(member.store.log.state)
+    tx.put(LEASES, "1", msgspec.structs.replace(member.record(), state="expired", targets=targets))
+    tx.put(FAILOVERS, "one", PastFailover(1, 100.0, 1, "a test", 0.0, 0.0, (2,)))
+    assert db.awaits_other_starts(tx, "one", now) == expected
 
 
 def test_diverged_data_of_similar_long_names_stays_apart() -> None:
