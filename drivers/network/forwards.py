@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_interface, ip_network
 from itertools import chain, pairwise
 from typing import NamedTuple
 
@@ -64,12 +64,25 @@ def check(forward: Forward, config: Mapping[str, str]) -> None:
         raise ValueError(f"The listen address {listen} must not be in the network's subnet {subnet}")
     default = parse_address(forward.default_target, "default target address") if forward.default_target else None
     targets = [parse_address(port.target_address, "target address") for port in forward.ports]
-    for target in filter(None, [default, *targets]):
+    for target in [default, *targets] if default else targets:
         if target not in subnet:
             raise ValueError(f"The target address {target} is not within the network's subnet {subnet}")
+        if kind := _reserved_as(target, subnet):
+            raise ValueError(
+                f"The target address {target} is the {kind} address of {subnet}: use the address of an instance"
+            )
     if default in targets:
         raise ValueError(f"The target address {default} of a port is the same as the default target address")
     _check_ports(forward.ports)
+
+
+def _reserved_as(address: IPv4Address | IPv6Address, subnet: IPv4Network | IPv6Network) -> str:
+    """Return `network` or `broadcast` for an address of a subnet that no host can have, or else ""."""
+    if subnet.num_addresses <= 2:  # RFC 3021 and RFC 6164.
+        return ""
+    if address == subnet.network_address:
+        return "network"
+    return "broadcast" if address.version == 4 and address == subnet.broadcast_address else ""
 
 
 def _check_ports(ports: Sequence[Port]) -> None:

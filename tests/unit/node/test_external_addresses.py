@@ -1,11 +1,13 @@
 """The rules for holding external addresses, their grant to projects, and the validation of load balancers."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from lxdnode.drivers.network import forwards as driver
 from lxdnode.drivers.network.external import balancing
 from lxdnode.drivers.network.external.balancing import Backend, BalancedPort
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
@@ -194,6 +196,8 @@ def test_ipv6_grant_is_not_mistaken_for_a_label() -> None:
         ({"config": {"target_address": "10.0.0.2"}}, "Invalid option"),
         ({"backends": [WEB, WEB]}, "name of its own"),
         ({"backends": [replace(WEB, target_address="192.0.2.1")]}, "not within"),
+        ({"backends": [replace(WEB, target_address="10.0.0.0")]}, "network address of 10.0.0.0/24"),
+        ({"backends": [replace(WEB, target_address="10.0.0.255")]}, "broadcast address of 10.0.0.0/24"),
         ({"backends": [replace(WEB, target_address="")]}, "Invalid target address"),
         ({"backends": [replace(WEB, target_port="80; flush ruleset")]}, "Invalid port"),
         ({"backends": [replace(WEB, target_port="80,81")]}, "as many ports"),
@@ -209,6 +213,25 @@ def test_invalid_load_balancer_is_refused(cluster: Cluster, fields: dict[str, An
     valid = LoadBalancer(listen_address="192.0.2.9", backends=[WEB], ports=[BalancedPort("", "tcp", "80", ["web"])])
     with pytest.raises(Invalid, match=error):
         cluster.transact(lambda tx: load_balancers.create(tx, cluster.net, replace(valid, **fields)))
+
+
+@pytest.mark.parametrize(
+    ("subnet", "target", "error"),
+    [
+        ("10.0.0.1/24", "10.0.0.0", "network address"),
+        ("10.0.0.1/24", "10.0.0.255", "broadcast address"),
+        ("10.0.0.1/23", "10.0.0.255", ""),
+        ("10.0.0.0/31", "10.0.0.1", ""),
+        ("fd00::1/120", "fd00::", "network address"),
+        ("fd00::1/120", "fd00::ff", ""),
+    ],
+)
+def test_target_must_be_the_address_of_a_host(subnet: str, target: str, error: str) -> None:
+    listen, key = ("2001:db8::1", "ipv6.address") if ":" in subnet else (ADDRESS, "ipv4.address")
+    port = driver.Port("", "tcp", "80", "", target)
+    for forward in (driver.Forward(listen, target, ()), driver.Forward(listen, "", [port])):
+        with pytest.raises(ValueError, match=error) if error else nullcontext():
+            driver.check(forward, {key: subnet})
 
 
 def test_ranges_are_probed_port_by_port() -> None:
