@@ -232,9 +232,18 @@ class _Daemon:
         notifier = Notifier(node)
         recovery = Recovery(node, sessions, resources)
         offsite = Offsite(node, storage, instances, images, recovery)
-        id_range = instances.runner.range
+        external_addresses = ExternalAddresses(node, instances.lease)
         warnings = Warnings(
-            RunningDaemon(node, storage, id_range, instances.failover, networks.overlays, notifier, offsite.coverages)
+            RunningDaemon(
+                node,
+                storage,
+                instances.runner.range,
+                instances.failover,
+                networks.overlays,
+                notifier,
+                offsite.coverages,
+                external_addresses.problems,
+            )
         )
         return Services(
             node=node,
@@ -252,7 +261,7 @@ class _Daemon:
             image_replicator=ImageReplicator(node, images),
             storage=storage,
             networks=networks,
-            external_addresses=ExternalAddresses(node, instances.lease),
+            external_addresses=external_addresses,
             instances=instances,
             cluster=Membership(node, sessions, configuration, endpoints, resources),
             cluster_leave=ClusterLeave(node, sessions, endpoints, resources),

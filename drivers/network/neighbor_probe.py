@@ -6,6 +6,7 @@ import struct
 import time
 from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
+from functools import partial
 from ipaddress import ip_address
 
 from lxdnode.drivers.linux import netlink
@@ -44,16 +45,34 @@ def find_used(interface: str, addresses: Collection[str]) -> str | None:
     """
     if not addresses:
         return None
-    link, wanted = netlink.host_interfaces()[interface], {ip_address(address).packed: address for address in addresses}
+    link = netlink.host_interfaces()[interface]
+    own = [ip_address(address.address).packed for address in link.addresses if address.family == "inet"]
+    # Hosts answer a probe from 0.0.0.0 whatever their routes are, but ARP proxies answer only a real sender.
+    return _ask(interface, link.hwaddr, [bytes(4), *own[:1]], addresses, _TIMEOUT)
+
+
+def answers(interface: str, hwaddr: str, sender: bytes, address: str, seconds: float) -> bool:
+    """Return whether a neighbour answers one of two requests for its address within a time. Blocks.
+
+    Args:
+        hwaddr: The MAC address of the interface.
+        sender: Its packed IPv4 address. A neighbour that is booting would take 0.0.0.0 for a conflict (RFC 5227).
+    """
+    return any(_ask(interface, hwaddr, [sender], [address], seconds / 2) for _ in range(2))
+
+
+def _ask(interface: str, hwaddr: str, senders: list[bytes], addresses: Collection[str], seconds: float) -> str | None:
+    wanted = {ip_address(address).packed: address for address in addresses}
+    own = bytes.fromhex(hwaddr.replace(":", ""))
     with ExitStack() as stack:
         poller, sockets = select.poll(), {}
-        for size, send in ((4, _send_arp_requests), (16, _send_solicitations)):
+        for size, send in ((4, partial(_send_arp_requests, senders)), (16, _send_solicitations)):
             if targets := [packed for packed in wanted if len(packed) == size]:
                 with suppress(OSError):
-                    sock = send(stack, link, targets)
+                    sock = send(stack, interface, own, targets)
                     poller.register(sock, select.POLLIN)
                     sockets[sock.fileno()] = sock
-        deadline = time.monotonic() + _TIMEOUT
+        deadline = time.monotonic() + seconds
         while sockets and (remaining := deadline - time.monotonic()) > 0:
             for descriptor, _events in poller.poll(remaining * 1000):
                 with suppress(OSError):
@@ -62,27 +81,27 @@ def find_used(interface: str, addresses: Collection[str]) -> str | None:
     return None
 
 
-def _send_arp_requests(stack: ExitStack, link: netlink.Interface, targets: list[bytes]) -> socket.socket:
+def _send_arp_requests(
+    senders: list[bytes], stack: ExitStack, interface: str, hwaddr: bytes, targets: list[bytes]
+) -> socket.socket:
     sock = stack.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK))
-    sock.bind((link.name, _ETH_P_ARP))
-    # Hosts answer a probe from 0.0.0.0 whatever their routes are, but ARP proxies answer only a real sender.
-    own = [ip_address(address.address).packed for address in link.addresses if address.family == "inet"]
-    for sender in (bytes(4), *own[:1]):
+    sock.bind((interface, _ETH_P_ARP))
+    for sender in senders:
         for target in targets:
-            request = _ARP_REQUEST + _hwaddr(link) + sender + bytes(6) + target
-            sock.sendto(request, (link.name, _ETH_P_ARP, 0, 0, b"\xff" * 6))
+            request = _ARP_REQUEST + hwaddr + sender + bytes(6) + target
+            sock.sendto(request, (interface, _ETH_P_ARP, 0, 0, b"\xff" * 6))
     return sock
 
 
-def _send_solicitations(stack: ExitStack, link: netlink.Interface, targets: list[bytes]) -> socket.socket:
+def _send_solicitations(stack: ExitStack, interface: str, hwaddr: bytes, targets: list[bytes]) -> socket.socket:
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
     sock = stack.enter_context(socket.socket(socket.AF_INET6, kind, socket.IPPROTO_ICMPV6))
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, link.name.encode())
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
     sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
     for target in targets:
-        solicitation = struct.pack("!B7x", _SOLICITATION) + target + _SOURCE_HWADDR_OPTION + _hwaddr(link)
+        solicitation = struct.pack("!B7x", _SOLICITATION) + target + _SOURCE_HWADDR_OPTION + hwaddr
         group = str(ip_address(_SOLICITED_NODES + target[13:]))
-        sock.sendto(solicitation, (group, 0, 0, socket.if_nametoindex(link.name)))
+        sock.sendto(solicitation, (group, 0, 0, socket.if_nametoindex(interface)))
     return sock
 
 
@@ -92,7 +111,3 @@ def _receive_address(sock: socket.socket) -> bytes:
     if sock.family == socket.AF_PACKET:
         return packet[14:18]
     return packet[8:24] if packet[:1] == bytes([_ADVERTISEMENT]) else b""
-
-
-def _hwaddr(link: netlink.Interface) -> bytes:
-    return bytes.fromhex(link.hwaddr.replace(":", ""))

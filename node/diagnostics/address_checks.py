@@ -1,42 +1,66 @@
 """Diagnostic checks of the external addresses of overlays."""
 
-from ipaddress import ip_address
-
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.networks import port_addresses
 from lxdnode.node.networks.external import db
 from lxdnode.node.networks.external.records import Service, holding_of, services
-from lxdnode.node.networks.external.status import Candidates
+from lxdnode.node.networks.external.status import Candidates, Problem
+from lxdnode.node.notifications.records import Severity
 from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced
+
+_MOVE = 'Fix that cause, or move the address with "lxd-node address move"'
+_FINDINGS: dict[Problem, tuple[str, Severity, str]] = {
+    Problem.DOWN: ("External address is down", "high", _MOVE),
+    Problem.NO_FAILOVER: ("External address cannot fail over", "moderate", _MOVE),
+    Problem.LOST_BACKENDS: (
+        "External address does not reach some backends",
+        "high",
+        'Repair the network between those members, or move the address with "lxd-node address move"',
+    ),
+    Problem.SILENT_GATEWAY: (
+        "Gateway of an external address does not answer",
+        "high",
+        "Check the router, and the members' default routes. Clients beyond the LAN may not be served",
+    ),
+    Problem.NO_GATEWAY: (
+        "External address has no gateway to probe",
+        "low",
+        "Give the members a default route on that interface, with a higher metric if they have another",
+    ),
+}
+"""The type, severity and remedy of each problem."""
 
 
 async def check_external_addresses(context: Context) -> list[Finding]:
     """Check that each external address is held, leads to instances and, with failover, could be taken over."""
     if is_paused(context.view):
         raise Skip("the addresses are paused until the disaster recovery is confirmed")
-    candidates = Candidates(context.view, context.require_daemon().node.members)
+    daemon = context.require_daemon()
+    candidates = Candidates(context.view, daemon.node.members)
     findings = []
     async for service in Sliced(services(context.view)):
-        status = candidates.status(service)
-        is_down = status.status == "Down"
-        if is_down or (status.status == "Unprotected" and not db.why_not_automatic(context.view)):
+        state = candidates.state(service)
+        network = service.network.name
+        if state.problem and state.problem is daemon.address_problems.current.get(service.address):
+            type, severity, remedy = _FINDINGS[state.problem]
             finding = Finding(
-                "External address is down" if is_down else "External address cannot fail over",
-                "high" if is_down else "moderate",
-                f'External address {service.address} of network "{status.network}": {status.message}',
-                'Fix that cause, or move the address with "lxd-node address move"',
+                type,
+                severity,
+                f'External address {service.address} of network "{network}": {state.message}',
+                remedy,
                 service.address,
                 db.url_of(service),
                 cluster_wide=True,
+                is_outage=state.problem is Problem.DOWN,
             )
             findings.append(finding)
         if vacant := _vacant_targets(context.view, service):
             finding = Finding(
                 "External address has a target without an instance",
                 "low",
-                f'External address {service.address} leads to {vacant[0]}, which no NIC on "{status.network}" has',
+                f'External address {service.address} leads to {vacant[0]}, which no NIC on "{network}" has',
                 'Change the target to an address from "lxc network list-leases", or set this one on a NIC',
                 service.address,
                 db.url_of(service),
@@ -48,6 +72,4 @@ async def check_external_addresses(context: Context) -> list[Finding]:
 
 def _vacant_targets(view: View, service: Service) -> list[str]:
     network = holding_of(view, service.address).network
-    distribution = service.distribution()
-    targets = {distribution.default_target, *(port.target_address for port in distribution.targets)} - {""}
-    return sorted(one for one in targets if not port_addresses.holder(view, network, str(ip_address(one))))
+    return sorted(one for one in service.target_addresses if not port_addresses.holder(view, network, one))

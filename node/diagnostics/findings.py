@@ -8,6 +8,7 @@ import msgspec
 
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.failover.manager import Failover
+from lxdnode.node.networks.external.problems import LastingProblems
 from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.notifications.notifier import Notifier
 from lxdnode.node.notifications.records import Severity
@@ -82,6 +83,7 @@ class RunningDaemon:
     overlays: Overlays
     notifier: Notifier
     backups: Coverages
+    address_problems: LastingProblems
 
 
 @dataclass(frozen=True)

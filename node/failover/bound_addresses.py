@@ -10,6 +10,7 @@ from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.networks.external.records import Service, services
 from lxdnode.node.networks.external.status import Candidates
+from lxdnode.node.networks.forwards import canonical
 from lxdnode.node.networks.records import FORWARDS, NETWORKS, Network, find_network_id, ports_of
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
@@ -26,7 +27,7 @@ def describe(view: View, instance: Expanded, members: Members) -> list[str]:
     for port in ports_of(view, instance.id).values():
         overlay = view.get(NETWORKS, port.network)
         for service in (one for one in services(view) if one.network == overlay):
-            if _targets(service) & {port.ipv4, port.ipv6}:
+            if service.target_addresses & {port.ipv4, port.ipv6}:
                 status = Candidates(view, members).status(service)
                 if status.status in ("Unprotected", "Down"):
                     found.append(f"the {service.type} {service.address} ({status.message})")
@@ -51,7 +52,7 @@ def _of_nic(view: View, instance: Expanded, name: str, nic: Mapping[str, str]) -
     for _key, forward in view.all(FORWARDS, id):
         own = static.get(ip_address(forward.listen_address).version)
         phrase = f"the forward {forward.listen_address} on {name_of(view, forward.member)}"
-        if own in _targets(Service(network, forward, 0)):
+        if own and canonical(own) in Service(network, forward, 0).target_addresses:
             yield phrase
         elif own is None and (forward.member == instance.record.member or is_fan(network.config)):
             yield f"{phrase}, if it leads to the dynamic address of {name}"  # Only that member knows its DHCP leases.
@@ -59,9 +60,3 @@ def _of_nic(view: View, instance: Expanded, name: str, nic: Mapping[str, str]) -
 
 def _has_own_subnet(bridge: Network) -> bool:
     return is_fan(bridge.config) or any(is_set(bridge.config, f"ipv{version}.address") for version in (4, 6))
-
-
-def _targets(service: Service) -> set[str]:
-    distribution = service.distribution()
-    given = {distribution.default_target, *(target.target_address for target in distribution.targets)} - {""}
-    return given | {str(ip_address(address)) for address in given}

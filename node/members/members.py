@@ -116,6 +116,10 @@ class Members:
         raft_members = self._store.log.status().members
         return max(len(self.reachable() & set(raft_members.voters)) - raft_members.quorum, 0)
 
+    def has_quorum(self) -> bool:
+        """Return whether this member is in touch with a quorum."""
+        return self._store.log.status().has_quorum
+
     def memory(self) -> dict[int, "Memory"]:
         """Return the memory of the members that have reported it, by ID. It is a few seconds old at most."""
         reports = {

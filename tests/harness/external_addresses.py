@@ -5,6 +5,7 @@ import socket
 import struct
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any, Self
@@ -49,7 +50,10 @@ def _hwaddr(host: Host) -> bytes:
 
 
 class Neighbor:
-    """A further host on a running cluster's switch. It gives all hosts an address in `SEGMENT6`."""
+    """A further host on a running cluster's switch. It gives all hosts an address in `SEGMENT6`.
+
+    It is also the members' default gateway, unless they have one.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         hosts = cluster.switch.up(len(cluster.members) + 1)
@@ -57,9 +61,18 @@ class Neighbor:
             run(*host.enter, "ip", "address", "replace", f"{SEGMENT6}{number}/64", "dev", "eth0", "nodad")
         self.host = hosts[-1]
         self.address6 = f"{SEGMENT6}{len(hosts)}"
+        self._cluster = cluster
+        for host in hosts[:-1]:
+            for gateway in (self.host.address, self.address6):
+                run(*host.enter, "ip", "route", "add", "default", "via", gateway, check=False)
         self.namespace = f"/run/netns/{self.host.namespace}"
         self._hwaddr = _hwaddr(self.host)
         self._names = {_hwaddr(host_of(member)): member.name for member in cluster.members}
+
+    def cut_off(self, member: Daemon) -> Callable[[], None]:
+        """Take a member off this LAN. It keeps its carrier and reaches the other members. Return what ends this."""
+        members = self._cluster.members
+        return self._cluster.switch.separate(members.index(member) + 1, len(members) + 1)
 
     def answering(self, address: str) -> set[str]:
         """Return the names of the members that reply to one ARP request or neighbour solicitation."""

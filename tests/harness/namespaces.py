@@ -2,7 +2,9 @@
 
 import json
 import subprocess
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 
@@ -112,6 +114,19 @@ class Switch:
     def heal(self, number: int) -> None:
         """Bring a host's link back up."""
         run("ip", "-n", self._name, "link", "set", f"port{number}", "up")
+
+    def separate(self, one: int, other: int) -> Callable[[], None]:
+        """Pass no frames between two hosts, which keep their carriers and reach the rest. Return what ends this.
+
+        Only one pair can be separated at a time.
+        """
+
+        def isolate(state: str) -> None:
+            for number in (one, other):
+                run("bridge", "-n", self._name, "link", "set", "dev", f"port{number}", "isolated", state)
+
+        isolate("on")
+        return partial(isolate, "off")
 
     def throttle(self, number: int, rate: int) -> None:
         """Limit a host's link to `rate` kbit/s in each direction, with at most 500 ms of queueing."""

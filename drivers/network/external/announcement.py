@@ -55,6 +55,11 @@ class Link(NamedTuple):
     is_running: bool
     addresses: list[IPv4Interface | IPv6Interface]
 
+    @property
+    def is_ethernet(self) -> bool:
+        """Whether the interface has neighbours, unlike a tunnel."""
+        return self.hwaddr.count(":") == 5
+
 
 class Links:
     """The host's interfaces at one moment."""
@@ -82,7 +87,7 @@ class Links:
             (link.is_running, own.network.prefixlen, link.name)
             for link in self.by_name.values()
             for own in link.addresses
-            if parsed in own.network and link.hwaddr.count(":") == 5
+            if parsed in own.network and link.is_ethernet
         ]
         return self.by_name[max(matches)[2]] if matches else None
 

@@ -1,9 +1,9 @@
-"""Find what their own health checks say about the instances behind a load balancer."""
+"""Find the instances behind an external address: their members, and what their own health checks say."""
 
 from ipaddress import ip_address
 
 from lxdnode.node.instances.config.healthcheck_keys import check_of
-from lxdnode.node.instances.records import HEALTH, HEALTHY, INSTANCES, RUNNING, expand
+from lxdnode.node.instances.records import HEALTH, HEALTHY, INSTANCES, RUNNING, STATUS, expand
 from lxdnode.node.networks import port_addresses
 from lxdnode.node.networks.external.records import LoadBalancer, Service, holding_of
 from lxdnode.node.store.tables import View
@@ -13,6 +13,18 @@ ONLINE = "online"
 OFFLINE = "offline"
 UNKNOWN = "unknown"
 """Such a backend keeps its connections, but gets new ones only if none is online."""
+
+
+def backend_members(view: View, service: Service) -> set[int]:
+    """Return the IDs of the members with a target of an address that runs, or will again when its host is back."""
+    network = holding_of(view, service.address).network
+    members = set()
+    for address in service.target_addresses:
+        port = port_addresses.holder(view, network, address)
+        status = view.get(STATUS, port.instance) if port else None
+        if port and status and status.volatile.get("volatile.last_state.power") == "RUNNING":
+            members.add(port.member)
+    return members
 
 
 async def of_instances(view: View, service: Service) -> dict[str, str]:

@@ -97,7 +97,7 @@ def claim(tx: Tx, address: str, member: int, revision: int, is_leased: bool) -> 
         return True
     if not is_free(tx, holding) or settings_of(tx, member).evacuated:
         return False
-    tx.put(HOLDINGS, address, Holding(network=holding.network, member=member, is_leased=is_leased))
+    tx.put(HOLDINGS, address, replace(holding.vacated(), member=member, is_leased=is_leased))
     if service := find_service(tx.peek, address):
         tx.event("network-address-acquired", url_of(service), member=name_of(tx.peek, member))
     return True
@@ -109,12 +109,17 @@ def update(tx: Tx, address: str, old: Holding, new: Holding) -> None:
         tx.put(HOLDINGS, address, new)
 
 
-def release(tx: Tx, address: str, member: int) -> None:
-    """Record that a member has withdrawn an address. If it is free and no longer in use, delete its records."""
+def release(tx: Tx, address: str, member: int, rerouted_at: float = 0.0) -> None:
+    """Record that a member has withdrawn an address. If it is free and no longer in use, delete its records.
+
+    Args:
+        rerouted_at: The present Unix time, if the member gives way because it is cut off.
+    """
     holding = holding_of(tx, address)
     if find_service(tx, address):
         if holding.member == member:
-            tx.put(HOLDINGS, address, Holding(network=holding.network, target=holding.target))
+            free = replace(holding.vacated(), target=holding.target, rerouted_at=rerouted_at or holding.rerouted_at)
+            tx.put(HOLDINGS, address, free)
     elif holding.network and (holding.member == member or is_free(tx, holding)):
         tx.delete(HOLDINGS, address)
         for key in list(tx.raw_records(REACH.name, address)):

@@ -1,6 +1,8 @@
 """Take, keep and release this member's external addresses (doc/external-addresses.md, "Design")."""
 
+import dataclasses
 import math
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -21,9 +23,20 @@ from lxdnode.node.instances.records import HEALTH
 from lxdnode.node.members.db import find_member
 from lxdnode.node.members.records import MEMBER_SETTINGS, MEMBERS, is_witness, settings_of
 from lxdnode.node.networks.external import backend_health, db, moves
+from lxdnode.node.networks.external.decision import Situation, decide
 from lxdnode.node.networks.external.host import HostAddresses
-from lxdnode.node.networks.external.records import HOLDINGS, LOAD_BALANCERS, REACH, find_service, holding_of, services
-from lxdnode.node.networks.external.status import UNCHECKED, Candidates, announcement_problem
+from lxdnode.node.networks.external.probes import Probes
+from lxdnode.node.networks.external.problems import LastingProblems
+from lxdnode.node.networks.external.records import (
+    HOLDINGS,
+    LOAD_BALANCERS,
+    REACH,
+    Reach,
+    find_service,
+    holding_of,
+    services,
+)
+from lxdnode.node.networks.external.status import UNCHECKED, Candidates
 from lxdnode.node.networks.records import FORWARDS
 from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.settings.records import SETTINGS
@@ -39,7 +52,7 @@ _REPORT = Subject("report the interfaces for external addresses", "", "")
 TASK = "external-addresses"
 _TABLES = (HOLDINGS, REACH, FORWARDS, LOAD_BALANCERS, LEASES, SETTINGS, MEMBERS, MEMBER_SETTINGS, HEALTH)
 _INTERVAL = 2.0
-"""Seconds between passes while there are addresses. They repair routes, and notice heartbeats."""
+"""Seconds between passes, which repair routes and notice heartbeats, and between probes. Both need an address."""
 _LINK_INTERVAL = 1.0
 """Minimum seconds between readings of the interfaces, which change with each start of an instance."""
 _TURN = 4.0
@@ -69,13 +82,14 @@ class ExternalAddresses:
         self._lease = lease
         self._holder: _Holder | None = None
         self._is_shut_down = False
+        self.problems = LastingProblems(node)
 
     async def run(self, raft: RaftNode) -> None:
         """Follow the database until cancelled. The host then keeps answering."""
         if self._is_shut_down:
             return
         async with trio.open_nursery() as nursery, raft.watch(*(table.name for table in _TABLES)) as changes:
-            self._holder = holder = _Holder(self._node, self._lease, nursery)
+            self._holder = holder = _Holder(self._node, self._lease, self.problems, nursery)
             self._lease.on_held = holder.wake
             nursery.start_soon(holder.run)
             async for _ in changes:
@@ -105,8 +119,10 @@ class ExternalAddresses:
 class _Holder:
     """The passes over the addresses, for as long as one Raft node runs."""
 
-    def __init__(self, node: Node, lease: Lease, nursery: trio.Nursery) -> None:
+    def __init__(self, node: Node, lease: Lease, problems: LastingProblems, nursery: trio.Nursery) -> None:
         self._node = node
+        self._problems = problems
+        self._probes = Probes(node.directory)
         self._lease = lease
         self._wake = trio.Event()
         self._scope = trio.CancelScope()
@@ -117,6 +133,8 @@ class _Holder:
         """`Holding.is_leased` of each address for which this member's last proposal was a claim that has committed."""
         self._free_since: dict[str, tuple[int, float]] = {}
         """The revision of each free address's record, and when this member first saw it as free."""
+        self._better_since: dict[str, dict[int, float]] = {}
+        """For each address that this member holds, since when other members have done better, by their IDs."""
         self._wants_lease = False
         self.host = HostAddresses(node.directory, lease.fence, nursery, self.wake)
         self.is_stopping = False
@@ -153,6 +171,7 @@ class _Holder:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_links)
             nursery.start_soon(self._read_links)
+            nursery.start_soon(self._probe)
             while self._has_work():
                 if self._links:
                     await self._pass(self._links)
@@ -160,6 +179,18 @@ class _Holder:
             nursery.cancel_scope.cancel()
         self._links = None
         self._free_since.clear()
+        await self._problems.update()
+
+    async def _probe(self) -> None:
+        node = self._node
+        while True:
+            started = trio.current_time()
+            view = node.store.view()
+            links = None if is_witness(view, node.member) else self._links
+            if links and await self._probes.run_round(view, node.member, links):
+                self.wake()
+            await self._problems.update()
+            await trio.sleep_until(started + _INTERVAL)
 
     async def _watch_links(self) -> None:
         async for _ in watch_links():
@@ -197,8 +228,13 @@ class _Holder:
     async def _report(self, links: Links) -> None:
         view = self._node.store.view()
         member = self._node.member
-        reaches = {service.address: self.host.reach(links, service) async for service in Sliced(services(view))}
-        for batch in in_batches(one for one, reach in reaches.items() if view.get(REACH, str(member), one) != reach):
+        reaches = {}
+        async for service in Sliced(services(view)):
+            recorded = view.get(REACH, str(member), service.address)
+            reach = self._probes.complete(service.address, self.host.reach(links, service), recorded or Reach())
+            if reach != recorded:
+                reaches[service.address] = reach
+        for batch in in_batches(reaches):
             changed = {address: reaches[address] for address in batch}
             await self._commit(partial(db.report, member=member, reaches=changed), "check the external addresses")
 
@@ -276,39 +312,58 @@ class _Holder:
     async def _hand_over(self, view: View, address: str) -> bool:
         """Take the next step of a move, if the address has to move and can. Return whether there was one."""
         holding = holding_of(view, address)
-        must_leave = self._must_leave(view, address)
-        if not (must_leave or holding.target):
-            return False
-        successors = Candidates(view, self._node.members).successors(address)
-        if holding.target in successors:
-            # Until its successor has a lease, the address is better off here.
-            if not db.why_not_automatic(view) and db.lease_state(view, holding.target) != "active":
-                return False
-            await self._release(address)
+        situation = self._situation(view, address)
+        decision = decide(situation)
+        target = 0 if decision.member == holding.member else decision.member
+        if target != holding.target:
+            update = partial(db.update, address=address, old=holding, new=replace(holding, target=target))
+            await self._commit(update, f"move the external address {address}")
             return True
-        target = successors[0] if successors and must_leave else 0
-        is_stalled = self._node.log.liveness().get(holding.target, math.inf) < scaled_timeout(2 * _TURN)
-        if target == holding.target or (is_stalled and holding.target not in self._node.members.reachable()):
+        if target not in situation.successors:
             return False
-        update = partial(db.update, address=address, old=holding, new=replace(holding, target=target))
-        await self._commit(update, f"move the external address {address}")
+        if situation.is_automatic and db.lease_state(view, target) != "active":
+            return False  # Until its successor has a lease, the address is better off here.
+        logger.info("passing an external address on", address=address, reason=f"this member {decision.reason}")
+        await self._release(address, time.time() if situation.paths.does_better(target, holding.member) else 0.0)
         return True
 
-    def _must_leave(self, view: View, address: str) -> bool:
-        member = self._node.member
-        record = find_member(view, member)
-        if settings_of(view, member).evacuated or is_witness(view, member) or (record and record.phase == "leaving"):
-            return True
-        return bool(self.is_stopping or announcement_problem(view, address, member)) and not db.why_not_automatic(view)
+    def _situation(self, view: View, address: str) -> Situation:
+        """Return the facts that decide whether this member keeps an address, and time those that do better."""
+        node = self._node
+        candidates = Candidates(view, node.members)
+        shared = candidates.situation(address)
+        now = trio.current_time()
+        earlier = self._better_since.get(address, {})
+        better = (member for member in shared.successors if shared.paths.does_better(member, node.member))
+        self._better_since[address] = {member: earlier.get(member, now) for member in better}
+        is_recent = node.log.liveness().get(shared.target, math.inf) < scaled_timeout(2 * _TURN)
+        return dataclasses.replace(
+            shared,
+            is_target_stalled=is_recent and shared.target not in candidates.reachable,
+            retirement=_retirement(view, node.member),
+            problem="is shutting down" if self.is_stopping else shared.problem,
+            better_for={member: now - since for member, since in self._better_since[address].items()},
+        )
 
-    async def _release(self, address: str) -> None:
+    async def _release(self, address: str, rerouted_at: float = 0.0) -> None:
         await self._withdraw(address)
-        release = partial(db.release, address=address, member=self._node.member)
+        release = partial(db.release, address=address, member=self._node.member, rerouted_at=rerouted_at)
         await self._commit(release, f"release the external address {address}")
 
     async def _withdraw(self, address: str) -> None:
         self._claimed.pop(address, None)
+        self._better_since.pop(address, None)
         await self.host.withdraw(address)
 
     async def _commit(self, func: Callable[[Tx], T], request: str) -> T:
         return await self._node.store.transact(func, requestor=f"member:{self._node.member}", request=request)
+
+
+def _retirement(view: View, member: int) -> str:
+    """Return why a member is no longer meant to hold addresses, as a predicate, or ""."""
+    record = find_member(view, member)
+    if settings_of(view, member).evacuated:
+        return "is evacuated"
+    if is_witness(view, member):
+        return "is a witness"
+    return "is leaving the cluster" if record and record.phase == "leaving" else ""

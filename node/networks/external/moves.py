@@ -10,7 +10,7 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import Invalid, NodeError, not_found
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
-from lxdnode.node.networks.external.records import HOLDINGS, Holding, Service, find_service, holding_of, services
+from lxdnode.node.networks.external.records import HOLDINGS, Service, find_service, holding_of, services
 from lxdnode.node.networks.external.status import Candidates
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
@@ -74,7 +74,7 @@ async def wait_until_left(node: Node, member: int) -> None:
 
 async def wait_for_members(node: Node) -> None:
     """Give silent members a moment, so that a short stall does not make `request` fail."""
-    online = {member.number for member in node.members.online()}
+    online = {member.number for member in node.members.online()} - node.members.stopping()
     await _wait(node, lambda _view: online <= node.members.reachable(), _STALL)
 
 
@@ -102,7 +102,7 @@ def request(tx: Tx, members: Members, address: str, target: int | None, *, force
     if reason := candidates.why_stuck(address) or ("" if force else unreleased):
         raise Invalid(f"Cannot move the address {address}: {reason}")
     target = target or candidates.successors(address)[0]
-    tx.put(HOLDINGS, address, replace(Holding(network=holding.network) if unreleased else holding, target=target))
+    tx.put(HOLDINGS, address, replace(holding.vacated() if unreleased else holding, target=target))
     return target
 
 

@@ -1,7 +1,8 @@
 """Database records of load balancers, and of the members that hold external addresses."""
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from ipaddress import ip_address
+from typing import Literal, NamedTuple
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.network.external import balancing
@@ -32,6 +33,7 @@ class Holding(Record, frozen=True):
         applied: The `Service.revision` that is in effect on the holder, or 0 until it answers.
         target: ID of the member to which the address is to move, or 0.
         delay: Seconds for which a removed holder may still answer.
+        rerouted_at: Unix time at which a holder that was cut off last passed the address on, or 0.
     """
 
     network: str = ""
@@ -40,6 +42,11 @@ class Holding(Record, frozen=True):
     applied: int = 0
     target: int = 0
     delay: float = 0.0
+    rerouted_at: float = 0.0
+
+    def vacated(self) -> "Holding":
+        """Return the record without what concerns its holder or a move."""
+        return Holding(network=self.network, rerouted_at=self.rerouted_at)
 
 
 class Reach(Record, frozen=True):
@@ -49,11 +56,17 @@ class Reach(Record, frozen=True):
         interface: The host's interface in the address's subnet, or "".
         problem: Why the member cannot announce the address, as a predicate of which it is the subject, or "".
         is_own: The address is configured on the host, so no member may announce it.
+        gateway: The state of the default gateway on that interface, or "" until it has been probed. One that
+            only `resolves` answers ARP or neighbour solicitations, but no ping.
+        unreachable: IDs of the members that do not answer through the overlay, among those of the backends and the
+            holder.
     """
 
     interface: str = ""
     problem: str = ""
     is_own: bool = False
+    gateway: Literal["", "missing", "answers", "resolves", "silent"] = ""
+    unreachable: tuple[int, ...] = ()
 
 
 LOAD_BALANCERS = Table("network_load_balancers", LoadBalancer)
@@ -82,6 +95,17 @@ class Service(NamedTuple):
     def is_probed(self) -> bool:
         """Whether the backends have health checks."""
         return is_true(self.record.config.get("healthcheck"))
+
+    @property
+    def target_addresses(self) -> set[str]:
+        """The addresses to which it leads, in canonical form."""
+        record = self.record
+        if isinstance(record, Forward):
+            given = {record.for_driver.default_target, *(port.target_address for port in record.ports)} - {""}
+        else:
+            used = {name for port in record.ports for name in port.target_backend}
+            given = {backend.target_address for backend in record.backends if backend.name in used}
+        return {str(ip_address(address)) for address in given}
 
     def distribution(self) -> Distribution:
         """Return all targets, whatever their health."""

@@ -1,6 +1,9 @@
 """Decide which members can hold an external address, and describe its state."""
 
 import hashlib
+import time
+from enum import Enum, auto
+from typing import NamedTuple
 
 import msgspec
 
@@ -8,7 +11,9 @@ from lxdnode.node.members.db import hosts, name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.members.records import Member, settings_of
 from lxdnode.node.networks.external import db
-from lxdnode.node.networks.external.records import REACH, Reach, Service, holding_of
+from lxdnode.node.networks.external.backend_health import backend_members
+from lxdnode.node.networks.external.decision import Paths, Situation, decide
+from lxdnode.node.networks.external.records import REACH, Reach, Service, find_service, holding_of
 from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.store.tables import View
 
@@ -36,6 +41,24 @@ class AddressStatus(msgspec.Struct):
     message: str
 
 
+class Problem(Enum):
+    """What is wrong with an external address."""
+
+    DOWN = auto()
+    NO_FAILOVER = auto()
+    LOST_BACKENDS = auto()
+    SILENT_GATEWAY = auto()
+    NO_GATEWAY = auto()
+
+
+class State(NamedTuple):
+    """An `AddressStatus.status`, its explanation, and the problem to report if it lasts."""
+
+    status: str
+    message: str
+    problem: Problem | None = None
+
+
 def location_of(view: View, address: str) -> str:
     """Return the name of the member that holds an address, or ""."""
     member = holding_of(view, address).member
@@ -59,6 +82,8 @@ class Candidates:
 
     def __init__(self, view: View, members: Members) -> None:
         self._view = view
+        self._members = members
+        self._paths: dict[str, Paths] = {}
         self.reachable = members.reachable()
         stopping = members.stopping()
         without_lease = members.without_lease()
@@ -75,22 +100,40 @@ class Candidates:
 
         self._unavailable = {member.number: unavailable(member) for member in hosts(view)}
 
+    def paths(self, address: str) -> Paths:
+        """Return the results of the members' probes for an address."""
+        if address not in self._paths:
+            view = self._view
+            service = find_service(view, address)
+            reaches = {int(key): reach for key, reach in view.all(REACH, address)}
+            responding = reaches.keys() & self.reachable & self._unavailable.keys()
+            backends = {member: name_of(view, member) for member in (backend_members(view, service) if service else ())}
+            self._paths[address] = Paths({member: reaches[member] for member in responding}, backends)
+        return self._paths[address]
+
     def obstacles(self, address: str) -> dict[int, str]:
         """Return, by ID, why each member other than the holder cannot take an address, or "" if it can."""
         holder = holding_of(self._view, address).member
-        return {
+        obstacles = {
             member: reason or announcement_problem(self._view, address, member)
             for member, reason in self._unavailable.items()
             if member != holder
         }
+        paths = self.paths(address)
+        able = [member for member in paths.reaches if not obstacles.get(member)]
+        if all(map(paths.outage, able)):  # A fault that all have must not leave the address without a holder.
+            return obstacles
+        return {member: obstacle or paths.outage(member) for member, obstacle in obstacles.items()}
 
     def successors(self, address: str) -> list[int]:
         """Return the members that can take an address, best first. The order spreads addresses, and all agree on it."""
         target = holding_of(self._view, address).target
-        able = (member for member, obstacle in self.obstacles(address).items() if not obstacle)
-        return sorted(
-            able, key=lambda member: (member != target, hashlib.sha256(f"{address} {member}".encode()).digest())
-        )
+
+        def rank(member: int) -> tuple[bool, int, bytes]:
+            lost = self.paths(address).lost_backends(member)
+            return member != target, len(lost), hashlib.sha256(f"{address} {member}".encode()).digest()
+
+        return sorted((member for member, obstacle in self.obstacles(address).items() if not obstacle), key=rank)
 
     def why_stuck(self, address: str) -> str:
         """Return why no member can take an address, or "" if one can."""
@@ -100,36 +143,88 @@ class Candidates:
         reasons = "; ".join(f"{name_of(self._view, member)} {reason}" for member, reason in obstacles.items())
         return f"no member can take it: {reasons or 'there is no other'}"
 
+    def situation(self, address: str) -> Situation:
+        """Return what every member knows of the facts that decide who holds an address."""
+        holding = holding_of(self._view, address)
+        return Situation(
+            holding.member,
+            self.successors(address),
+            self.paths(address),
+            holding.target,
+            problem=announcement_problem(self._view, address, holding.member),
+            is_automatic=not db.why_not_automatic(self._view),
+            since_reroute=abs(time.time() - holding.rerouted_at),  # A wrong clock changes only the pause.
+        )
+
     def status(self, service: Service) -> AddressStatus:
-        """Return the state of an address."""
+        """Return the state of an address as the API shows it."""
         view = self._view
         address = service.address
         reach = view.get(REACH, str(holding_of(view, address).member), address) or Reach()
         identity = (address, service.network.project, service.network.name, service.type)
-        return AddressStatus(*identity, location_of(view, address), reach.interface, *self._state(address))
+        state = self.state(service)
+        message = "" if state.status == "Protected" else state.message
+        return AddressStatus(*identity, location_of(view, address), reach.interface, state.status, message)
 
-    def _state(self, address: str) -> tuple[str, str]:
+    def state(self, service: Service) -> State:
+        """Return the state of an address."""
         view = self._view
+        address = service.address
         holding = holding_of(view, address)
         holder = name_of(view, holding.member)
         stuck = self.why_stuck(address)
         risk = db.why_not_automatic(view) or stuck or ("" if holding.is_leased else f"{holder} has no lease for it yet")
         if not holding.member and is_paused(view):
-            return "Down", "the old cluster may still hold it, because the disaster recovery is not confirmed"
+            return _down("the old cluster may still hold it, because the disaster recovery is not confirmed")
         if not holding.member:
             waiting = f"its removed holder gets {holding.delay:.0f} seconds to withdraw it" if holding.delay else ""
-            return "Down" if stuck or waiting else "Moving", stuck or waiting or "a member is taking it"
+            return _down(stuck or waiting) if stuck or waiting else State("Moving", "a member is taking it")
         if failure := self._failure(address):
-            return "Down", f"{holder} {failure}, and {risk or 'another member will take over'}"
+            return _down(f"{holder} {failure}, and {risk or 'another member will take over'}")
         if holding.target or not holding.applied:
-            return "Moving", f"{name_of(view, holding.target or holding.member)} is taking it"
-        return "Unprotected" if risk else "Protected", risk
+            return State("Moving", f"{name_of(view, holding.target or holding.member)} is taking it")
+        if self.paths(address).outage(holding.member):
+            return _down(f"{holder} {decide(self.situation(address)).reason}")
+        return self._state_while_answering(address, risk)
+
+    def _state_while_answering(self, address: str, risk: str) -> State:
+        """Return the state of an address for which its holder answers. `risk` says why it would not fail over."""
+        view = self._view
+        holding = holding_of(view, address)
+        holder = name_of(view, holding.member)
+        paths = self.paths(address)
+        is_automatic = not db.why_not_automatic(view)
+        if holding.member not in self.reachable:  # As during a restart. If it lasts, the member is reported as offline.
+            return State("Unprotected", f"the daemon of {holder} does not respond, but its host still answers")
+        if holding.is_leased and db.lease_state(view, holding.member) != "active":
+            return State("Unprotected", f"{holder} does not renew its lease", Problem.NO_FAILOVER)
+        lost = ", ".join(paths.lost_backends(holding.member))
+        if lost:
+            return State("Unprotected", f"{holder} does not reach the backends on {lost}", Problem.LOST_BACKENDS)
+        if paths.gateway(holding.member) == "silent":
+            return State("Unprotected", "the gateway of the LAN answers no member", Problem.SILENT_GATEWAY)
+        if risk:
+            return State("Unprotected", risk, Problem.NO_FAILOVER if is_automatic else None)
+        if paths.gateway(holding.member) == "missing":
+            message = f"{holder} has no gateway on the LAN, so it would not notice the loss of that network"
+            return State("Protected", message, Problem.NO_GATEWAY)
+        return State("Protected", "")
 
     def _failure(self, address: str) -> str:
         """Return why the holder is not known to answer for an address, as a predicate, or ""."""
         holding = holding_of(self._view, address)
-        if holding.member not in self.reachable:
+        is_fenced = holding.is_leased and db.lease_state(self._view, holding.member) not in ("active", "revoked")
+        if holding.member not in self.reachable and (is_fenced or not self._is_host_up(address, holding.member)):
             return "does not respond"
-        if holding.is_leased and db.lease_state(self._view, holding.member) != "active":
-            return "does not renew its lease"
+        if is_fenced:
+            return "has lost its lease"
         return announcement_problem(self._view, address, holding.member)
+
+    def _is_host_up(self, address: str, holder: int) -> bool:
+        """Return whether the holder's kernel answers another member's probes. Without quorum, the reports are stale."""
+        reaches = self.paths(address).reaches.values()
+        return self._members.has_quorum() and any(holder not in reach.unreachable for reach in reaches)
+
+
+def _down(message: str) -> State:
+    return State("Down", message, Problem.DOWN)

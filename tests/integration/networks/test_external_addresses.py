@@ -4,9 +4,11 @@ import errno
 import select
 import signal
 import socket
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 
@@ -469,6 +471,89 @@ def test_holder_that_loses_the_subnet_passes_the_address_on(site: Site) -> None:
             site.api.post(f"{ADDRESSES}/{PUBLIC[6]}", {"target": "m3"})
     finally:
         run(*enter, "ip", "address", "add", f"{SEGMENT6}3/64", "dev", "eth0", "nodad")
+
+
+@contextmanager
+def served(site: Site, guest: Guest, holder: str, *addresses: str) -> Iterator[Callable[[], bool]]:
+    """Forward new addresses to a guest, and yield whether the outside client is served through all of them.
+
+    They are new because an address moves away from a holder that is cut off only once in five minutes.
+    """
+
+    def is_served() -> bool:
+        for address in addresses:
+            with guest.listen(6 if ":" in address else 4, 80), open_socket(site.outside.namespace, address) as client:
+                client.settimeout(1)
+                client.connect((address, 80))
+        return True
+
+    failover.wait_for_voters(site.cluster)
+    failover.set_threshold(site.api, failover.PATIENT)
+    with ExitStack() as stack:
+        for address in addresses:
+            config = {"target_address": guest.addresses[6 if ":" in address else 4]}
+            site.api.post(FORWARDS, {"listen_address": address, "config": config})
+            stack.callback(site.api.delete, f"{FORWARDS}/{address}")
+            move(site.api, address, holder)
+            wait_status(site.api, address, "Protected")
+        within(30, "the client is served", is_served)
+        observer = stack.enter_context(AnswerObserver(site.outside, *addresses))
+        yield is_served
+    assert not observer.overlaps
+
+
+@pytest.mark.slow
+def test_address_leaves_a_holder_that_keeps_its_carrier_but_loses_the_lan(site: Site) -> None:
+    addresses = ("10.94.0.105", f"{SEGMENT6}105")
+    with served(site, site.one, "m3", *addresses) as is_served, ExitStack() as faults:
+        faults.callback(site.outside.cut_off(site.cluster[3]))
+        assert "m3 does not reach the gateway" in wait_status(site.api, addresses[0], "Down")["message"]
+        within(25, "the client is served again", is_served)  # The probes have taken five seconds.
+        for address in addresses:
+            wait_status(site.api, address, "Protected", not_on="m3")
+        with pytest.raises(ApiError, match="m3 does not reach the gateway"):
+            site.api.post(f"{ADDRESSES}/{addresses[0]}", {"target": "m3"})
+
+
+@pytest.mark.slow
+def test_address_leaves_a_holder_that_reaches_the_leader_but_not_the_backend(site: Site) -> None:
+    addresses = ("10.94.0.106", f"{SEGMENT6}106")
+    backend, holder = (number for number in (1, 2, 3) if site.cluster[number] is not site.cluster.leader())
+    with served(site, site.one if backend == 1 else site.two, f"m{holder}", *addresses) as is_served:
+        heal = site.cluster.switch.separate(holder, backend)
+        try:
+            assert f"not reach the backends on m{backend}" in wait_status(site.api, addresses[0], "Down")["message"]
+            within(25, "the client is served again", is_served)  # The probes have taken five seconds.
+            wait_status(site.api, addresses[0], "Protected", not_on=f"m{holder}")
+        finally:
+            heal()
+
+
+@pytest.mark.release
+def test_address_that_is_cut_off_again_stays_and_is_reported_as_down(site: Site) -> None:
+    address = "10.94.0.107"
+    with served(site, site.one, "m3", address):
+        with ExitStack() as faults:
+            faults.callback(site.outside.cut_off(site.cluster[3]))
+            holder = wait_status(site.api, address, "Protected", not_on="m3")["location"]
+        with ExitStack() as faults:
+            faults.callback(site.outside.cut_off(site.cluster[int(holder[1])]))
+            within(40, "it is reported", lambda: "in the last five minutes" in site.doctor())
+        assert wait_status(site.api, address, "Protected")["location"] == holder
+
+
+@pytest.mark.release
+def test_gateway_that_answers_no_member_is_only_reported_and_probes_write_nothing(site: Site) -> None:
+    site.hold_on_m3(failover.PATIENT)
+    site.cluster.switch.cut(4)
+    try:
+        within(60, "it is reported", lambda: "the gateway of the LAN answers no member" in site.doctor())
+        latest = site.api.get("/internal/history?limit=1")["entries"][0]
+        assert time.time() - datetime.fromisoformat(latest["at"]).timestamp() > 10, latest
+        assert status(site.api, PUBLIC[4])["status"] == "Unprotected"
+    finally:
+        site.cluster.switch.heal(4)
+    assert wait_status(site.api, PUBLIC[4], "Protected")["location"] == "m3"
 
 
 @pytest.mark.release

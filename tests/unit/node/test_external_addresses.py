@@ -116,6 +116,15 @@ def test_repeated_claim_overrides_a_release_that_is_in_doubt(cluster: Cluster) -
     assert cluster.view.revision(HOLDINGS, ADDRESS) > before
 
 
+def test_time_of_a_reroute_outlives_later_moves(cluster: Cluster) -> None:
+    assert cluster.claim(1)
+    cluster.transact(lambda tx: db.release(tx, ADDRESS, 1, rerouted_at=7.0))
+    assert cluster.claim(2)
+    cluster.transact(lambda tx: db.release(tx, ADDRESS, 2))
+    assert cluster.claim(3)
+    assert cluster.holding.rerouted_at == 7.0
+
+
 def test_recreated_address_stays_with_a_holder_that_has_not_withdrawn_it(cluster: Cluster) -> None:
     assert cluster.claim(1)
     cluster.transact(forwards.delete_external)

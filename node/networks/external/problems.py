@@ -1,0 +1,46 @@
+"""Tell the lasting problems of external addresses from the moments of a restart, a move or a new probe result."""
+
+import trio
+
+from lxdnode.node.networks.external.records import services
+from lxdnode.node.networks.external.status import Candidates, Problem
+from lxdnode.node.state import Node
+from lxdnode.node.trio_util import Sliced
+
+_OUTAGE_AFTER = 5.0
+"""Seconds. The members notice the same event up to two rounds of probes apart, and disagree meanwhile."""
+_RISK_AFTER = 15.0
+"""Seconds. While a daemon restarts, its member cannot take an address."""
+
+
+class LastingProblems:
+    """Follows the states of the addresses, and has the diagnostic checks run when a problem has lasted or ends.
+
+    Attributes:
+        current: The problem of each address that has had the same one for long enough.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._since: dict[tuple[str, Problem], float] = {}
+        self.current: dict[str, Problem] = {}
+
+    async def update(self) -> None:
+        """Look at all addresses. Call this every few seconds while there are any, and once afterwards."""
+        view = self._node.store.view()
+        candidates = Candidates(view, self._node.members)
+        now = trio.current_time()
+        since = {}
+        async for service in Sliced(services(view)):
+            problem = candidates.state(service).problem
+            if problem:
+                since[service.address, problem] = self._since.get((service.address, problem), now)
+        self._since = since
+        lasting = {
+            address: problem
+            for (address, problem), start in since.items()
+            if now - start >= (_OUTAGE_AFTER if problem is Problem.DOWN else _RISK_AFTER)
+        }
+        if lasting != self.current:
+            self.current = lasting
+            self._node.diagnostics_due.set()
