@@ -171,13 +171,13 @@ class _Daemon:
                 await self._wait_for_shutdown(node)
                 self._notifier.send("STOPPING=1", "STATUS=Shutting down")
                 if node.shutdown.is_set():
+                    await voters.hand_over(node)  # First, because what else is handed over depends on the voters.
                     await parts.external_addresses.shut_down()
-                    await voters.hand_over(node)
                 else:
                     with trio.move_on_after(DRAIN_TIMEOUT):
                         for operation in node.operations.tasks():
                             await operation.wait()
-                if not (node.shutdown.is_set() and parts.instances.failover.has_replicated_instances):
+                if not (node.shutdown.is_set() and parts.instances.failover.has_protected_instances):
                     network.close(network.addresses)
                 await self._shut_down(parts, server)
                 nursery.cancel_scope.cancel()
@@ -362,8 +362,7 @@ class _Daemon:
         SIGPWR and `shutdown` stop the instances first; SIGTERM and SIGINT leave them running.
         """
         if parts.node.shutdown.is_set():
-            await parts.instances.boot.stop_all()
-            await parts.instances.failover.shut_down()
+            await parts.instances.failover.shut_down(parts.instances.boot.stop_all)
             await parts.networks.shut_down()
             await parts.storage.shut_down()
         else:

@@ -386,7 +386,7 @@ def take_over(
             states={volume.id: file_state(tx, instance, volume) for volume in complete if not volume.kind.is_snapshot},
         )
         tx.put(DIVERGENCES, str(uuid.uuid4()), divergence, str(source))
-    is_final = release is not None and 0 < release.replica_taken_at <= replica.taken_at
+    is_final = 0 < _final_replica_time(tx, instance, release) <= replica.taken_at
     is_complete = all(is_final and copy_of(replica, one) for group in replicated_volumes(tx, instance) for one in group)
     if release and not is_complete and (handover := pending_handover(tx, id)) and not handover.accepts_loss:
         raise NodeError("A snapshot was created after its last replication. Try again")
@@ -403,6 +403,14 @@ def take_over(
         if volume in left:
             _roll_back_to_replica(tx, replica, volume, snapshots)
     _add_events(tx, instance, host.member, reason, current_at if left else 0.0)
+
+
+def _final_replica_time(view: View, instance: Expanded, release: Release | None) -> float:
+    """Return the `taken_at` from which a replica has all of an instance's data, or 0 if its member has not said."""
+    if release:
+        return release.replica_taken_at
+    lease = view.get(LEASES, str(instance.record.member))
+    return lease.final_replicas.get(instance.id, 0.0) if lease else 0.0
 
 
 def _record_failover(tx: Tx, instance: Expanded, target: int, reason: str, lost_since: float) -> None:

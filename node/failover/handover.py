@@ -14,9 +14,9 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.evacuation import db as evacuation_db
 from lxdnode.node.failover import db
-from lxdnode.node.failover.records import HANDOVERS, Handover, pending_handover
+from lxdnode.node.failover.records import HANDOVERS, Handover, has_diverged, pending_handover
 from lxdnode.node.failover.replication import Replication, host_volume
-from lxdnode.node.failover.targets import choose_target
+from lxdnode.node.failover.targets import choose_target, why_left_behind
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
@@ -25,6 +25,7 @@ from lxdnode.node.instances.records import INSTANCES, Expanded, check_created, e
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
+from lxdnode.node.networks.external.moves import wait_for_members
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.trio_util import run_until
@@ -36,6 +37,10 @@ _CLEAN_TIMEOUT = 120.0
 """Seconds for the replication in a handover that accepts a loss. After that, the target fetches the files itself."""
 _START_TIMEOUT = 60.0
 """Seconds for which a client waits for the instance's start on its new member, which keeps trying afterwards."""
+_LEAVE_TIMEOUT = 60.0
+"""Seconds for which a host's shutdown waits for a handover."""
+_CLEANUP_TIMEOUT = 15.0
+"""Seconds for which it then waits for the deletion of the old volumes, which otherwise follows at boot."""
 
 
 def plan(node: Node, id: str, reason: str, *, accepts_loss: bool, exclude: Collection[int] = ()) -> Handover:
@@ -95,11 +100,44 @@ async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
     raise NodeError(f'Instance "{name}" has failed over, but has not started yet. See "lxc warning list"')
 
 
+async def leave(node: Node, id: str) -> None:
+    """Hand a stopped instance over because its host shuts down, unless it is unprotected or meant to stay.
+
+    Raises:
+        NodeError: It stays, or its handover is still pending. That is concluded when a quorum is back.
+    """
+    view = node.store.view
+    if db.handover_obstacle(view(), id, node.member) or why_left_behind(view(), expand(view(), id)):
+        return
+    await wait_for_members(node)
+    if not node.members.is_dispensable():
+        raise NodeError("The cluster has no quorum without this member")
+    handover = pending_handover(view(), id)
+    if handover is None:
+        handover = plan(node, id, "its host was shut down", accepts_loss=False)
+        await request(node, id, handover, f"member:{node.member}")
+    with trio.move_on_after(scaled_timeout(_LEAVE_TIMEOUT)):
+        await node.log.wait_until(lambda: not pending_handover(view(), id) or _is_alone(node))
+    if pending_handover(view(), id) and not _is_alone(node):
+        await abort(node, id, handover, f"{name_of(view(), handover.target)} did not take over in time")
+    unfinished = view().get(HANDOVERS, id)
+    if unfinished:
+        raise NodeError(unfinished.error or "The cluster has lost its quorum")
+    with trio.move_on_after(scaled_timeout(_CLEANUP_TIMEOUT)):
+        await node.log.wait_until(lambda: not has_diverged(view(), node.member, id) or _is_alone(node))
+
+
+def _is_alone(node: Node) -> bool:
+    """Return whether too many voters are gone for a quorum. An election, which also has none, is worth waiting for."""
+    return bool(node.log.status().missing)
+
+
 async def obtain_release(node: Node, id: str, handover: Handover) -> db.Release | None:
     """On the target, have the instance's member release it. Return None once that is no longer needed.
 
     Raises:
-        Unavailable: That member has refused or does not respond, and its lease has not expired.
+        Unavailable: That member has refused or does not respond, and its lease has not expired. Or this one is
+            shutting down.
     """
 
     def is_unneeded() -> bool:
@@ -108,6 +146,8 @@ async def obtain_release(node: Node, id: str, handover: Handover) -> db.Release 
 
     if is_unneeded():
         return None
+    if node.shutdown.is_set():
+        raise Unavailable(f"{name_of(node.store.view(), node.member)} is shutting down")
     send = partial(node.peers.request, handover.source, "POST", f"/internal/containers/{id}/release", handover)
     try:
         response = await run_until(

@@ -1,15 +1,14 @@
 """Run this member's failover work in response to database changes, and retry what fails."""
 
 import time
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable
 
 import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.failover import db, freshness, status
+from lxdnode.node.failover import db, freshness, handover, status
 from lxdnode.node.failover.differences import Differences
 from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.handover import Releases
@@ -271,9 +270,9 @@ class Failover:
         return {job.id for job in self._jobs.errors} if self._jobs else set()
 
     @property
-    def has_replicated_instances(self) -> bool:
-        """Whether `shut_down` will have other members fetch data from this one."""
-        return any(map(self._is_replicated, self._eligible))
+    def has_protected_instances(self) -> bool:
+        """Whether `shut_down` will have other members fetch data or instances from this one."""
+        return bool(self._eligible)
 
     def _with_newer_data(self) -> set[str]:
         """Return the IDs of the protected instances that have a replica, and whose pools are worth waiting for."""
@@ -308,24 +307,45 @@ class Failover:
                 await self._reports.report(id, STOPPED)
         return ids
 
-    async def shut_down(self) -> None:
-        """Replicate the stopped instances, so that their failover loses nothing, and stop the fence."""
-        replicated = set()
+    async def shut_down(self, stop_all: Callable[[Callable[[str], None]], Awaitable[None]]) -> None:
+        """Stop the instances, replicate and hand over each protected one as soon as it has stopped, and stop the fence.
 
-        async def replicate(id: str) -> None:
-            with suppress(NodeError, DriverError, OSError):
-                if not await self._instances.pool_failure(id):
-                    await self.replication.replicate(id)
-                    replicated.add(id)
+        Args:
+            stop_all: Stops this member's instances, and calls its argument with the ID of each.
+        """
+        if self._with_newer_data():  # In case the quorum or the power is gone before their last replication.
+            await self.lease.announce_stop(self._with_newer_data())
+        final_replicas: dict[str, float] = {}
+        remaining = set(self._eligible)
+        async with trio.open_nursery() as nursery:
 
-        with trio.move_on_after(_SHUTDOWN_TIMEOUT):
-            async with trio.open_nursery() as nursery:
-                for id in filter(self._is_replicated, list(self._eligible)):
-                    nursery.start_soon(replicate, id)
-        if awaited := self._with_newer_data() - replicated:
-            await self.lease.announce_stop(awaited)
+            def on_stopped(id: str) -> None:
+                if id in remaining:
+                    remaining.remove(id)
+                    nursery.start_soon(self._leave, id, final_replicas)
+
+            await stop_all(on_stopped)
+            for id in list(remaining):
+                on_stopped(id)
+        if self.lease.listed():
+            final_replicas = {id: at for id, at in final_replicas.items() if not self._runner.live(id)}
+            await self.lease.announce_stop(self._with_newer_data() - final_replicas.keys(), 0, final_replicas)
         if self._runner.discovered.is_set() and not any(self._runner.live(id) for id in self.lease.fence.registered()):
             self.lease.stop()
+
+    async def _leave(self, id: str, final_replicas: dict[str, float]) -> None:
+        """Replicate a stopped instance, add the result to `final_replicas`, and hand the instance over if possible."""
+        try:
+            if self._is_replicated(id):
+                with trio.fail_after(_SHUTDOWN_TIMEOUT):
+                    failure = await self._instances.pool_failure(id)
+                    if failure:
+                        raise NodeError(failure)
+                    final_replicas[id] = await self.replication.replicate(id)
+            await handover.leave(self._node, id)
+        except (NodeError, DriverError, OSError, trio.TooSlowError) as error:
+            reason = "Its last replication took too long" if isinstance(error, trio.TooSlowError) else str(error)
+            logger.warning("instance is not handed over at shutdown", instance=self._reports.name(id), reason=reason)
 
 
 def _facts(view: View, id: str, members: Members) -> object:

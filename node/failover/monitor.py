@@ -10,7 +10,6 @@ import structlog
 import trio
 
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.evacuation.policy import STOP_MODES
 from lxdnode.node.failover import db, handover
 from lxdnode.node.failover.records import (
     FAILING_OVER,
@@ -19,14 +18,13 @@ from lxdnode.node.failover.records import (
     Lease,
     pending_handover,
 )
-from lxdnode.node.failover.targets import choose_target
+from lxdnode.node.failover.targets import choose_target, why_left_behind
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.fencing import lease_db
 from lxdnode.node.instances.fencing.lease import SILENT_AFTER
 from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.peers import OFFLINE_AFTER
-from lxdnode.node.members.records import settings_of
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.networks.external.records import has_leased_addresses
 from lxdnode.node.settings.keys import HEALING_BOOT_GRACE
@@ -157,8 +155,9 @@ def _reason_to_wait(node: Node, instance: Expanded, lease: Lease, cold_start: Co
     """Return why a fenced instance waits for its member although it could fail over, or ""."""
     view = node.store.view()
     member = instance.record.member
-    if settings_of(view, member).evacuated and (mode := instance.config.get("cluster.evacuate")) in STOP_MODES:
-        return f"it is evacuated, and the instance has cluster.evacuate={mode}"
+    reason = why_left_behind(view, instance)
+    if reason:
+        return reason
     if not failover_policy.needs_replica(view, instance):
         return ""
     if instance.id in lease.awaited:

@@ -26,6 +26,8 @@ class Lease(Record, frozen=True):
         problems: For an expired lease, why each of the other instances cannot fail over.
         awaited: IDs of the instances whose newest data was only on the member when its daemon was stopped on purpose.
             They are fenced like the others, but fail over only by force.
+        final_replicas: For a host that was shut down, the `taken_at` from which a replica has all of an instance's
+            data, by instance ID.
     """
 
     token: str
@@ -36,6 +38,7 @@ class Lease(Record, frozen=True):
     targets: dict[str, int] = {}
     problems: dict[str, str] = {}
     awaited: tuple[str, ...] = ()
+    final_replicas: dict[str, float] = {}
 
     @property
     def longest_remainder(self) -> float:

@@ -405,7 +405,7 @@ class Replication:
         if any(not obstacles[number] for number in (node.members.reachable() & obstacles.keys()).difference(tried)):
             obstacles |= dict.fromkeys(obstacles.keys() & tried, "has failed to start it")
         usable = {number: member_db.name_of(view, number) for number, reason in obstacles.items() if not reason}
-        reachable = node.members.reachable() & usable.keys()
+        reachable = (node.members.reachable() - node.members.stopping()) & usable.keys()
         configured = next(
             (number for number in reachable if usable[number] == instance.config.get(FAILOVER_STANDBY)), 0
         )

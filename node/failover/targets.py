@@ -3,13 +3,24 @@
 from collections.abc import Collection, Mapping
 
 from lxdnode.node.errors import NodeError
+from lxdnode.node.evacuation.policy import STOP_MODES
 from lxdnode.node.failover import db
 from lxdnode.node.failover.records import replicas_of
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.members.db import name_of
+from lxdnode.node.members.records import settings_of
 from lxdnode.node.state import Node
+from lxdnode.node.store.tables import View
+
+
+def why_left_behind(view: View, instance: Expanded) -> str:
+    """Return why an instance is meant to stay on its member when that goes offline, or ""."""
+    mode = instance.config.get("cluster.evacuate")
+    if mode in STOP_MODES and settings_of(view, instance.record.member).evacuated:
+        return f"it is evacuated, and the instance has cluster.evacuate={mode}"
+    return ""
 
 
 def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], exclude: Collection[int] = ()) -> int:
@@ -22,7 +33,8 @@ def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], ex
     view = node.store.view()
     if reason := failover_policy.volume_obstacle(view, instance):
         raise NodeError(reason)
-    reachable = node.members.reachable() - {instance.record.member}
+    responding = node.members.reachable() - {instance.record.member}
+    reachable = responding - node.members.stopping()
     if not failover_policy.needs_replica(view, instance):
         waiting = (id for id in targets if (other := view.get(INSTANCES, id)) and other.member != targets[id])
         return placement.choose_member(
@@ -42,7 +54,8 @@ def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], ex
         if name := db.missing_volume(view, instance, replica):
             reasons.append(f'the replica on {name_of(view, member)} lacks the volume "{name}"')
         elif member not in reachable:
-            reasons.append(f"its standby {name_of(view, member)} is offline")
+            state = "shutting down" if member in responding else "offline"
+            reasons.append(f"its standby {name_of(view, member)} is {state}")
         elif obstacle := obstacles.get(member):
             reasons.append(f"its standby {name_of(view, member)} {obstacle}")
         else:

@@ -116,6 +116,12 @@ class Members:
         raft_members = self._store.log.status().members
         return max(len(self.reachable() & set(raft_members.voters)) - raft_members.quorum, 0)
 
+    def is_dispensable(self) -> bool:
+        """Return whether the voters that respond and are not shutting down are a quorum without this member."""
+        raft_members = self._store.log.status().members
+        staying = self.reachable() - self.stopping() - {self._store.member}
+        return len(staying.intersection(raft_members.voters)) >= raft_members.quorum
+
     def has_quorum(self) -> bool:
         """Return whether this member is in touch with a quorum."""
         return self._store.log.status().has_quorum

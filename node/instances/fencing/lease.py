@@ -2,7 +2,7 @@
 
 import math
 import uuid
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -70,6 +70,7 @@ class LeaseHolder:
         """The watchdog with which this daemon last tried to start the fence."""
         self._min_duration: float = MIN_HEALING_THRESHOLD
         self._awaited: tuple[str, ...] = ()
+        self._final_replicas: dict[str, float] = {}
         self._renewed_at = now()
         self._is_stopped = False
         self._wake, self._stepped = trio.Event(), trio.Event()
@@ -167,18 +168,23 @@ class LeaseHolder:
         self._refused.discard(id)
         self.fence.disarm(id)
 
-    async def announce_stop(self, awaited: Collection[str], duration: float = 0) -> None:
+    async def announce_stop(
+        self, awaited: Collection[str], duration: float = 0, final_replicas: Mapping[str, float] | None = None
+    ) -> None:
         """Record in the lease that this daemon is stopping on purpose.
 
         Args:
             awaited: IDs of the instances that would lose data in a failover. They wait for the next daemon process.
             duration: Seconds for which the instances may keep running meanwhile, if that exceeds the threshold.
+            final_replicas: See `Lease.final_replicas`.
         """
+        self._final_replicas = dict(final_replicas or {})
         self._awaited = tuple(sorted(awaited))
         self._min_duration = max(duration, self._min_duration)
         with trio.move_on_after(scaled_timeout(_EXTEND_TIMEOUT)):
             while record := self._record():
-                if self.is_held and record.awaited == self._awaited and record.duration >= duration:
+                is_recorded = (record.awaited, record.final_replicas) == (self._awaited, self._final_replicas)
+                if self.is_held and is_recorded and record.duration >= duration:
                     return
                 await self._next_step()
 
@@ -261,7 +267,14 @@ class LeaseHolder:
         duration = failover_policy.threshold(view) or (record.duration if (record := self._record()) else 0)
         known = self._wanted() & {*listed, *self.fence.registered()}
         instances = tuple(sorted(id for id in known if id in listed or failover_policy.is_protected(view, id)))
-        return Lease(uuid.uuid4().hex, max(duration, self._min_duration), grace, instances, awaited=self._awaited)
+        return Lease(
+            uuid.uuid4().hex,
+            max(duration, self._min_duration),
+            grace,
+            instances,
+            awaited=self._awaited,
+            final_replicas=self._final_replicas,
+        )
 
     async def _start_fence(self) -> int:
         """Make sure that the fence runs, with the configured watchdog if possible. Return the watchdog's timeout."""

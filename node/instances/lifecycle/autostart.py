@@ -93,11 +93,14 @@ class Autostart:
         self._queued.discard(instance.id)
         ended.set()
 
-    async def stop_all(self) -> None:
+    async def stop_all(self, on_stopped: Callable[[str], None]) -> None:
         """Stop all instances on this member in priority order, for host shutdown.
 
         Instances that were not frozen start again with the daemon. An instance without a database record keeps
         running, unless the whole database is older than the host's state.
+
+        Args:
+            on_stopped: Called with the ID of each instance as soon as its stop is recorded.
         """
         if self._node.watermark.is_ahead:
             await self._stop_all_without_database()
@@ -113,7 +116,7 @@ class Autostart:
         for _, group in sorted(groups.items(), reverse=True):
             async with trio.open_nursery() as nursery:
                 for instance in group:
-                    nursery.start_soon(self._stop_and_log_errors, instance)
+                    nursery.start_soon(self._stop_and_log_errors, instance, on_stopped)
 
     async def _stop_all_without_database(self) -> None:
         """Stop all running instances in parallel, without recording their state in the database.
@@ -125,9 +128,10 @@ class Autostart:
                 for running in (await driver.find_all()).values():
                     nursery.start_soon(_shut_down, running)
 
-    async def _stop_and_log_errors(self, instance: Expanded) -> None:
+    async def _stop_and_log_errors(self, instance: Expanded, on_stopped: Callable[[str], None]) -> None:
         try:
             await self._stop(instance)
+            on_stopped(instance.id)
         except DriverError as error:  # Still stop the other instances.
             logger.error("failed to stop instance at host shutdown", instance=instance.qualified_name, error=str(error))
 

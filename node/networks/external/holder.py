@@ -101,17 +101,17 @@ class ExternalAddresses:
         return translator.health if translator else {}
 
     async def shut_down(self) -> None:
-        """Stop answering because the host shuts down. With failover, hand the addresses over first."""
+        """Stop answering because the host shuts down. With failover and a quorum that stays, hand over first."""
         node = self._node
         self._is_shut_down = True
         if (holder := self._holder) is None:
             return
         holder.is_stopping = True
-        holder.wake()
         if moves.preview(node, node.member) and not db.why_not_automatic(node.store.view()):
             await moves.wait_for_members(node)
+            holder.wake()
             with trio.move_on_after(scaled_timeout(_SHUTDOWN_TIMEOUT)), suppress(NodeError):
-                if any(move.target for move in moves.preview(node, node.member)):
+                if node.members.is_dispensable() and any(move.target for move in moves.preview(node, node.member)):
                     await moves.wait_until_left(node, node.member)
         await holder.stop()
 
@@ -341,7 +341,7 @@ class _Holder:
             shared,
             is_target_stalled=is_recent and shared.target not in candidates.reachable,
             retirement=_retirement(view, node.member),
-            problem="is shutting down" if self.is_stopping else shared.problem,
+            problem="is shutting down" if self.is_stopping and node.members.is_dispensable() else shared.problem,
             better_for={member: now - since for member, since in self._better_since[address].items()},
         )
 

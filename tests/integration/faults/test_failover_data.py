@@ -347,12 +347,46 @@ def test_host_that_boots_late_after_a_power_cut_is_awaited(cluster: Cluster, ser
     assert not service.missing_on("m1")
 
 
-def test_clean_shutdown_loses_nothing_and_leaves_no_diverged_data(cluster: Cluster, service: Service) -> None:
-    configure(service.api, boot_grace=600)  # It does not apply to a member that has been seen.
-    failover.shorten_lease(service.api, cluster[1])
+def test_clean_shutdown_hands_over_at_once_and_loses_nothing(cluster: Cluster, service: Service) -> None:
     cluster[1].command("shutdown")
+    assert not service.missing_on("m2")
+    last = service.status()["last_failover"]
+    assert (last["reason"], last["lost_since"]) == ("its host was shut down", None)
+    cluster[1].start().wait_ready()
+    assert wait_for_cleanup(cluster) == []
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("order", ["m1 m2 m3", "m3 m1 m2", "m2 m3 m1", "at once"])
+def test_shutdown_of_the_whole_cluster_loses_nothing(cluster: Cluster, service: Service, order: str) -> None:
+    if order == "at once":
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda member: member.command("shutdown"), cluster.members))
+    else:
+        for name in order.split():
+            cluster[int(name[1])].command("shutdown")
+    for member in cluster.members:
+        member.start()
+    for member in cluster.members:
+        member.wait_ready()
+    within(60, "it is running", lambda: service.api.get(url("/state"))["status"] == "Running")
+    location = service.status()["location"]
+    assert order == "at once" or location == ("m2" if order.startswith("m1") else "m1")
+    assert not service.missing_on(location)
+    assert not (service.status()["last_failover"] or {}).get("lost_since")
+    assert wait_for_cleanup(cluster) == []
+
+
+@pytest.mark.release
+def test_failover_from_a_host_that_was_shut_down_earlier_reports_no_loss(cluster: Cluster, service: Service) -> None:
+    cluster[3].command("shutdown")
+    failover.shorten_lease(cluster[2], cluster[1])
+    cluster[1].command("shutdown")
+    cluster[3].start().wait_ready()
+    within(60, "it has failed over", lambda: service.status()["location"] == "m2")
     configure(service.api, threshold=failover.PATIENT)
     assert not service.missing_on("m2")
+    assert service.status()["last_failover"]["lost_since"] is None
     cluster[1].start().wait_ready()
     assert wait_for_cleanup(cluster) == []
 
