@@ -13,6 +13,7 @@ from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.drivers.storage.usage import of_file_system
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
+from lxdnode.node.failover.records import DIVERGENCES
 from lxdnode.node.instances.intents import is_receiving
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.projects import trash
@@ -85,6 +86,8 @@ async def check_orphans(context: Context) -> list[Finding]:
     # A volume that is being renamed or received has no record yet.
     if orphans and (daemon.node.locks.is_any_object_held or is_receiving(daemon.node)):
         raise Skip("instances or volumes are being changed")
+    if orphans and context.view.raw_records(DIVERGENCES.name, str(context.member)):
+        raise Skip("the volumes that a failover has left are being compared with the replica")
     by_pool: dict[str, list[str]] = {}
     for pool, volume in orphans:
         by_pool.setdefault(pool, []).append(f"{pool}/{volume.path}")
