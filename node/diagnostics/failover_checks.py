@@ -28,14 +28,18 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
     view = context.view
     own = {instance.id for instance in status.requested(view, context.member)}
     stranded = {id for _member, lease in view.all(LEASES) for id in lease.problems}
-    for id in sorted(id for id in {*own, *stranded, *failover.failing()} if view.get(INSTANCES, id)):
+    failing = failover.failing()
+    lease = view.get(LEASES, str(context.member))
+    # This daemon is running, so an instance waits for it only in the first and last moments of its process.
+    passing = {*(lease.awaited if lease else ()), *filter(failover.is_settling, own)} - stranded - failing
+    for id in sorted(id for id in {*own, *stranded, *failing} - passing if view.get(INSTANCES, id)):
         instance = expand(view, id)
         current, errors = status.status_of(view, instance, context.require_daemon().node.members), failover.errors(id)
         if current.status == "Degraded" and id in own:
             kind = "Replica is out of date"
         elif current.status == "Unprotected" and id in own | stranded:
             kind = "Instance cannot fail over"
-        elif errors:
+        elif id in failing:
             kind = "Failover error"
         else:
             continue

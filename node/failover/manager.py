@@ -56,6 +56,9 @@ _DELETE_REPLICA = JobKind("delete the replica of", INSTANCES.name)
 _EXPIRE_REPLICA = JobKind("expire the cached replica of", INSTANCES.name)
 _SET_ASIDE = JobKind("set aside diverged data", DIVERGENCES.name)
 _SWEEP = JobKind("delete unused parent copies", "")
+_SETTLE = JobKind("check the protection of", INSTANCES.name)
+_SETTLE_TIME = 60.0
+"""Seconds after a takeover in which the lack of a replica is no finding."""
 _MAX_TAKEOVERS = 4
 _SHUTDOWN_TIMEOUT = 60.0
 """Seconds for the last replication before the host shuts down."""
@@ -210,6 +213,8 @@ class Failover:
         await self.standby.receive(id, request)
 
     async def _take_over(self, id: str) -> None:
+        if self._jobs:
+            self._jobs.request(_SETTLE, id, self._end_settling, _SETTLE_TIME)
         await self.move_recovery.finish_departure(id)
         async with self._limiter:
             is_taken = await self._takeovers.take_over(id)
@@ -266,8 +271,16 @@ class Failover:
         return [f"failed to {job.action} the instance: {error}" for job, error in errors.items() if job.id == id]
 
     def failing(self) -> set[str]:
-        """Return the IDs for which `errors` has anything."""
-        return {job.id for job in self._jobs.errors} if self._jobs else set()
+        """Return the IDs with one of the `errors` that has lasted, and is more than a wait for another member."""
+        lasting = self._node.tasks.statuses["failover"].errors
+        return {job.id for job in self._jobs.errors if job in lasting} if self._jobs else set()
+
+    def is_settling(self, id: str) -> bool:
+        """Return whether an instance has only just been taken over, so that its new replica is not due yet."""
+        return self._jobs is not None and self._jobs.has(_SETTLE, id)
+
+    async def _end_settling(self, _id: str) -> None:
+        self._node.diagnostics_due.set()
 
     @property
     def has_protected_instances(self) -> bool:
