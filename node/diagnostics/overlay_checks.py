@@ -9,7 +9,7 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.network import firewall
 from lxdnode.drivers.network.overlay import host_rules, probe
 from lxdnode.drivers.network.overlay.overlay import Overlay
-from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.diagnostics.resource_checks import blockers
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks.records import ENDPOINTS, NETWORKS, OVERLAY, Network
@@ -27,20 +27,28 @@ async def check_overlays(context: Context) -> list[Finding]:
     if not records:
         return []
     daemon = context.require_daemon()
+    if context.member in daemon.node.members.stopping():
+        raise Skip("the host is shutting down")
     findings = [_not_applied(records[id], error) for id, error in daemon.overlays.errors.items() if id in records]
     healthy = records.keys() - daemon.overlays.errors.keys()
     running = [(records[id], overlay) for id, overlay in daemon.overlays.running.items() if id in healthy]
     rules = await firewall.read() if running else []
     findings += await trio.to_thread.run_sync(lambda: [one for pair in running for one in _on_host(*pair, rules)])
 
+    def staying() -> set[int]:
+        """Return the members that respond. A host that shuts down removes its overlays before it falls silent."""
+        return daemon.node.members.reachable() - daemon.node.members.stopping()
+
     async def test(member: int) -> None:
         shared = [pair for pair in running if pair[0].member_state(member).state == "created"]
         # All overlays take the same path.
-        if shared and (finding := await _test_tunnel(context, member, *max(shared, key=lambda pair: pair[1].spec.mtu))):
+        widest = max(shared, key=lambda pair: pair[1].spec.mtu, default=None)
+        finding = await _test_tunnel(context, member, *widest) if widest else None
+        if finding and {member, context.member} <= staying():
             findings.append(finding)
 
     async with trio.open_nursery() as nursery:
-        for member in daemon.node.members.reachable() - {context.member}:
+        for member in staying() - {context.member}:
             nursery.start_soon(test, member)
     return sorted(findings, key=lambda finding: finding.subject)
 
@@ -72,6 +80,8 @@ async def _test_tunnel(context: Context, member: int, network: Network, overlay:
     if await probe.answers(overlay.namespace, member, mtu, scaled_timeout(_PROBE_TIMEOUT)):
         return None
     if await probe.answers(overlay.namespace, member, _SMALL_PACKET, scaled_timeout(_PROBE_TIMEOUT)):
+        if await probe.answers(overlay.namespace, member, mtu, scaled_timeout(_PROBE_TIMEOUT) / 4):
+            return None  # The member has only just started its overlay.
         message = f'Packets of {mtu} bytes, the MTU of overlay "{network.name}", do not reach member {name}'
         remedy = (
             f"Let the path between the members carry {mtu + mesh.overhead} bytes, or lower the MTU of their interfaces "
