@@ -4,13 +4,17 @@ import errno
 import select
 import signal
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
+from http.client import HTTPException
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -21,6 +25,7 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, wit
 from tests.harness.external_addresses import ADDRESSES, SEGMENT6, AnswerObserver, Neighbor, move, status, wait_status
 from tests.harness.metrics import scrape
 from tests.harness.namespaces import run
+from tests.harness.receivers import receivers
 from tests.harness.restricted import Client
 from tests.harness.servers import PREFIX, host_of
 
@@ -28,6 +33,7 @@ FORWARDS = "/1.0/networks/front/forwards"
 BALANCERS = "/1.0/networks/front/load-balancers"
 PUBLIC = {4: "10.94.0.100", 6: f"{SEGMENT6}100"}
 UP_METRIC = "lxd_node_external_address_up"
+VACANT = "External address has a target without an instance"
 BOTH = pytest.mark.parametrize("version", [4, 6])
 
 
@@ -110,6 +116,24 @@ def exchange(near: socket.socket, far: socket.socket) -> None:
         sender.sendall(bytes(5000))
         with receiver.makefile("rb") as stream:
             assert stream.read(5000) == bytes(5000)
+
+
+@contextmanager
+def checking(cluster: Cluster) -> Iterator[None]:
+    """Have the members that are up run their diagnostic checks again and again during a block."""
+    done = threading.Event()
+
+    def repeat(member: Daemon) -> None:
+        while not done.wait(1):
+            with suppress(OSError, ApiError, HTTPException):
+                member.get("/internal/doctor")
+
+    with ThreadPoolExecutor() as pool:
+        pool.map(repeat, cluster.members)
+        try:
+            yield
+        finally:
+            done.set()
 
 
 def launch(api: Daemon, name: str, network: str, member: str) -> Guest:
@@ -554,6 +578,70 @@ def test_gateway_that_answers_no_member_is_only_reported_and_probes_write_nothin
     finally:
         site.cluster.switch.heal(4)
     assert wait_status(site.api, PUBLIC[4], "Protected")["location"] == "m3"
+
+
+@pytest.mark.release
+@pytest.mark.own_cluster
+def test_upgrade_and_rolling_reboot_send_no_false_message(site: Site, directory: Path) -> None:
+    api = site.api
+    address = "10.94.0.108"
+    api.lxc("delete", "--force", "one", "two", "other")
+    for public in PUBLIC.values():
+        api.delete(f"{FORWARDS}/{public}")
+    api.lxc("init", "bb", "db", "--network=front", "--target=m1", "--config=cluster.failover=true")
+    api.lxc("config", "device", "set", "db", "eth0", "ipv4.address=10.96.0.50")
+    api.lxc("storage", "volume", "create", "default", "data", "--target=m1")
+    api.lxc("storage", "volume", "attach", "default", "data", "db", "/data")
+    failover.set_threshold(api, 30)
+    api.post(FORWARDS, {"listen_address": address, "config": {"target_address": "10.96.0.50"}})
+    failover.wait_protected(api, "db")
+    api.lxc("start", "db")
+    move(api, address, "m1")
+    warnings = api.get("/1.0/warnings?recursion=1")
+    of_this_host = {one["type"] for one in warnings if one["status"] == "new" and not one["entity_url"]}
+
+    def settle() -> None:
+        failover.wait_for_voters(site.cluster)
+        failover.wait_running(api, "db")
+        failover.wait_protected(api, "db", 60)
+        wait_status(api, address, "Protected")
+
+    @contextmanager
+    def inbox(name: str) -> Iterator[list[Any]]:
+        """Yield a list that has the block's notifications afterwards. Checks run at every moment, as for `status`."""
+        config = {"webhook.url": remote.url(name), "interval": "0", "ignore": ",".join(of_this_host)}
+        api.post("/1.0/notification-channels", {"name": name, "type": "webhook", "config": config})
+        items: list[Any] = []
+        with checking(site.cluster):
+            yield items
+            # A true problem comes last. Once it has arrived, so have all before it.
+            api.post(FORWARDS, {"listen_address": "10.94.0.109", "config": {"target_address": "10.96.0.51"}})
+            remote.wait(name, VACANT)
+        api.delete(f"/1.0/notification-channels/{name}")
+        api.delete(f"{FORWARDS}/10.94.0.109")
+        items += [one for message in remote.messages(name) for one in message["body"]["items"] if one["type"] != VACANT]
+
+    with receivers(directory / "receivers", site.outside.host) as remote:
+        settle()
+        with inbox("upgrade") as upgrade:
+            for member in site.cluster.members:
+                member.terminate()
+                member.start().wait_ready()
+                settle()
+        assert (failover.status(api, "db")["location"], status(api, address)["location"]) == ("m1", "m1")
+        with inbox("reboot") as reboot:
+            for member in site.cluster.members:
+                member.command("shutdown")
+                member.start().wait_ready()
+                settle()
+    # Under load, a member may really be away for longer than the offline threshold.
+    false = [
+        one for one in upgrade + reboot if one["type"] not in ("Offline cluster member", "Instance has failed over")
+    ]
+    assert not false, "\n".join(f"{one in upgrade} {one['type']}: {one['message']}" for one in false)
+    assert "Instance has failed over" not in str(upgrade)
+    handovers = [one["message"] for one in reboot if one["type"] == "Instance has failed over"]
+    assert handovers and all("its host was shut down. No data was lost" in message for message in handovers)
 
 
 @pytest.mark.release
