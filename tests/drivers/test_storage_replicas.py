@@ -318,3 +318,34 @@ async def test_only_changes_of_the_volume_itself_count(pools: list[Driver]) -> N
     assert not await is_unchanged(here, "missing")
     await here.restore_volume(SNAPSHOT, C1)
     assert not await is_unchanged(here, "a")
+
+
+@pytest.mark.parametrize("is_started", [False, True])
+async def test_diverged_volume_leaves_a_common_parent(pools: list[Driver], is_started: bool) -> None:
+    """After a failover, its host receives only the changes. Or its clone is started, and only those are sent back."""
+    old, new = pools
+    diverged = Volume(C1.kind, "c1-diverged")
+    (await old.create_volume(C1) / "large").write_bytes(data := os.urandom(LARGE))
+    await transfer(pools, C1, "common", "")
+    (old.path(C1) / "old").touch()
+    await replicas(new).promote("in", "common", C1)
+    await replicas(new).rename("in", "out")
+    (new.path(C1) / "new").touch()
+    await replicas(old).rename("out", "in")
+    await replicas(old).mark_received("in", "common")
+    await old.rename_volume(C1, diverged.name)
+    if is_started:
+        await old.copy_volume(diverged, C1)
+        await replicas(old).rename("in", "out")
+        await old.delete_volume(diverged)
+        await replicas(new).rename("out", "in")
+        await replicas(new).mark_received("in", "common")
+        await new.rename_volume(C1, diverged.name)
+    sender, receiver = (old, new) if is_started else (new, old)
+    assert await transfer([sender, receiver], C1, "next", "common") < LARGE / 8
+    await replicas(receiver).prune("in", ["next"])
+    assert {file.name for file in receiver.path(diverged).iterdir()} == {"large", "new" if is_started else "old"}
+    await receiver.delete_volume(diverged)
+    await replicas(receiver).promote("in", "next", C1)
+    assert {file.name for file in receiver.path(C1).iterdir()} == {"large", "old" if is_started else "new"}
+    assert (receiver.path(C1) / "large").read_bytes() == data
