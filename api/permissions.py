@@ -135,6 +135,9 @@ class Permission(Enum):
     VIEW_TRASH = _needs(Entitlement.VIEW, Entitlement.VIEW_VOLUMES)
     RESTORE_TRASH = _needs(Entitlement.CREATE, Entitlement.CREATE_VOLUMES)
     DELETE_TRASH = _needs(Entitlement.DELETE, Entitlement.DELETE_VOLUMES)
+    LIST_INSTANCES = _lists_all(Entitlement.VIEW)
+    VIEW_ALL = _needs(Entitlement.VIEW)
+    DELETE_ALL = _needs(Entitlement.DELETE)
     VIEW_OFFSITE = _needs(Entitlement.VIEW, Entitlement.VIEW_VOLUMES, Entitlement.VIEW_IMAGES)
     OFFSITE = _needs(Entitlement.BACKUPS, Entitlement.EDIT_VOLUMES, Entitlement.EDIT_IMAGES)
 

@@ -15,6 +15,7 @@ from lxdnode.node.evacuation.manager import Evacuations
 from lxdnode.node.evacuation.steps import EvacuationSteps
 from lxdnode.node.exports.manager import Backups
 from lxdnode.node.exports.recovery_writer import RecoveryWriter
+from lxdnode.node.failover import copies
 from lxdnode.node.failover import db as failover_db
 from lxdnode.node.failover.manager import Failover
 from lxdnode.node.healthchecks.monitor import HealthMonitor
@@ -190,12 +191,13 @@ class InstanceManager:
         ]
 
     def check_removable(self, view: View, number: int) -> None:
-        """Raise NodeError if a member that is about to be removed still has instances."""
+        """Raise NodeError if a member that is about to be removed still has instances or diverged data."""
         held = [instance for _, instance in view.all(INSTANCES) if instance.member == number]
         if held:
             noun = "containers" if all(instance.type == CONTAINER for instance in held) else "instances"
             names = ", ".join(sorted(instance.qualified_name for instance in held))
             raise NodeError(f"node still has the following {noun}: {names}")
+        copies.check_none(view, "remove the member", member=number)
 
     def remove_member(self, tx: Tx, number: int) -> None:
         """Delete the instance records of a forcibly removed member, whose data is lost with it."""

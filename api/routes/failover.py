@@ -1,23 +1,32 @@
 """The endpoints for the failover of instances, its status, and their replication."""
 
+from functools import partial
+
 import msgspec
 from quart.wrappers import Response
 
+from lxdnode.api.forward import forward
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, raw, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_instance, start_operation
 from lxdnode.api.types.instances import FailoverPost
-from lxdnode.node.errors import Forbidden
-from lxdnode.node.failover import bound_addresses, handover, status
+from lxdnode.drivers.storage.base import Kind
+from lxdnode.node.auth.grants import Entitlement
+from lxdnode.node.errors import Forbidden, Invalid, Unavailable
+from lxdnode.node.failover import bound_addresses, copies, handover, status
+from lxdnode.node.failover.copies import DataCopy
 from lxdnode.node.failover.records import Handover, VolumeRef
 from lxdnode.node.failover.replication import ReplicaRequest
 from lxdnode.node.failover.status import FailoverStatus
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.projects.records import VOLUMES_FEATURE
+from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("failover", __name__)
+_DIVERGED = "/1.0/diverged-data"
 
 
 @blueprint.api_route(
@@ -60,11 +69,78 @@ async def fail_over(request: ApiRequest) -> Response:
     name = request.arguments["name"]
     id = instance_db.find(await request.view(), request.project, name)
     body = await request.json(FailoverPost)
-    planned = handover.plan(node, id, "an administrator asked for it", accepts_loss=body.accept_loss)
+    reason = "an administrator asked for it"
+    if not body.copy:
+        planned = handover.plan(node, id, reason, accepts_loss=body.accept_loss)
+    elif body.accept_loss:
+        planned = handover.plan_with_copy(node, id, reason, body.copy)
+    else:
+        raise Invalid('An older copy lacks the latest writes. To start it, set "accept_loss" too')
     await handover.request(node, id, planned, request.caller.author)
     return start_operation(
         request, "Failing over instance", name, lambda _op: handover.wait_until_done(node, id, planned)
     )
+
+
+@blueprint.api_route(
+    "GET", _DIVERGED, permission=Permission.LIST_INSTANCES, extension="cluster_healing", response=list[DataCopy]
+)
+async def list_diverged(request: ApiRequest) -> Response:
+    """List the diverged data that failovers have left in a project, or with `all-projects` in all, oldest first."""
+    view = await request.view()
+    entries = (entry for entry in copies.listed(view) if request.includes(entry.project, Entitlement.VIEW))
+    return sync([copies.describe(view, entry, request.node.members) async for entry in Sliced(entries)])
+
+
+@blueprint.api_route(
+    "GET", f"{_DIVERGED}/<name>", permission=Permission.VIEW_ALL, extension="cluster_healing", response=DataCopy
+)
+async def show_diverged(request: ApiRequest) -> Response:
+    """Get the location of diverged data, and the period of the writes that it holds."""
+    view = await request.view()
+    return sync(
+        copies.describe(view, copies.find(view, request.project, request.arguments["name"]), request.node.members)
+    )
+
+
+@blueprint.api_route("POST", f"{_DIVERGED}/<name>", permission=Permission.CREATE, extension="cluster_healing")
+async def open_diverged(request: ApiRequest) -> Response:
+    """Make diverged data a stopped instance of the same name, with its snapshots and custom volumes.
+
+    The client must also be allowed to access the files of the project's instances, and to create those volumes.
+    """
+    request.require(Entitlement.FILES)
+    name = request.arguments["name"]
+    view = await request.view()
+    entry = copies.find(view, request.project, name)
+    _require_on_volumes(request, entry, Entitlement.CREATE_VOLUMES)
+    if problem := copies.unavailable(view, entry, request.node.members):
+        raise Unavailable(f'Cannot open diverged data "{name}" yet: {problem}')
+    if entry.member != request.node.member:
+        return forward(request, entry.member)
+    open_data = partial(request.services.orphans.open_diverged, request.project, name, request.caller.author)
+    return start_operation(request, "Opening diverged data", name, lambda _op: open_data())
+
+
+@blueprint.api_route(
+    "DELETE", f"{_DIVERGED}/<name>", permission=Permission.DELETE_ALL, extension="cluster_healing", idempotent=True
+)
+async def discard_diverged(request: ApiRequest) -> Response:
+    """Delete diverged data permanently. Its member frees the space in the background, or when it returns."""
+
+    def discard(tx: Tx) -> None:
+        entry = copies.claim(tx, request.project, request.arguments["name"])
+        _require_on_volumes(request, entry, Entitlement.DELETE_VOLUMES)
+        copies.discard(tx, entry)
+
+    await request.transact(discard)
+    return empty()
+
+
+def _require_on_volumes(request: ApiRequest, entry: copies.Entry, entitlement: Entitlement) -> None:
+    """Raise Forbidden unless the client has an entitlement in the project of the diverged custom volumes, if any."""
+    if any(volume.kind is Kind.CUSTOM for volume in entry.record.volumes):
+        request.require_feature(VOLUMES_FEATURE, entitlement)
 
 
 @blueprint.api_route(

@@ -13,6 +13,7 @@ from lxdnode.api.types.storage import Inodes, Pool, PoolPut, PoolsPost, Resource
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import NotFound
+from lxdnode.node.failover import copies
 from lxdnode.node.projects import limits, restrictions, trash
 from lxdnode.node.projects.records import find_project, profile_url
 from lxdnode.node.storage import pools_db, volumes_db
@@ -141,6 +142,7 @@ async def delete_pool(request: ApiRequest) -> Response:
 
     await request.view()
     leave_witness(request)
+    copies.check_none(request.node.store.view(), f'delete storage pool "{name}"', pool=name)
     await request.services.storage.check_no_orphans(name)
     await request.node.operations.run_synchronous(delete)
     return empty()

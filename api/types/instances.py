@@ -272,6 +272,10 @@ class Output(msgspec.Struct):
 
 
 class FailoverPost(msgspec.Struct):
-    """Request to fail over an instance. With `accept_loss`, it goes ahead even if the replica cannot be updated."""
+    """Request to fail over an instance. With `accept_loss`, it goes ahead even if the replica cannot be updated.
+
+    `copy` is the name of one of the `copies` in its failover status, to start instead. That needs `accept_loss`.
+    """
 
     accept_loss: bool = False
+    copy: str = ""

@@ -2,6 +2,7 @@
 
 from datetime import datetime
 from functools import partial
+from typing import Any
 from urllib.parse import quote
 
 import click
@@ -13,6 +14,7 @@ from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import escape_unprintable, format_option, progress, show
 
 _COLUMNS = ("project", "name", "location", "status", "standby", "replica_age", "message")
+_DIVERGED = "/1.0/diverged-data"
 
 
 @click.group()
@@ -26,7 +28,7 @@ def failover() -> None:
 def list_instances(directory: str | None, style: str) -> None:
     """List the instances with cluster.failover=true, and the age of their replicas in seconds.
 
-    Below the table are the addresses that would not follow their instance to another member.
+    Below the table are the addresses that would not follow their instance to another member, and diverged data.
     """
     rows = Client(state_directory(directory)).request("GET", "/1.0/cluster/failover")
     show(rows, _COLUMNS, style)
@@ -35,6 +37,10 @@ def list_instances(directory: str | None, style: str) -> None:
         click.echo("These addresses would not follow their instance. Those on an overlay network do:")
         for line in bound:
             click.echo(f"  {escape_unprintable(line)}")
+    left = [copy for row in rows for copy in row["diverged"]]
+    if left and style == "table":
+        click.echo('Failovers have left writes behind that the instances lack. See "lxd-node failover diverged":')
+        _show_copies(left, "table", "project", "instance")
 
 
 @failover.command()
@@ -52,18 +58,24 @@ def replicate(directory: str | None, project: str, name: str) -> None:
 @directory_option
 @project_option
 @click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+@click.option("--copy", metavar="COPY", default="", help="The copy to start if the instance has no replica.")
 @click.argument("name")
-def force(directory: str | None, project: str, yes: bool, name: str) -> None:
+def force(directory: str | None, project: str, yes: bool, copy: str, name: str) -> None:
     """Fail over the instance NAME now, after showing how much could be lost.
 
     It starts on another member once its own has confirmed that it is stopped, or that member's lease has expired.
+
+    If its member is offline and no replica can take over, the older copies that members have are listed, each with the
+    period of its writes. The chosen one is started, and the others are kept as diverged data.
     """
     client = Client(state_directory(directory))
     statuses = client.request("GET", "/1.0/cluster/failover")
     status = next((one for one in statuses if (one["project"], one["name"]) == (project, name)), None)
     if status is None:
         raise ApiError(f'Project "{project}" has no instance "{name}" with cluster.failover=true')
-    if status["replica_taken_at"]:
+    if status["copies"]:
+        copy = _choose_copy(status, copy, may_ask=not yes)
+    elif status["replica_taken_at"]:
         taken_at = datetime.fromisoformat(status["replica_taken_at"])
         click.echo(
             f"The replica on {status['standby']} is from {taken_at:%F %T} UTC. "
@@ -71,14 +83,94 @@ def force(directory: str | None, project: str, yes: bool, name: str) -> None:
             "will be missing. They then stay on that member as diverged data."
         )
     if not yes:
-        click.confirm(
-            f"Stop {name} of project {project} on {status['location']}, and start it on another member?", abort=True
-        )
+        where = f"from {copy}" if copy else "on another member"
+        click.confirm(f"Stop {name} of project {project} on {status['location']}, and start it {where}?", abort=True)
     with progress(f"waiting until {name} has certainly stopped, and failing over"):
-        client.request("POST", _url(project, name, "failover"), {"accept_loss": True})
+        client.request("POST", _url(project, name, "failover"), {"accept_loss": True, "copy": copy})
     status = client.request("GET", _url(project, name, "state"))["failover"]
     data = "the replica's data" if status["last_failover"]["lost_since"] else "all of its data"
+    data = f"the data of {copy}" if copy else data
     click.echo(f"{name} of project {project} is now on {status['location']}, with {data}")
+
+
+def _choose_copy(status: dict[str, Any], given: str, *, may_ask: bool) -> str:
+    """List the copies from which an instance can start, and return the name that was given or that the user enters."""
+    click.echo(f"{status['location']} is offline, and no replica can take over. These older copies exist:")
+    _show_copies(status["copies"], "table", "type")
+    click.echo(f"The others are kept, and so is the data on {status['location']} if it returns.")
+    if given:
+        return given
+    usable = [copy["name"] for copy in status["copies"] if not copy["problem"]]
+    if not usable:
+        raise ApiError(f"None of them can be started. Solve one's problem, or start {status['location']} again")
+    if not may_ask:
+        raise ApiError(f"Choose one with --copy, such as: --copy {usable[0]}")
+    return str(click.prompt("Copy to start", type=click.Choice(usable)))
+
+
+def _show_copies(copies: list[dict[str, Any]], style: str, *first: str) -> None:
+    """Print copies in a format of `show`, with the columns `first` before the usual ones."""
+    if style == "table":
+        copies = [copy | {key: _utc(copy[key]) for key in ("since", "until")} for copy in copies]
+    show(copies, (*first, "name", "location", "since", "until", "problem"), style)
+
+
+def _utc(time: str | None) -> str:
+    return f"{datetime.fromisoformat(time):%F %T} UTC" if time else ""
+
+
+@failover.group()
+def diverged() -> None:
+    """Recover or delete the writes that a failover has left on an instance's old member."""
+
+
+@diverged.command("list")
+@directory_option
+@project_option
+@click.option("--all-projects", is_flag=True, help="List the diverged data of all projects.")
+@format_option
+def list_diverged(directory: str | None, project: str, all_projects: bool, style: str) -> None:
+    """List the diverged data, with its member and the period of the writes that only it holds."""
+    query = "all-projects=true" if all_projects else f"project={quote(project, safe='')}"
+    _show_copies(
+        Client(state_directory(directory)).request("GET", f"{_DIVERGED}?{query}"), style, "project", "instance"
+    )
+
+
+@diverged.command("open")
+@directory_option
+@project_option
+@click.argument("name")
+def open_diverged(directory: str | None, project: str, name: str) -> None:
+    """Make the diverged data NAME a stopped instance of that name, with its snapshots and custom volumes.
+
+    The instance has new MAC addresses, and no static addresses or proxies. Delete it and its volumes afterwards.
+    """
+    client = Client(state_directory(directory))
+    copy = client.request("GET", _diverged_url(project, name))
+    with progress("opening"):
+        client.request("POST", _diverged_url(project, name))
+    volumes = f", with the custom volumes {', '.join(copy['volumes'])}," if copy["volumes"] else ""
+    report_change(f"Opened {name} on {copy['location']}{volumes}", project)
+
+
+@diverged.command("discard")
+@directory_option
+@project_option
+@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+@click.argument("name")
+def discard_diverged(directory: str | None, project: str, yes: bool, name: str) -> None:
+    """Delete the diverged data NAME permanently. A member that is offline does so when it returns."""
+    client = Client(state_directory(directory))
+    if not yes:
+        _show_copies([client.request("GET", _diverged_url(project, name))], "table", "project", "instance")
+        click.confirm("Permanently delete the only copy of these writes?", abort=True)
+    client.request("DELETE", _diverged_url(project, name))
+    report_change(f"Discarded {name}", project)
+
+
+def _diverged_url(project: str, name: str) -> str:
+    return f"{_DIVERGED}/{quote(name, safe='')}?project={quote(project, safe='')}"
 
 
 @failover.command()

@@ -1,14 +1,15 @@
 """List, adopt and delete orphaned volumes: those in this member's pools that have no database record.
 
 Orphans result from restoring a database backup or from copying data into a pool. They are adopted or deleted only on
-request.
+request. Diverged data is no orphan, but is opened with the same means.
 """
 
 import dataclasses
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 
 import msgspec
 import trio
@@ -18,17 +19,21 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import DIRECTORIES, Kind, Volume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.block_volume_files import current_size
+from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.drivers.storage.vm_volumes import is_vm_volume
 from lxdnode.node.cluster import orphan_metadata
 from lxdnode.node.cluster.orphan_metadata import OrphanMetadata
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import AlreadyExists, NodeError, Unavailable
 from lxdnode.node.exports import importer
 from lxdnode.node.exports.format import BackupInstance
-from lxdnode.node.failover.db import DIVERGED
+from lxdnode.node.failover import copies
+from lxdnode.node.failover.db import MARKER
+from lxdnode.node.failover.leftovers import true_orphans
+from lxdnode.node.failover.records import DIVERGED, Divergence, VolumeRef
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import failover_policy, snapshot_db
 from lxdnode.node.instances import name_reservations as instance_name_reservations
-from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.config.instance_keys import FAILOVER
 from lxdnode.node.instances.config.validation import find_profiles_for_create, profile_ids
 from lxdnode.node.instances.config.volatile import UUID
@@ -47,6 +52,8 @@ from lxdnode.node.store.tables import Tx, View
 _HAS_IDENTITY = {"hwaddr", "ipv4.address", "ipv6.address", "host_name"}
 """The keys of a NIC that two instances cannot share."""
 _CUSTOM = (Kind.CUSTOM, Kind.CUSTOM_SNAPSHOT)
+_BATCH_SIZE = 100
+"""Volumes whose records one transaction writes when diverged data is opened."""
 
 
 class OrphanResult(msgspec.Struct):
@@ -113,6 +120,60 @@ class Orphans:
         async with self._locked_orphans(names) as volumes:
             return await self._for_each(volumes, take)
 
+    async def open_diverged(self, project: str, name: str, requestor: str) -> None:
+        """Make this member's diverged data a stopped instance with its snapshots and custom volumes, in place.
+
+        Raises:
+            NodeError: It cannot be read, a name is taken, or the project does not allow it. Nothing has changed then.
+        """
+        node = self._node
+        await node.wait_until_ready()
+        async with node.locks.hold_named("unknown", "open diverged data"):
+            await node.store.confirm()
+            entry = copies.find(node.store.view(), project, name)
+            if problem := copies.unavailable(node.store.view(), entry, node.members):
+                raise Unavailable(f'Cannot open diverged data "{name}" yet: {problem}')
+            parts = await self._describe_diverged(entry.record)
+
+            def write(tx: Tx, batch: list[_Orphan]) -> None:
+                for orphan in batch:
+                    self._write_records(tx, orphan, parts[orphan])
+
+            def write_first(tx: Tx) -> None:
+                if copies.claim(tx, project, name) != entry:
+                    raise NodeError(f'Diverged data "{name}" has changed. Try again')
+                if tx.find(KIND, name, project):
+                    raise AlreadyExists(f'Cannot open diverged data: rename the existing instance "{name}" first')
+                tx.delete(DIVERGED, entry.key, str(entry.member))
+                write(tx, batches[0])
+
+            # Only very many snapshots need a second transaction. A crash before it leaves them as orphans.
+            batches = [list(parts)[first : first + _BATCH_SIZE] for first in range(0, len(parts), _BATCH_SIZE)]
+            commit = partial(node.store.transact, requestor=requestor, request=f"open diverged data {name}", waits=True)
+            await commit(write_first)
+            for batch in batches[1:]:
+                await commit(partial(write, batch=batch))
+            await node.watermark.advance()
+            for orphan in (orphan for orphan in parts if orphan.volume.kind is Kind.CONTAINER):
+                self._storage.link_all(orphan.pool, orphan.volume.name)
+
+    async def _describe_diverged(self, divergence: Divergence) -> dict[_Orphan, OrphanMetadata]:
+        """Return the metadata of the volumes of diverged data: custom volumes, the root volume, and then snapshots."""
+        custom = dict(_custom_metadata(self._node.store.view(), divergence))
+        volumes = sorted(divergence.volumes, key=lambda one: (one.kind.is_snapshot, one.kind is not Kind.CUSTOM))
+        parts = [_Orphan(volume.pool, copies.stored(volume, divergence)) for volume in volumes]
+        found = dict[_Orphan, OrphanMetadata]()
+
+        async def note(orphan: _Orphan, recovered: OrphanMetadata) -> None:
+            found[orphan] = recovered
+
+        unknown = [part for part in parts if part not in custom]
+        for part, result in zip(unknown, await self._for_each(unknown, note), strict=True):
+            if result.problem and not part.volume.kind.is_snapshot:  # A broken snapshot becomes an orphan.
+                raise NodeError(f"Cannot read the diverged data in {result.name}: {result.problem}")
+        found |= custom
+        return {part: found[part] for part in parts if part in found}
+
     async def forget(self, names: Collection[str]) -> list[OrphanResult]:
         """Delete the named orphaned volumes."""
         await self._node.wait_until_ready()
@@ -162,7 +223,7 @@ class Orphans:
             link.unlink()
 
     async def _find_all(self) -> list[_Orphan]:
-        return [_Orphan(*orphan) for orphan in await self._storage.all_orphans(self._node.store.view())]
+        return [_Orphan(*orphan) for orphan in await true_orphans(self._node, self._storage.all_orphans)]
 
     async def _for_each(
         self, volumes: list[_Orphan], work: Callable[[_Orphan, OrphanMetadata], Awaitable[None]]
@@ -269,6 +330,29 @@ class Orphans:
         return id
 
 
+def _custom_metadata(view: View, divergence: Divergence) -> Iterator[tuple[_Orphan, OrphanMetadata]]:
+    """Yield the metadata of the custom volumes in diverged data and of their snapshots. The pool's is for old names."""
+    snapshots: list[VolumeRef] = []
+    for volume in divergence.volumes:
+        if volume.kind is Kind.CUSTOM_SNAPSHOT:  # They precede their volume.
+            snapshots.append(volume)
+            continue
+        if saved := divergence.custom.get(volume.id):
+            state = divergence.states.get(volume.id)
+            config = {key: value for key, value in saved.config.items() if state is None or key not in IDMAP_KEYS}
+            record = msgspec.structs.replace(
+                saved, name=copies.custom_name(volume, divergence), config=config | (state or {})
+            )
+            yield _Orphan(volume.pool, copies.stored(volume, divergence)), OrphanMetadata(record, "")
+            for one in snapshots:
+                # The failover has deleted the records of the snapshots that the replica lacked.
+                unnamed = VolumeSnapshot(f"diverged-{one.id[:8]}", config=record.config, created_at=divergence.until)
+                snapshot = view.get(VOLUME_SNAPSHOTS, one.id, volume.id) or unnamed
+                metadata = OrphanMetadata(snapshot, "", volume=record.name, project=record.project)
+                yield _Orphan(one.pool, copies.stored(one, divergence)), metadata
+        snapshots = []
+
+
 def _check_not_reserved(view: View, orphan: _Orphan) -> None:
     """Raise NodeError if an apparently orphaned volume may belong to an unfinished rename or move.
 
@@ -295,12 +379,12 @@ def _check_project_exists(view: View, project: str) -> None:
         raise NodeError(f'its project does not exist: run "lxc project create {project}", then adopt this volume')
 
 
-def _as_separate_instance(saved: BackupInstance, name: str, expanded: Devices) -> BackupInstance:
+def _as_separate_instance(view: View, saved: BackupInstance, name: str, expanded: Devices) -> BackupInstance:
     """Keep the data that a failover has left behind from competing with the instance, which runs elsewhere.
 
     It gets none of that instance's addresses and ports, and its disks refer to the volumes that were left with it.
     """
-    _original, marker, time = name.partition("/")[0].rpartition(DIVERGED)
+    _original, marker, time = name.partition("/")[0].rpartition(MARKER)
     if not marker:
         return saved
     config = {key: value for key, value in saved.config.items() if not key.endswith(".hwaddr") and key != UUID}
@@ -308,6 +392,8 @@ def _as_separate_instance(saved: BackupInstance, name: str, expanded: Devices) -
     for key, device in expanded.items():
         if device.get("type") == "proxy" or (device.get("type") == "nic" and _HAS_IDENTITY & device.keys()):
             devices[key] = {"type": "none"}
+        elif attaches_volume(device) and not failover_policy.is_replicated(view, device["pool"]):
+            devices[key] = {"type": "none"}  # A volume on shared storage has gone with the instance.
         elif attaches_volume(device):
             devices[key] = device | {"source": renamed_source(device, volume_name(device) + marker + time)}
     config |= {FAILOVER: "false", "boot.autostart": "false"}
@@ -320,4 +406,4 @@ def _adapt_to_cluster(tx: Tx, project: str, saved: BackupInstance, pool: str, na
     existing = [profile for _, profile in find_profiles_for_create(tx, project, names)]
     expanded = apply_profiles(existing, {}, saved.devices)[1]
     devices = snapshot_db.with_root_pool(saved.devices, expanded, pool)
-    return _as_separate_instance(msgspec.structs.replace(saved, profiles=names, devices=devices), name, expanded)
+    return _as_separate_instance(tx, msgspec.structs.replace(saved, profiles=names, devices=devices), name, expanded)

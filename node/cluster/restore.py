@@ -17,7 +17,7 @@ from lxdnode.node.cluster_resources.db import required_for_join
 from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.errors import Invalid
 from lxdnode.node.failover import db as failover_db
-from lxdnode.node.failover.records import REPLICAS
+from lxdnode.node.failover.records import DIVERGED, REPLICAS
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.files import files_of
 from lxdnode.node.instances.records import INSTANCES
@@ -221,6 +221,8 @@ class RestoredDatabase:
         for id in self._present.state.groups(REPLICAS.name):
             if replica := self._present.get(REPLICAS, str(self.member), id):
                 tx.put(REPLICAS, str(self.member), replica, id)
+        for name, divergence in self._present.all(DIVERGED, str(self.member)):
+            tx.put(DIVERGED, name, divergence, str(self.member))
         if key := self._present.get(SETTINGS, BACKUP_SIGNING_KEY, SECRET_GROUP):
             tx.put(SETTINGS, BACKUP_SIGNING_KEY, key, SECRET_GROUP)
         external_db.await_present_holders(tx, self._present, self.member)

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from lxdnode.node.cluster import health
+from lxdnode.node.failover.leftovers import true_orphans
 from lxdnode.node.images.images import Images
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import daemon_version
@@ -11,7 +12,6 @@ from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.schema_version import outdated_message
-from lxdnode.node.store.tables import View
 from lxdnode.node.tls import keypair
 from lxdnode.raft.histogram import BOUNDS
 
@@ -42,7 +42,7 @@ async def describe(node: Node, storage: Storage, images: Images) -> dict[str, An
         },
         "missing": [member_db.name_of(view, number) for number in status.missing],
         "members": list(_members(node, status.applied)),
-        **await _pools(storage, view),
+        **await _pools(node, storage),
         "unknown_images": images.orphan_paths(view),
         "lateness": {"bounds": BOUNDS, "counts": node.log.loop_lag.counts},
     }
@@ -60,10 +60,11 @@ def summary(node: Node) -> dict[str, Any]:
     }
 
 
-async def _pools(storage: Storage, view: View) -> dict[str, list[str]]:
+async def _pools(node: Node, storage: Storage) -> dict[str, list[str]]:
     warnings, unknown = storage.usage_monitor.warnings(), []
     try:
-        unknown = await storage.orphan_paths(view)
+        orphans = await true_orphans(node, storage.local_orphans)
+        unknown = [str(storage.driver(pool).path(volume)) for pool, volume in orphans]
     except OSError as error:  # The rest of the status matters most when a disk is failing.
         warnings.append(f"A storage pool cannot be read, so orphaned volumes are not listed: {error}")
     return {"full_pools": warnings, "unknown": unknown}

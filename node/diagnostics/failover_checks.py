@@ -1,13 +1,17 @@
 """Diagnostic checks of failover: the lease, the replicas, and work that keeps failing."""
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 
 from lxdnode.node.diagnostics.findings import Context, Finding
-from lxdnode.node.failover import status
+from lxdnode.node.failover import copies, status
+from lxdnode.node.failover.leftovers import Located
 from lxdnode.node.failover.manager import Failover
-from lxdnode.node.failover.records import LEASES
+from lxdnode.node.failover.records import FAILING_OVER, LEASES
+from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.records import INSTANCES, expand
+from lxdnode.node.projects.records import qualify
 from lxdnode.node.store.lifecycle_events import url
 
 _REMEDY = 'Fix that cause. "lxd-node failover list" shows the state of all protected instances'
@@ -17,7 +21,7 @@ _RECENT = timedelta(days=1)
 async def check_failover(context: Context) -> list[Finding]:
     """Check that this member's instances with `cluster.failover=true` would fail over, and that failovers finish."""
     failover = context.require_daemon().failover
-    findings = [*_instances(context, failover), *_recent_failovers(context)]
+    findings = [*_instances(context, failover), *_recent_failovers(context), *_diverged_data(context)]
     if failover.lease.error:
         message = f"This member's protected instances are at risk: {failover.lease.error}"
         findings.append(Finding("Lease or watchdog problem", "high", message, _REMEDY))
@@ -47,11 +51,61 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
             kind,
             "moderate" if id in own and current.status in ("Protected", "Degraded") else "high",
             f'Instance "{instance.qualified_name}": ' + "; ".join(filter(None, (current.message, *errors))),
-            _REMEDY,
+            _choice_remedy(current) or _REMEDY,
             instance.qualified_name,
             url("instances", instance.name, project=instance.project),
             cluster_wide=id not in own and not errors,
+            is_outage=id in stranded and failover_policy.should_run(instance),
         )
+
+
+def _choice_remedy(current: status.FailoverStatus) -> str:
+    if not current.copies:
+        return ""
+    force = copies.command(f"force {current.name}", current.project)
+    return f"Start {current.location} again, which loses nothing, or choose one of the older copies with {force}"
+
+
+def _diverged_data(context: Context) -> Iterator[Finding]:
+    view = context.view
+    for entry in copies.listed(view):
+        instance = view.get(INSTANCES, entry.record.container)
+        if instance and instance.operation == FAILING_OVER and not entry.is_kept:
+            continue  # The new member may still fetch it.
+        copy = copies.describe(view, entry, context.require_daemon().node.members)
+        inspect = copies.command(f"diverged open {copy.name}", copy.project)
+        discard = copies.command(f"diverged discard {copy.name}", copy.project)
+        # The text does not follow the member's state, so that its return changes no warning.
+        yield Finding(
+            "Diverged data",
+            "moderate",
+            f'Instance "{qualify(copy.project, copy.instance)}" lacks {copies.period(copy.since, copy.until)}, which '
+            f'a failover has left on {copy.location} as "{copy.name}"',
+            f"While {copy.location} is online, {inspect} makes it a stopped instance, from which you can recover "
+            f"them. If you are sure that you need none, run {discard}",
+            qualify(copy.project, copy.name),
+            url("diverged-data", copy.name, project=copy.project),
+            cluster_wide=True,
+        )
+
+
+def unrecorded_diverged_data(orphans: Iterable[Located]) -> list[Finding]:
+    """Return one finding for each failover among the orphans, as left by a version before 0.1.0 or by a recovery."""
+    groups = defaultdict[str, list[str]](list)
+    for pool, volume in orphans:
+        if suffix := copies.suffix_of(volume.name):
+            groups[suffix] += [] if volume.kind.is_snapshot else [f"{pool}/{volume.path}"]
+    return [
+        Finding(
+            "Diverged data",
+            "moderate",
+            f"This member has volumes named *{suffix}, which may hold the only copy of the last writes before a "
+            "failover at that time (UTC)",
+            f"Make them a stopped instance with: lxd-node adopt {' '.join(names) or '--dry-run'}",
+            suffix,
+        )
+        for suffix, names in groups.items()
+    ]
 
 
 def _recent_failovers(context: Context) -> Iterator[Finding]:
@@ -63,9 +117,7 @@ def _recent_failovers(context: Context) -> Iterator[Finding]:
         remedy = "This warning ends after a day"
         if last.lost_since:
             loss = f"Any writes after {last.lost_since:%F %T} UTC are missing"
-            remedy = (
-                f'If there were some, "lxd-node adopt --dry-run" lists the diverged data once {last.source} is back'
-            )
+            remedy = f"{copies.command('diverged list', instance.project)} shows where they are, if there were some"
         yield Finding(
             "Instance has failed over",
             "moderate" if last.lost_since else "low",

@@ -12,8 +12,10 @@ from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.drivers.storage.usage import of_file_system
+from lxdnode.node.diagnostics.failover_checks import unrecorded_diverged_data
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
-from lxdnode.node.failover.records import DIVERGENCES
+from lxdnode.node.failover.copies import suffix_of
+from lxdnode.node.failover.leftovers import true_orphans
 from lxdnode.node.instances.intents import is_receiving
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.projects import trash
@@ -82,16 +84,15 @@ async def check_orphans(context: Context) -> list[Finding]:
     daemon = context.require_daemon()
     if not daemon.node.ready.is_set():
         raise Skip("the daemon is starting")
-    orphans = await daemon.storage.local_orphans(context.view)
+    orphans = await true_orphans(daemon.node, daemon.storage.local_orphans)
     # A volume that is being renamed or received has no record yet.
     if orphans and (daemon.node.locks.is_any_object_held or is_receiving(daemon.node)):
         raise Skip("instances or volumes are being changed")
-    if orphans and context.view.raw_records(DIVERGENCES.name, str(context.member)):
-        raise Skip("the volumes that a failover has left are being compared with the replica")
     by_pool: dict[str, list[str]] = {}
     for pool, volume in orphans:
-        by_pool.setdefault(pool, []).append(f"{pool}/{volume.path}")
-    return [_orphans_of(pool, names) for pool, names in by_pool.items()]
+        if not suffix_of(volume.name):
+            by_pool.setdefault(pool, []).append(f"{pool}/{volume.path}")
+    return [_orphans_of(pool, names) for pool, names in by_pool.items()] + unrecorded_diverged_data(orphans)
 
 
 def _orphans_of(pool: str, names: list[str]) -> Finding:

@@ -2,7 +2,8 @@
 
 import time
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 
 import msgspec
 
@@ -10,14 +11,16 @@ from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.storage import registry
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
-from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.failover.freshness import Report
 from lxdnode.node.failover.records import (
+    DIVERGED,
     DIVERGENCES,
     FAILING_OVER,
     FAILOVERS,
     HANDOVERS,
     LEASES,
+    OLD_REPLICA,
     REPLICAS,
     Copy,
     Divergence,
@@ -30,20 +33,21 @@ from lxdnode.node.failover.records import (
 )
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy, snapshot_db
+from lxdnode.node.instances.config.instance_keys import FAILOVER_STANDBY
 from lxdnode.node.instances.config.volatile import split
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import BACKUPS, INSTANCES, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.members.members import Members
-from lxdnode.node.members.records import Member
+from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.moves import db as move_db
-from lxdnode.node.projects.records import split_qualified
+from lxdnode.node.projects.records import project_id, split_qualified
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx, View
 
-DIVERGED = "-diverged-"
+MARKER = "-diverged-"
 """What follows the original name of a volume that a failover has left behind, and precedes the time."""
 _MAX_NAME_LENGTH = 63
 _STARTS_FIRST = 30.0
@@ -115,6 +119,11 @@ def missing_volume(view: View, instance: Expanded, replica: Replica) -> str:
     return next((group[-1].name for group in replicated_volumes(view, instance) if not copy_of(replica, group[-1])), "")
 
 
+def is_usable(view: View, instance: Expanded, replica: Replica) -> bool:
+    """Return whether an instance can fail over to a replica by itself, if the replica's member is available."""
+    return bool(replica.copies) and not replica.is_outdated and not missing_volume(view, instance, replica)
+
+
 def standby_obstacles(view: View, instance: Expanded, states: Members) -> dict[int, str]:
     """Return, by member ID, why each other member could not start an instance from a replica, or "" if it could."""
     workload = failover_policy.workload(instance)
@@ -132,19 +141,20 @@ def _name_conflict(view: View, instance: Expanded, member: int) -> str:
     for disk in disks.of_instance(view, instance):
         if failover_policy.is_replicated(view, disk.pool) and member in disk.namesakes:
             return f'has its own volume "{disk.name}" in pool "{disk.pool}" (rename or delete it)'
-    is_left = any(left.name == instance.qualified_name for _key, left in view.all(DIVERGENCES, str(member)))
+    pending = (left for _key, left in view.all(DIVERGENCES, str(member)))
+    is_left = any(left.container == instance.id or left.name == instance.qualified_name for left in pending)
     return "has yet to return and set its old data of the instance aside" if is_left else ""
 
 
 def diverged_suffix(at: float) -> str:
     """Return what is appended to the names of the volumes that were left behind at a Unix time."""
-    return DIVERGED + time.strftime("%Y%m%d-%H%M%S", time.gmtime(at))
+    return MARKER + time.strftime("%Y%m%d-%H%M%S", time.gmtime(at))
 
 
 def diverged_name(kind: Kind, name: str, id: str, suffix: str) -> str:
-    """Return the name under which a volume of the instance `id` is kept as an orphan.
+    """Return the name under which a volume of the instance `id` is kept as diverged data.
 
-    An instance's name is shortened so that it can be adopted. It then ends with a part of the ID, to stay unique.
+    An instance's name is shortened so that it can be opened. It then ends with a part of the ID, to stay unique.
     """
     if kind not in (Kind.CONTAINER, Kind.SNAPSHOT):
         return name + suffix
@@ -195,11 +205,34 @@ def put_replica(tx: Tx, id: str, owner: int, standby: int, replica: Replica, mov
     previous = current_replica(tx, id, owner, standby, move)
     tx.is_routine = bool(previous.copies and replica.copies)
     for member, other in list(replicas_of(tx, id)) if replica.copies else ():
-        if member != standby:
+        if member != standby and not replica.is_outdated and not _is_returned_standby(tx.peek, id, member, other):
             is_awaited = member == expand(tx.peek, id).status.evacuated_from
             state = "cached" if is_awaited and _can_be_cached(tx, other) else "discarded"
             tx.put(REPLICAS, str(member), msgspec.structs.replace(other, state=state), id)
     tx.put(REPLICAS, str(standby), replica, id)
+
+
+def _is_returned_standby(view: View, id: str, member: int, replica: Replica) -> bool:
+    """Return whether a replica is the one from which the configured standby is about to catch up."""
+    return replica.is_outdated and expand(view, id).config.get(FAILOVER_STANDBY) == name_of(view, member)
+
+
+def is_wanted_as_standby(view: View, id: str, member: int) -> bool:
+    """Return whether a member that a failover has left is the configured standby, or the instance has none yet."""
+    if not failover_policy.is_eligible(view, id):
+        return False
+    instance = expand(view, id)
+    others = (replica for number, replica in replicas_of(view, id) if number != instance.record.member)
+    has_standby = any(replica.copies and not replica.is_outdated for replica in others)
+    return not has_standby or instance.config.get(FAILOVER_STANDBY) == name_of(view, member)
+
+
+def common_copies(view: View, id: str) -> list[Copy]:
+    """Return the copies from before an instance's failover that its member keeps for a future standby."""
+    bases = [(member, replica) for member, replica in replicas_of(view, id) if replica.is_outdated]
+    for member in view.state.groups(DIVERGENCES.name):
+        bases += [(int(member), left.common) for _key, left in view.all(DIVERGENCES, member) if left.container == id]
+    return [copy for member, base in bases if is_wanted_as_standby(view, id, member) for copy in base.copies]
 
 
 def exchange_roles(tx: Tx, id: str, source: int, target: int) -> None:
@@ -246,8 +279,9 @@ def remove_member(tx: Tx, number: int) -> None:
     for id in tx.state.groups(REPLICAS.name):
         if tx.peek.get(REPLICAS, str(number), id):
             tx.delete(REPLICAS, str(number), id)
-    for key, _divergence in list(tx.all(DIVERGENCES, str(number))):
-        tx.delete(DIVERGENCES, key, str(number))
+    for table in (DIVERGENCES, DIVERGED):
+        for key, _divergence in list(tx.all(table, str(number))):
+            tx.delete(table, key, str(number))
     if tx.peek.get(LEASES, str(number)):
         tx.delete(LEASES, str(number))
 
@@ -342,7 +376,7 @@ def _takeover_reason(view: View, id: str, member: int, release: Release | None) 
     """Return why a member may take over an instance, which certainly no longer runs, or raise NodeError."""
     handover = pending_handover(view, id)
     if handover and handover.target == member and not handover_obstacle(view, id, handover.source):
-        is_released = release is not None and release.token == handover.token
+        is_released = release is not None and release.token == handover.token and not handover.copy
         if (is_released and expand(view, id).record.phase == "created") or (
             handover.accepts_loss and is_fenced(view, id)
         ):
@@ -368,24 +402,12 @@ def take_over(
     """
     reason = _takeover_reason(tx, id, host.member, release)
     instance = expand(tx, id)
-    source, replica = instance.record.member, dict(replicas_of(tx, id)).get(host.member, Replica())
+    choice = _choice(tx, id, host.member)
+    replica = data_to_start(tx, id, host.member, choice)
     if name := missing_volume(tx, instance, replica):
         raise NodeError(f'The replica lacks the volume "{name}"')
     groups = list(volumes_of(tx, instance, incomplete=True))
     left = [volume for group in replicated_volumes(tx, instance, incomplete=True) for volume in group]
-    backups = {key: backup.name for key, backup in tx.all(BACKUPS, id)}
-    if left or backups:
-        complete = [] if instance.record.operation == FAILING_OVER else left
-        divergence = Divergence(
-            id,
-            instance.qualified_name,
-            diverged_suffix(time.time()),
-            tuple(left),
-            backups,
-            copies={volume.id: copy.name for volume in left if (copy := copy_of(replica, volume))},
-            states={volume.id: file_state(tx, instance, volume) for volume in complete if not volume.kind.is_snapshot},
-        )
-        tx.put(DIVERGENCES, str(uuid.uuid4()), divergence, str(source))
     is_final = 0 < _final_replica_time(tx, instance, release) <= replica.taken_at
     is_complete = all(is_final and copy_of(replica, one) for group in replicated_volumes(tx, instance) for one in group)
     if release and not is_complete and (handover := pending_handover(tx, id)) and not handover.accepts_loss:
@@ -393,6 +415,7 @@ def take_over(
     current_at = (report or Report()).current_at(replica)
     _record_failover(tx, instance, host.member, reason, 0.0 if is_complete else current_at)
     is_fenced_member = is_fenced(tx, id)
+    _record_divergences(tx, instance, host.member, choice, replica, is_complete=is_complete)
     instance_db.transition(tx, id, STOPPED, stateful=False)
     move_db.begin(tx, id, instance.name, FAILING_OVER, is_abandoned=is_fenced_member)
     move_db.complete(tx, id, instance.name, FAILING_OVER, host)
@@ -411,6 +434,112 @@ def _final_replica_time(view: View, instance: Expanded, release: Release | None)
         return release.replica_taken_at
     lease = view.get(LEASES, str(instance.record.member))
     return lease.final_replicas.get(instance.id, 0.0) if lease else 0.0
+
+
+def _choice(view: View, id: str, member: int) -> str:
+    """Return the `copy` of the handover by which a member is to take over an instance, or ""."""
+    handover = pending_handover(view, id)
+    return handover.copy if handover and handover.target == member else ""
+
+
+def chosen_copy(view: View, id: str, member: int) -> str:
+    """Return the `copy` from which a member has yet to create the volumes of an instance that it has taken over."""
+    past = view.get(FAILOVERS, id)
+    return past.copy if past and is_failing_over(view, id, member) else ""
+
+
+def data_to_start(view: View, id: str, member: int, choice: str) -> Replica:
+    """Describe the data from which a member would start an instance, given the `copy` of its handover or "".
+
+    The copies of diverged data have no names.
+
+    Raises:
+        NodeError: The chosen data is gone, or the replica is outdated and was not chosen.
+    """
+    if choice in ("", OLD_REPLICA):
+        replica = dict(replicas_of(view, id)).get(member, Replica())
+        if replica.is_outdated and not choice:
+            raise NodeError("The replica is from before the last failover")
+        return replica
+    left = view.get(DIVERGED, choice, str(member))
+    if left is None or left.is_discarded:
+        raise NodeError("The chosen diverged data has been opened or discarded")
+    return Replica(tuple(Copy(volume, "", left.states.get(volume.id, {})) for volume in left.volumes), left.since)
+
+
+def _record_divergences(
+    tx: Tx, instance: Expanded, target: int, choice: str, replica: Replica, *, is_complete: bool
+) -> None:
+    """Record what a takeover leaves behind. Call it after `_record_failover`, and before anything is rolled back."""
+    id = instance.id
+    source = instance.record.member
+    past = tx.get(FAILOVERS, id)
+    assert past is not None
+    tx.put(FAILOVERS, id, msgspec.structs.replace(past, copy=choice))
+    chosen = tx.get(DIVERGED, choice, str(target)) if choice else None
+    common = chosen.common if chosen else _without_snapshots(replica)
+    since = replica.taken_at if is_complete else past.lost_since
+    if choice:
+        _keep_replicas(tx, instance, common)
+        previous = tx.peek.get(FAILOVERS, id)
+        since = previous.at if previous and (chosen or replica.is_outdated) else since
+        tx.put(FAILOVERS, id, msgspec.structs.replace(past, copy=choice, lost_since=since))
+    left = [volume for group in replicated_volumes(tx, instance, incomplete=True) for volume in group]
+    backups = {key: backup.name for key, backup in tx.all(BACKUPS, id)}
+    if not (left or backups):
+        return
+    lease = tx.get(LEASES, str(source))
+    complete = [] if instance.record.operation == FAILING_OVER else left
+    divergence = msgspec.structs.replace(
+        _new_divergence(tx, id, instance.qualified_name, left, past.at),
+        backups=backups,
+        copies={volume.id: copy.name for volume in left if (copy := copy_of(common if chosen else replica, volume))},
+        states={volume.id: file_state(tx, instance, volume) for volume in complete if not volume.kind.is_snapshot},
+        since=since,
+        until=lease.expired_at if lease and lease.expired_at else past.at,
+        common=common,
+        transfer="replicated" if is_complete else "partial",
+    )
+    tx.put(DIVERGENCES, str(uuid.uuid4()), divergence, str(source))
+
+
+def _keep_replicas(tx: Tx, instance: Expanded, common: Replica) -> None:
+    """Turn the replicas that a forced failover passes over into diverged data, unless they equal `common`."""
+    for member, replica in list(replicas_of(tx, instance.id)):
+        if not replica.copies or _without_snapshots(replica).copies == common.copies:
+            continue
+        volumes = [copy.volume for copy in replica.copies]
+        name = next((volume.name for volume in volumes if volume.kind is Kind.CONTAINER), instance.qualified_name)
+        divergence = msgspec.structs.replace(
+            _new_divergence(tx, instance.id, name, volumes, replica.taken_at),
+            copies={copy.volume.id: copy.name for copy in replica.copies},
+            states={copy.volume.id: copy.state for copy in replica.copies if not copy.volume.kind.is_snapshot},
+            since=common.taken_at if common.taken_at < replica.taken_at else 0.0,
+            until=replica.taken_at,
+            is_replica=True,
+        )
+        tx.put(DIVERGENCES, str(uuid.uuid4()), divergence, str(member))
+        tx.delete(REPLICAS, str(member), instance.id)
+
+
+def _new_divergence(tx: Tx, id: str, name: str, volumes: Collection[VolumeRef], at: float) -> Divergence:
+    """Return a record for an instance's volumes that is named after the Unix time `at`, or the next free second."""
+    view = tx.preview()
+    members = view.raw_records(MEMBERS.name, "")
+    records = (one for table in (DIVERGENCES, DIVERGED) for member in members for _key, one in view.all(table, member))
+    taken = {one.suffix for one in records if one.name == name}
+    while diverged_suffix(at) in taken:
+        at += 1
+    project = project_id(view, split_qualified(name)[0]) or ""
+    custom = {}
+    for volume in (volume for volume in volumes if volume.kind is Kind.CUSTOM):
+        with suppress(NotFound):  # An old replica can have a volume that was deleted since.
+            custom[volume.id] = volumes_db.locate(view, volume.id)[1]
+    return Divergence(id, name, diverged_suffix(at), tuple(volumes), project=project, custom=custom)
+
+
+def _without_snapshots(replica: Replica) -> Replica:
+    return Replica(tuple(copy for copy in replica.copies if not copy.volume.kind.is_snapshot), replica.taken_at)
 
 
 def _record_failover(tx: Tx, instance: Expanded, target: int, reason: str, lost_since: float) -> None:
@@ -488,15 +617,30 @@ def finish(tx: Tx, id: str, member: int, fetched: Divergence | None = None) -> N
     """
     if not is_failing_over(tx, id, member):
         raise NodeError("The instance has failed over to another member")
+    _discard_started(tx, id, member)
     move_db.roll_back(tx, id, member)
     if fetched and (past := tx.get(FAILOVERS, id)):
         if all(volume.id in fetched.copies for volume in fetched.volumes):  # Otherwise a snapshot is missing.
             tx.put(FAILOVERS, id, msgspec.structs.replace(past, lost_since=0.0))
+            for key in [key for key, left in tx.all(DIVERGENCES, str(past.source)) if left == fetched]:
+                tx.put(DIVERGENCES, key, msgspec.structs.replace(fetched, transfer="fetched"), str(past.source))
         for volume in fetched.volumes:
             if volume.id in fetched.states:
                 _set_file_state(tx, volume, fetched.states[volume.id])
-    if replica := tx.get(REPLICAS, str(member), id):
-        tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="discarded"), id)
+    for other, replica in list(replicas_of(tx, id)):
+        if other != member and replica.copies:
+            tx.put(REPLICAS, str(other), msgspec.structs.replace(replica, is_outdated=True), id)
+    if own := tx.get(REPLICAS, str(member), id):
+        tx.put(REPLICAS, str(member), msgspec.structs.replace(own, state="discarded"), id)
+
+
+def _discard_started(tx: Tx, id: str, member: int) -> None:
+    """Discard the diverged data that has become an instance's, unless it has further volumes or snapshots."""
+    key = chosen_copy(tx, id, member)
+    if key and (left := tx.get(DIVERGED, key, str(member))):
+        used = {volume.id for group in replicated_volumes(tx, expand(tx, id), incomplete=True) for volume in group}
+        if all(volume.id in used for volume in left.volumes):
+            tx.put(DIVERGED, key, msgspec.structs.replace(left, is_discarded=True), str(member))
 
 
 def keep_stopped(tx: Tx, id: str) -> None:

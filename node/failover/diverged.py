@@ -1,10 +1,12 @@
 """Handle the volumes that a failover has left on the old member: fetch their files, then delete or keep them."""
 
-from collections.abc import Collection
+import uuid
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 from urllib.parse import urlencode
 
+import msgspec
 import structlog
 import trio
 
@@ -12,12 +14,23 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil, rsync
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, NotFound, Unavailable, error_message
-from lxdnode.node.failover import db
-from lxdnode.node.failover.records import DIVERGENCES, FAILING_OVER, FAILOVERS, Divergence, VolumeRef
-from lxdnode.node.failover.replication import Replication, host_volume
+from lxdnode.node.failover import copies, db
+from lxdnode.node.failover.records import (
+    DIVERGED,
+    DIVERGENCES,
+    FAILING_OVER,
+    FAILOVERS,
+    REPLICAS,
+    Copy,
+    Divergence,
+    Replica,
+    VolumeRef,
+)
+from lxdnode.node.failover.replication import SENT, Replication, all_replicas, host_volume, replicas_in
+from lxdnode.node.failover.standby import RECEIVED, keep_as_replica
 from lxdnode.node.http.operation_websockets import Socket
-from lxdnode.node.instances import intents, states
-from lxdnode.node.instances.records import INSTANCES
+from lxdnode.node.instances import failover_policy, intents, states
+from lxdnode.node.instances.records import INSTANCES, Expanded
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes import backup_paths
 from lxdnode.node.locks import Action
@@ -27,6 +40,7 @@ from lxdnode.node.moves import live_sync
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volume_snapshots, volumes_db
 from lxdnode.node.storage.manager import Storage
+from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)
@@ -94,6 +108,49 @@ class DivergedData:
             await fsutil.sync(path)
         return True
 
+    async def keep_parents(self, id: str) -> None:
+        """Turn the replica from which an instance was taken over into parent copies, before it is disposed of."""
+        node = self._node
+
+        def is_needed() -> bool:
+            view = node.store.view()
+            replica = view.get(REPLICAS, str(node.member), id)
+            instance = view.get(INSTANCES, id)
+            if not (replica and replica.state == "discarded" and instance and instance.member == node.member):
+                return False
+            return not {copy.name for copy in replica.copies}.isdisjoint(one.name for one in db.common_copies(view, id))
+
+        if is_needed():
+            async with node.locks.hold_named(SENT + id, "failover"), node.locks.hold_named(RECEIVED + id, "failover"):
+                for replicas in all_replicas(self._storage) if is_needed() else ():
+                    await replicas.rename(RECEIVED + id, SENT + id)
+
+    def _sources(self, instance: Expanded, key: str) -> list[tuple[VolumeRef, Volume]]:
+        """Return each of an instance's volumes that the diverged data `key` has, with its counterpart there."""
+        view = self._node.store.view()
+        data = db.data_to_start(view, instance.id, self._node.member, key)
+        divergence = view.get(DIVERGED, key, str(self._node.member))
+        assert divergence is not None
+        volumes = (volume for group in db.replicated_volumes(view, instance, incomplete=True) for volume in group)
+        return [(one, copies.stored(copy.volume, divergence)) for one in volumes if (copy := db.copy_of(data, one))]
+
+    async def check_startable(self, instance: Expanded, key: str) -> None:
+        """Check that the diverged data `key` is present, and that the names of the instance's volumes are free here."""
+        for volume, source in self._sources(instance, key):
+            driver = self._storage.driver(volume.pool)
+            if not await driver.has_volume(source):
+                raise NodeError(f"The diverged data is missing from {driver.location(source)}")
+            if await driver.has_volume(host_volume(volume)):
+                location = driver.location(host_volume(volume))
+                raise NodeError(f'An orphaned volume is in the way: adopt {location}, or delete it with "forget"')
+
+    async def create_volumes(self, instance: Expanded, key: str) -> None:
+        """Clone an instance's volumes from the diverged data `key`, replacing those of an interrupted attempt."""
+        for volume, source in self._sources(instance, key):
+            driver = self._storage.driver(volume.pool)
+            await driver.delete_volume(host_volume(volume))
+            await fsutil.sync(await driver.copy_volume(source, host_volume(volume)))
+
     # On the old member
 
     def check_settled(self, id: str, volume: VolumeRef) -> None:
@@ -118,36 +175,111 @@ class DivergedData:
         await channel.send_eof()  # A second one, which tells the receiver that every file could be read.
 
     async def set_aside(self, key: str) -> None:
-        """Delete the volumes of a divergence if nothing has diverged, or else rename them to orphaned volumes."""
+        """Rename the volumes of a divergence, or delete them if nothing has diverged.
+
+        What they have in common with the instance becomes an outdated replica, from which this member can catch up.
+        """
         node = self._node
-        group = str(node.member)
         await node.store.confirm()
-        if (divergence := node.store.view().get(DIVERGENCES, key, group)) is None:
+        if (divergence := node.store.view().get(DIVERGENCES, key, str(node.member))) is None:
             return
         id = divergence.container
         is_taken_over = await self._wait_for_takeover(id)
-        async with node.locks.hold(id, Action.MOVE):
-            await intents.drop_taken_over_intents(node.local_state, node.store.view(), node.member)
-            volumes = [volume for volume in divergence.volumes if self._is_left(volume)]
+        async with self._replication.preempted(id), node.locks.hold(id, Action.MOVE):
+            if divergence.is_replica:
+                await self._set_replica_aside(key, divergence)
+            else:
+                await self._set_volumes_aside(key, is_taken_over=is_taken_over)
+        instance = node.store.view().get(INSTANCES, id)
+        if instance is None or instance.member != node.member:
+            await self._replication.forget(id)
+
+    async def _set_volumes_aside(self, key: str, *, is_taken_over: bool) -> None:
+        node = self._node
+        divergence = copies.pending(node.store.view(), node.member, key)
+        id = divergence.container
+        await intents.drop_taken_over_intents(node.local_state, node.store.view(), node.member)
+        volumes = [volume for volume in divergence.volumes if self._is_left(volume)]
+        for volume in volumes:
+            if volume.kind is Kind.CONTAINER:
+                await self._runner.kill_by_name(volume.name)
+        may_delete = is_taken_over and not divergence.is_discarded
+        if may_delete and (divergence.transfer == "fetched" or await self._is_unchanged(volumes, divergence)):
+            # Committed first, because the next steps take away what an attempt after a crash would compare.
+            verdict = partial(copies.discard_unchanged, member=node.member, key=key)
+            await self._transact(verdict, f"find that no data of instance {divergence.name} has diverged")
+        is_discarded = copies.pending(node.store.view(), node.member, key).is_discarded
+        async with node.locks.hold_named(RECEIVED + id, "failover"):
+            replica = await self._keep_common(key, divergence, volumes)
             for volume in volumes:
-                if volume.kind is Kind.CONTAINER:
-                    await self._runner.kill_by_name(volume.name)
-            is_redundant = is_taken_over and await self._is_unchanged(volumes, divergence)
-            for volume in volumes:
-                await self._remove(volume, None if is_redundant else _renamed(volume, divergence))
+                await self._remove(volume, None if is_discarded else copies.stored(volume, divergence))
             if divergence.backups:
                 name = db.diverged_name(Kind.CONTAINER, divergence.name, id, divergence.suffix)
                 kept = backup_paths.set_aside(node.directory, divergence.backups, name)
                 logger.warning("keeping the backups of an instance that has failed over", path=str(kept))
-            action = "delete the old" if is_redundant else "keep the diverged"
-            await node.store.transact(
-                lambda tx: tx.delete(DIVERGENCES, key, group),
-                requestor=f"member:{node.member}",
-                request=f"{action} data of instance {divergence.name}",
-            )
-        if not is_redundant:
-            logger.warning("keeping diverged data (see lxd-node adopt and forget)", instance=divergence.name)
-        await self._replication.forget(id)
+            await self._record_kept(key, divergence, replica)
+
+    async def _keep_common(self, key: str, divergence: Divergence, volumes: list[VolumeRef]) -> Replica | None:
+        """Make a replica from the last state that was replicated. Return None if this member has one already."""
+        id = divergence.container
+        if self._node.store.view().get(REPLICAS, str(self._node.member), id):
+            return None
+        # The names are new, because ZFS may still have the earlier copies, but the same in each attempt.
+        snapshots = [
+            Copy(volume, uuid.uuid5(uuid.UUID(key), volume.id).hex)
+            for volume in volumes
+            if volume.kind.is_snapshot and volume.id in divergence.copies
+        ]
+        replica = Replica((*snapshots, *divergence.common.copies), divergence.common.taken_at, "superseded", True)
+        if divergence.common.copies and db.is_wanted_as_standby(self._node.store.view(), id, self._node.member):
+            try:
+                await keep_as_replica(self._storage, id, replica)
+                return replica
+            except (NodeError, DriverError, OSError) as error:
+                logger.info("the next replication will be a full copy", id=id, error=error_message(error))
+        return Replica(state="discarded")
+
+    async def _set_replica_aside(self, key: str, divergence: Divergence) -> None:
+        name = RECEIVED + divergence.container
+        async with self._node.locks.hold_named(name, "failover"):
+            for volume in filter(self._has_pool, divergence.volumes):
+                replicas = replicas_in(self._storage, volume.pool)
+                if divergence.copies[volume.id] in await replicas.names(name):
+                    await self._storage.driver(volume.pool).delete_volume(copies.stored(volume, divergence))
+                    await replicas.promote(name, divergence.copies[volume.id], copies.stored(volume, divergence))
+            await self._record_kept(key, divergence, Replica(state="discarded"))
+
+    async def _record_kept(self, key: str, divergence: Divergence, replica: Replica | None) -> None:
+        kept = [
+            volume
+            for volume in filter(self._has_pool, divergence.volumes)
+            if await self._storage.driver(volume.pool).has_volume(copies.stored(volume, divergence))
+        ]
+        for pool in {volume.pool for volume in kept}:  # A power cut must not undo a rename that is on record.
+            await fsutil.sync(self._storage.driver(pool).mount_point)
+        write = partial(copies.record_kept, member=self._node.member, key=key, volumes=kept, replica=replica)
+        await self._transact(write, f"set aside the old data of instance {divergence.name}")
+
+    async def delete(self, key: str) -> None:
+        """Delete diverged data that has been discarded, and then its record."""
+        node = self._node
+        await node.store.confirm()
+        divergence = node.store.view().get(DIVERGED, key, str(node.member))
+        if divergence is None or not divergence.is_discarded:
+            return
+        await node.watermark.advance()
+        for volume in filter(self._has_pool, divergence.volumes):
+            if self._is_left(msgspec.structs.replace(volume, name=copies.stored(volume, divergence).name)):
+                await self._storage.driver(volume.pool).delete_volume(copies.stored(volume, divergence))
+        await self._transact(
+            lambda tx: tx.delete(DIVERGED, key, str(node.member)), f"delete diverged data of instance {divergence.name}"
+        )
+
+    async def _transact(self, func: Callable[[Tx], None], request: str) -> None:
+        await self._node.store.transact(func, requestor=f"member:{self._node.member}", request=request)
+
+    def _has_pool(self, volume: VolumeRef) -> bool:
+        return failover_policy.is_replicated(self._node.store.view(), volume.pool)
 
     async def _wait_for_takeover(self, id: str) -> bool:
         """Wait while the new member may still fetch files. Return whether it is online and has the instance."""
@@ -179,7 +311,7 @@ class DivergedData:
         try:
             for volume in volumes:
                 driver = self._storage.driver(volume.pool)
-                if volume.id not in divergence.copies or await driver.has_volume(_renamed(volume, divergence)):
+                if volume.id not in divergence.copies or await driver.has_volume(copies.stored(volume, divergence)):
                     return False
                 if volume.kind.is_snapshot or not await driver.has_volume(host_volume(volume)):
                     continue
@@ -208,7 +340,3 @@ class DivergedData:
             self._storage.unlink(volume.name)
             self._storage.snapshots.link(left.pool, volume.name)
             self._runner.remove_runtime_files(volume.name)
-
-
-def _renamed(volume: VolumeRef, divergence: Divergence) -> Volume:
-    return Volume(volume.kind, db.diverged_name(volume.kind, volume.name, divergence.container, divergence.suffix))

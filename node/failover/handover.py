@@ -13,7 +13,7 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.evacuation import db as evacuation_db
-from lxdnode.node.failover import db
+from lxdnode.node.failover import copies, db
 from lxdnode.node.failover.records import HANDOVERS, Handover, has_diverged, pending_handover
 from lxdnode.node.failover.replication import Replication, host_volume
 from lxdnode.node.failover.targets import choose_target, why_left_behind
@@ -61,6 +61,21 @@ def plan(node: Node, id: str, reason: str, *, accepts_loss: bool, exclude: Colle
         return Handover(uuid.uuid4().hex, source, choose_target(node, instance, others, exclude), reason, accepts_loss)
     except NodeError as error:
         raise Invalid(f'Cannot fail over instance "{instance.name}": {error}') from None
+
+
+def plan_with_copy(node: Node, id: str, reason: str, name: str) -> Handover:
+    """Return a handover that starts an instance from the old replica or diverged data called `name`.
+
+    Raises:
+        Invalid: The instance is not down for lack of a replica, or that copy cannot be started.
+    """
+    view = node.store.view()
+    instance = expand(view, id)
+    try:
+        member, copy = copies.choose(view, instance, node.members, name)
+    except NodeError as error:
+        raise Invalid(f'Cannot fail over instance "{instance.name}": {error}') from None
+    return Handover(uuid.uuid4().hex, instance.record.member, member, reason, accepts_loss=True, copy=copy)
 
 
 async def request(node: Node, id: str, handover: Handover, requestor: str) -> None:

@@ -13,7 +13,7 @@ from lxdnode.node.failover.differences import Differences
 from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.handover import Releases
 from lxdnode.node.failover.planned_moves import PlannedMoves
-from lxdnode.node.failover.records import DIVERGENCES, HANDOVERS, LEASES, REPLICAS
+from lxdnode.node.failover.records import DIVERGED, DIVERGENCES, HANDOVERS, LEASES, REPLICAS
 from lxdnode.node.failover.replication import Interrupted, ReplicaRequest, Replication
 from lxdnode.node.failover.standby import Standby
 from lxdnode.node.failover.takeover import Takeovers
@@ -55,6 +55,7 @@ _START = JobKind("start", INSTANCES.name)
 _DELETE_REPLICA = JobKind("delete the replica of", INSTANCES.name)
 _EXPIRE_REPLICA = JobKind("expire the cached replica of", INSTANCES.name)
 _SET_ASIDE = JobKind("set aside diverged data", DIVERGENCES.name)
+_DELETE_DIVERGED = JobKind("delete diverged data", DIVERGED.name)
 _SWEEP = JobKind("delete unused parent copies", "")
 _SETTLE = JobKind("check the protection of", INSTANCES.name)
 _SETTLE_TIME = 60.0
@@ -66,7 +67,7 @@ _GROUPED_BY_INSTANCE = (SNAPSHOTS.name, REPLICAS.name)
 _KEYED_BY_INSTANCE = (INSTANCES.name, STATUS.name)
 _MEMBERSHIP = (CLUSTERS.name, MEMBERS.name, MEMBER_SETTINGS.name)
 _GLOBAL = (PROFILES.name, SETTINGS.name, *_MEMBERSHIP)
-_OTHERS = (LEASES.name, HANDOVERS.name, DIVERGENCES.name)
+_OTHERS = (LEASES.name, HANDOVERS.name, DIVERGENCES.name, DIVERGED.name)
 
 
 class Failover:
@@ -151,6 +152,13 @@ class Failover:
         if DIVERGENCES.name in tables:
             for key, _divergence in view.all(DIVERGENCES, str(member)):
                 jobs.request(_SET_ASIDE, key, self.diverged.set_aside)
+        if DIVERGED.name in tables:
+            for key in (key for key, left in view.all(DIVERGED, str(member)) if left.is_discarded):
+                jobs.request(_DELETE_DIVERGED, key, self.diverged.delete)
+        if change and tables & {DIVERGENCES.name, DIVERGED.name}:
+            self._node.diagnostics_due.set()
+        elif change and LEASES.name in tables and any(lease.problems for _key, lease in view.all(LEASES)):
+            self._node.diagnostics_due.set()  # An instance is down, and cannot fail over.
 
     def _affected(self, view: View, change: Change | None) -> Iterable[str]:
         """Return the IDs of the instances that a change may concern."""
@@ -185,7 +193,7 @@ class Failover:
         if is_failing_over and not jobs.has(_TAKE_OVER, id):
             jobs.request(_TAKE_OVER, id, self._take_over)
         if self.standby.is_obsolete(view, id):
-            jobs.request(_DELETE_REPLICA, id, self.standby.dispose)
+            jobs.request(_DELETE_REPLICA, id, self._dispose)
         self._follow_move(jobs, view, id)
 
     def _follow_move(self, jobs: WorkQueue, view: View, id: str) -> None:
@@ -211,6 +219,10 @@ class Failover:
         await self._node.wait_until_ready()
         await self.move_recovery.finish_departure(id)
         await self.standby.receive(id, request)
+
+    async def _dispose(self, id: str) -> None:
+        await self.diverged.keep_parents(id)
+        await self.standby.dispose(id)
 
     async def _take_over(self, id: str) -> None:
         if self._jobs:
@@ -243,6 +255,7 @@ class Failover:
         if self.lease.is_handing_over(id):  # The release replicates, and the target must get exactly that replica.
             return _FIRST_RETRY
         if instance.record.phase == "created":  # Otherwise the end of its move calls for the next replication.
+            await self.diverged.keep_parents(id)  # On btrfs, doing so later would replace the newer parents.
             try:
                 await self.replication.refresh(id)
             except Interrupted:

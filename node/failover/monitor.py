@@ -1,6 +1,7 @@
 """On the leader, expire the leases of silent members, and fail over their instances and those on failed pools."""
 
 import math
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -10,7 +11,7 @@ import structlog
 import trio
 
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.failover import db, handover
+from lxdnode.node.failover import copies, db, handover
 from lxdnode.node.failover.records import (
     FAILING_OVER,
     HANDOVERS,
@@ -113,7 +114,8 @@ async def _step(node: Node, view: View, due: list[tuple[int, str]], cold_start: 
 
 
 def _expire(tx: Tx, member: int, token: str) -> None:
-    if lease_db.expire(tx, member, token):
+    if lease_db.expire(tx, member, token) and (lease := tx.get(LEASES, str(member))):
+        tx.put(LEASES, str(member), msgspec.structs.replace(lease, expired_at=time.time()))
         tx.event("cluster-member-fenced", lifecycle_events.url("cluster", "members", name_of(tx.peek, member)))
 
 
@@ -142,7 +144,7 @@ def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease
             try:
                 target = choose_target(node, instance, targets)
             except NodeError as error:
-                problems[id] = str(error)
+                problems[id] = f"{error}{copies.advice(view, instance)}"
                 continue
             if reason := _reason_to_wait(node, instance, lease, cold_start):
                 problems[id] = f'{reason}. Start that member, or run "lxd-node failover force"'
@@ -177,6 +179,13 @@ async def _abort_stranded_handovers(node: Node) -> None:
             await handover.abort(node, id, pending, f"{name_of(view, pending.target)} cannot write to its disk")
         elif reason := db.handover_obstacle(view, id, pending.source):
             await handover.abort(node, id, pending, reason)
+        elif pending.copy and _is_back(node, pending.source):
+            await handover.abort(node, id, pending, f"{name_of(view, pending.source)} is back, and has newer data")
+
+
+def _is_back(node: Node, member: int) -> bool:
+    lease = node.store.view().get(LEASES, str(member))
+    return lease is not None and lease.state == "active" and member in node.members.reachable()
 
 
 async def _leave_failed_pools(node: Node, attempts: dict[str, float]) -> None:

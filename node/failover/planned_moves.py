@@ -13,7 +13,7 @@ from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.failover import db
 from lxdnode.node.failover.records import REPLICAS, Replica
 from lxdnode.node.failover.replication import SENT, Replication, all_replicas, host_volume, replicas_in
-from lxdnode.node.failover.standby import RECEIVED
+from lxdnode.node.failover.standby import RECEIVED, keep_as_replica
 from lxdnode.node.history.queries import REPLICATION
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.records import INSTANCES, expand
@@ -86,24 +86,10 @@ class PlannedMoves:
             if replica is None or replica.state == "discarded":
                 return
             try:
-                for pool in _pools(replica):
-                    await self._keep_as_replica(id, pool, replica)
+                await keep_as_replica(self._storage, id, replica)
             except (DriverError, OSError, NodeError) as error:
                 logger.warning("the next replication will be a full copy", id=id, error=error_message(error))
                 await self._discard(id, node.member, replica)
-
-    async def _keep_as_replica(self, id: str, pool: str, replica: Replica) -> None:
-        replicas = replicas_in(self._storage, pool)
-        copies = [copy for copy in replica.copies if copy.volume.pool == pool]
-        sent = {copy.name for copy in copies if not copy.volume.kind.is_snapshot}
-        await replicas.rename(SENT + id, RECEIVED + id)
-        for name in sent:
-            await replicas.mark_received(RECEIVED + id, name)
-        present = await replicas.names(RECEIVED + id) & {copy.name for copy in copies}
-        await replicas.prune(RECEIVED + id, present)
-        for copy in (copy for copy in copies if copy.name not in present):  # A sender keeps no copies of snapshots.
-            await replicas.capture(RECEIVED + id, copy.name, host_volume(copy.volume))
-            await replicas.mark_received(RECEIVED + id, copy.name)
 
     async def expire(self, id: str) -> float | None:
         """Discard the cached replicas of an instance that this member has or is the source of, once they are due.

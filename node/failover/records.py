@@ -4,10 +4,13 @@ from collections.abc import Iterator
 from typing import Literal
 
 from lxdnode.drivers.storage.base import Kind
+from lxdnode.node.storage.records import Volume
 from lxdnode.node.store.tables import Record, Table, View
 
 FAILING_OVER = "failover"
 """The `operation` of an instance in the phase `moving` whose new member has yet to create or activate its volumes."""
+OLD_REPLICA = "replica"
+"""The `copy` of a handover that starts the target's replica although it is outdated."""
 _CLOCK_DRIFT = 1.02
 """Upper bound on the ratio between the speeds of two hosts' clocks."""
 
@@ -23,6 +26,7 @@ class Lease(Record, frozen=True):
         grace: Seconds that the member may need to kill its instances after that.
         instances: IDs of the instances that the member's fence kills. Only these can fail over.
         targets: For an expired lease, the ID of the member that is to take over each instance.
+        expired_at: Unix time by which the fence had acted, or 0.
         problems: For an expired lease, why each of the other instances cannot fail over.
         awaited: IDs of the instances whose newest data was only on the member when its daemon was stopped on purpose.
             They are fenced like the others, but fail over only by force.
@@ -35,6 +39,7 @@ class Lease(Record, frozen=True):
     grace: float
     containers: tuple[str, ...] = ()
     state: Literal["active", "revoked", "expired"] = "active"
+    expired_at: float = 0.0
     targets: dict[str, int] = {}
     problems: dict[str, str] = {}
     awaited: tuple[str, ...] = ()
@@ -57,6 +62,8 @@ class Handover(Record, frozen=True):
         reason: Why the instance fails over, as a clause.
         accepts_loss: Go ahead even if the replica cannot be brought up to date.
         error: Why the handover was aborted, or "" while it is pending.
+        copy: What an administrator has chosen to start for lack of a replica: `OLD_REPLICA`, the key of the target's
+            diverged data, or "". It then waits for the lease to expire.
     """
 
     token: str
@@ -65,6 +72,7 @@ class Handover(Record, frozen=True):
     reason: str
     accepts_loss: bool = False
     error: str = ""
+    copy: str = ""
 
 
 class PastFailover(Record, frozen=True):
@@ -77,6 +85,7 @@ class PastFailover(Record, frozen=True):
         lost_since: Unix time from which any writes on the former member are missing, or 0 if none are.
         last_used_at: That of the instance's status at the takeover. While they are equal, it has not started since.
         tried: IDs of the members that have taken the instance over since its last start.
+        copy: That of its handover.
     """
 
     count: int
@@ -86,6 +95,7 @@ class PastFailover(Record, frozen=True):
     lost_since: float
     last_used_at: float
     tried: tuple[int, ...]
+    copy: str = ""
 
 
 class VolumeRef(Record, frozen=True):
@@ -125,18 +135,21 @@ class Replica(Record, frozen=True):
         taken_at: Unix time of the state that they hold.
         state: A `superseded` replica is no longer updated, but is kept until the `current` one is complete. The
             standby deletes a `discarded` one. A `cached` one only makes a move back to its member incremental.
+        is_outdated: It is from before the latest failover, and lacks all writes since. It makes the next transfer
+            incremental, but protects nothing: it is started only if an administrator chooses it.
     """
 
     copies: tuple[Copy, ...] = ()
     taken_at: float = 0.0
     state: Literal["current", "superseded", "discarded", "cached"] = "current"
+    is_outdated: bool = False
 
 
 class Divergence(Record, frozen=True):
     """Database record of the volumes that a failover left on a member, keyed by member ID and a random ID.
 
-    When the member returns, it deletes them if they equal the replica, and otherwise appends `suffix` to their names.
-    It then deletes this record.
+    It is in `DIVERGENCES` until the member has returned and appended `suffix` to their names, and then in `DIVERGED`
+    until they are opened, started or deleted. It can outlive the instance's record.
 
     Attributes:
         instance: ID of the instance.
@@ -146,6 +159,14 @@ class Divergence(Record, frozen=True):
         copies: Names of the replica's copies from which the instance was taken over, by volume ID.
         states: By volume ID, the keys that described the files on this member, as in `Copy.state`. It is empty if
             the files must not be fetched, because the member had not finished a takeover itself.
+        project: ID of the instance's project.
+        custom: The records of the custom volumes at the time, by ID.
+        since: Unix time from which the instance lacks the writes that they hold, or 0 if that is unknown.
+        until: Unix time after which nothing was written to them, or 0 if that is unknown.
+        common: The copies from which both they and the instance descend, without those of snapshots.
+        transfer: Whether the new member got all of their data, by a final replication or by fetching the files.
+        is_replica: They are yet to be created from the member's replica, which a forced failover has passed over.
+        is_discarded: They are to be deleted. This is final.
     """
 
     container: str
@@ -155,11 +176,20 @@ class Divergence(Record, frozen=True):
     backups: dict[str, str] = {}
     copies: dict[str, str] = {}
     states: dict[str, dict[str, str]] = {}
+    project: str = ""
+    custom: dict[str, Volume] = {}
+    since: float = 0.0
+    until: float = 0.0
+    common: Replica = Replica()
+    transfer: Literal["partial", "replicated", "fetched"] = "partial"
+    is_replica: bool = False
+    is_discarded: bool = False
 
 
 LEASES = Table("leases", Lease)
 REPLICAS = Table("replicas", Replica)
 DIVERGENCES = Table("divergences", Divergence)
+DIVERGED = Table("diverged", Divergence)
 HANDOVERS = Table("handovers", Handover)
 FAILOVERS = Table("failovers", PastFailover)
 

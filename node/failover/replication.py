@@ -159,9 +159,8 @@ class Replication:
         progress = self._progress[instance.id]
         volumes = [volume for group in db.replicated_volumes(view, instance) for volume in group]
         wanted = {volume: db.file_state(view, instance, volume) for volume in volumes}
-        if progress.outdated == freshness.key_of(replica) or wanted != {
-            one.volume: one.state for one in replica.copies
-        }:
+        present = {copy.volume: copy.state for copy in replica.copies}
+        if replica.is_outdated or progress.outdated == freshness.key_of(replica) or wanted != present:
             return False
         by_pool = defaultdict[str, set[Captured]](set)
         for copy in (copy for copy in replica.copies if not copy.volume.kind.is_snapshot):
@@ -290,14 +289,14 @@ class Replication:
             await prune_all(self._storage, SENT + id, partial(self._cached_parents, id))
 
     def _cached_parents(self, id: str, pool: str) -> set[str]:
-        """Return the names of the copies in a pool from which an instance's move back can start."""
+        """Return the names of the copies in a pool from which a transfer to an instance's former member can start."""
         view = self._node.store.view()
         instance = view.get(INSTANCES, id)
         if instance is None or instance.member != self._node.member:
             return set()
         origin = expand(view, id).status.evacuated_from  # Its replica is cached once another is complete.
         kept = [*db.cached_replicas(view, id), *(pair for pair in replicas_of(view, id) if pair[0] == origin)]
-        copies = (copy for _member, replica in kept for copy in replica.copies)
+        copies = [*(copy for _member, replica in kept for copy in replica.copies), *db.common_copies(view, id)]
         return {copy.name for copy in copies if copy.volume.pool == pool and not copy.volume.kind.is_snapshot}
 
     async def is_unchanged(self, id: str, volume: VolumeRef, name: str) -> bool:
@@ -411,9 +410,12 @@ class Replication:
         )
         if configured:
             return configured
+        if returned := _returned_standby(view, instance, reachable):
+            return returned
         if current is not None and current in usable:
             replica = view.get(REPLICAS, str(current), instance.id)
-            is_awaited = replica and replica.copies and node.log.liveness().get(current, math.inf) < _REPLACE_AFTER
+            is_useful = replica and replica.copies and not replica.is_outdated
+            is_awaited = is_useful and node.log.liveness().get(current, math.inf) < _REPLACE_AFTER
             is_preferred = current in _preferred_standbys(view, instance, reachable | {current}, has_standby=True)
             if is_preferred and (current in reachable or is_awaited):
                 return current
@@ -438,6 +440,14 @@ class Replication:
                 return choose(among=reachable)
             except placement.NoMemberFits as error:
                 raise NodeError(f"{error}. Name the standby with {FAILOVER_STANDBY}") from None
+
+
+def _returned_standby(view: View, instance: Expanded, candidates: Set[int]) -> int:
+    """Return a candidate that needs only the changes since an instance's failover, or 0 if it has a standby."""
+    outdated = [member for member, replica in replicas_of(view, instance.id) if replica.is_outdated]
+    wanted = [one for one in outdated if one in candidates and db.is_wanted_as_standby(view, instance.id, one)]
+    preferred = _preferred_standbys(view, instance, candidates, has_standby=False) if wanted else set()
+    return next((one for one in wanted if one in preferred and not placement.unscheduled(view, one)), 0)
 
 
 def _preferred_standbys(view: View, instance: Expanded, candidates: Set[int], *, has_standby: bool) -> set[int]:

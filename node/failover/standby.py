@@ -9,8 +9,8 @@ import structlog
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.failover import db
-from lxdnode.node.failover.records import FAILING_OVER, REPLICAS, Copy, Replica, VolumeRef
-from lxdnode.node.failover.replication import ReplicaRequest, host_volume, prune_all, replicas_in
+from lxdnode.node.failover.records import FAILING_OVER, REPLICAS, Copy, Replica, VolumeRef, has_diverged
+from lxdnode.node.failover.replication import SENT, ReplicaRequest, host_volume, prune_all, replicas_in
 from lxdnode.node.history.queries import REPLICATION
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.records import INSTANCES, Expanded, expand
@@ -40,6 +40,8 @@ class Standby:
         node = self._node
         async with node.locks.hold_named(RECEIVED + id, "replicate"):
             await (node.store.catch_up() if request.move else node.store.confirm())
+            if has_diverged(node.store.view(), node.member, id):  # That may need the same set of copies.
+                raise Unavailable(f"{name_of(node.store.view(), node.member)} has yet to set its old data aside")
             previous = db.current_replica(node.store.view(), id, request.member, node.member, request.move)
             if not request.move:
                 _check_interfaces(node, expand(node.store.view(), id))
@@ -181,6 +183,28 @@ class Standby:
 
     async def _transact(self, func: Callable[[Tx], bool | None]) -> bool | None:
         return await self._node.store.transact(func, requestor=REPLICATION, request="update a replica")
+
+
+async def keep_as_replica(storage: Storage, id: str, replica: Replica) -> None:
+    """Turn the parent copies and snapshots of an instance that has left this member into a replica. Can be repeated.
+
+    The caller holds the locks of both sets.
+
+    Raises:
+        NodeError, DriverError, OSError: A copy or snapshot is missing, or a pool has failed.
+    """
+    for pool in {copy.volume.pool for copy in replica.copies}:
+        replicas = replicas_in(storage, pool)
+        copies = [copy for copy in replica.copies if copy.volume.pool == pool]
+        sent = {copy.name for copy in copies if not copy.volume.kind.is_snapshot}
+        await replicas.rename(SENT + id, RECEIVED + id)
+        for name in sent:
+            await replicas.mark_received(RECEIVED + id, name)
+        present = await replicas.names(RECEIVED + id) & {copy.name for copy in copies}
+        await replicas.prune(RECEIVED + id, present)
+        for copy in (copy for copy in copies if copy.name not in present):  # A sender keeps no copies of snapshots.
+            await replicas.capture(RECEIVED + id, copy.name, host_volume(copy.volume))
+            await replicas.mark_received(RECEIVED + id, copy.name)
 
 
 def _put_unchanged(tx: Tx, id: str, put: Callable[..., None], member: int, replica: Replica) -> None:

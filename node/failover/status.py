@@ -8,6 +8,7 @@ from datetime import datetime
 import msgspec
 
 from lxdnode.node.failover import db, freshness
+from lxdnode.node.failover.copies import DataCopy, diverged_data_of, startable
 from lxdnode.node.failover.records import (
     FAILING_OVER,
     FAILOVERS,
@@ -59,6 +60,8 @@ class FailoverStatus(msgspec.Struct):
         last_failover: Null if it has never failed over.
         bound_addresses: A phrase for each address that would not follow it to another member. It is null
             outside the administrators' list, because it names the forwards of shared networks.
+        diverged: The data that its failovers have left behind, oldest first.
+        copies: While it is down for lack of a replica, what a forced failover can start instead, newest first.
     """
 
     name: str
@@ -73,6 +76,8 @@ class FailoverStatus(msgspec.Struct):
     replica_late: bool = False
     last_failover: LastFailover | None = None
     bound_addresses: list[str] | None = None
+    diverged: list[DataCopy] = []
+    copies: list[DataCopy] = []
 
 
 def interval(instance: Expanded) -> int:
@@ -97,7 +102,7 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     owner = instance.record.member
     status = FailoverStatus(instance.name, instance.project, name_of(view, owner))
     replicas = [(member, replica) for member, replica in replicas_of(view, instance.id) if member != owner]
-    complete = [pair for pair in replicas if pair[1].copies and not db.missing_volume(view, instance, pair[1])]
+    complete = [pair for pair in replicas if db.is_usable(view, instance, pair[1])]
     for member, replica in complete[:1]:
         _describe_replica(status, instance, replica, freshness.report_of(members, owner))
         status.standby = name_of(view, member)
@@ -107,6 +112,8 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
         lost_since = to_datetime(past.lost_since) if past.lost_since else None
         source = name_of(view, past.source)
         status.last_failover = LastFailover(to_datetime(past.at), source, past.reason, past.count, lost_since)
+    status.diverged = diverged_data_of(view, instance.id, members)
+    status.copies = startable(view, instance, members)
     failure = _failure(view, instance, members)
     if progress := _progress(view, instance):
         status.status = "Failing over"

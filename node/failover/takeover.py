@@ -13,7 +13,7 @@ from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.failover import db, freshness, handover
 from lxdnode.node.failover.differences import Differences
 from lxdnode.node.failover.diverged import DivergedData
-from lxdnode.node.failover.records import Divergence, Handover, pending_handover
+from lxdnode.node.failover.records import OLD_REPLICA, Divergence, Handover, pending_handover
 from lxdnode.node.failover.replication import host_volume
 from lxdnode.node.failover.standby import Standby
 from lxdnode.node.instances import failover_policy
@@ -74,13 +74,14 @@ class Takeovers:
                 await self._standby.check_promotable(expand(node.store.view(), id))
                 await self._commit(id, None)
             elif (pending := pending_handover(node.store.view(), id)) and pending.target == node.member:
-                await self._take_from_member(id, pending)
+                await (self._take_with_copy if pending.copy else self._take_from_member)(id, pending)
             if not db.is_failing_over(node.store.view(), id, node.member):
                 return False
             await node.watermark.advance()
             instance = expand(node.store.view(), id)
             await self._instances.root_volumes.remove_stale_logs(instance.qualified_name)
-            fetched = await self._create_volumes(instance)
+            choice = db.chosen_copy(node.store.view(), id, node.member)
+            fetched = await (self._create_from_copy(instance, choice) if choice else self._create_volumes(instance))
             await self._provide_volumes(instance)
             finish = partial(db.finish, id=id, member=node.member, fetched=fetched)
             await self._transact(finish, f"finish the failover of instance {instance.qualified_name}", waits=True)
@@ -96,6 +97,29 @@ class Takeovers:
             if pending.accepts_loss and isinstance(error, Unavailable):
                 raise  # It is repeated until the old member responds or its lease expires.
             await handover.abort(self._node, id, pending, error_message(error))
+
+    async def _take_with_copy(self, id: str, pending: Handover) -> None:
+        """Commit a takeover with the copy that an administrator has chosen, once the instance is fenced."""
+        view = self._node.store.view()
+        if not db.is_fenced(view, id):
+            return  # The expiry of the lease calls for this again.
+        instance = expand(view, id)
+        try:
+            if pending.copy == OLD_REPLICA:
+                await self._standby.check_promotable(instance)
+            else:
+                await self._diverged.check_startable(instance, pending.copy)
+            await self._commit(id, None)
+        except Unavailable:
+            raise
+        except (NodeError, DriverError, OSError) as error:
+            await handover.abort(self._node, id, pending, error_message(error))
+
+    async def _create_from_copy(self, instance: Expanded, choice: str) -> None:
+        if choice == OLD_REPLICA:
+            await self._standby.promote(instance)
+        else:
+            await self._diverged.create_volumes(instance, choice)
 
     async def _commit(self, id: str, release: db.Release | None) -> None:
         view = self._node.store.view()

@@ -49,7 +49,7 @@ def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], ex
     reasons = []
     obstacles = db.standby_obstacles(view, instance, node.members) | dict.fromkeys(exclude, "has failed to start it")
     for member, replica in replicas_of(view, instance.id):
-        if member == instance.record.member or not replica.copies:
+        if member == instance.record.member or not replica.copies or replica.is_outdated:
             continue
         if name := db.missing_volume(view, instance, replica):
             reasons.append(f'the replica on {name_of(view, member)} lacks the volume "{name}"')

@@ -14,7 +14,7 @@ from lxdnode.drivers.fence.control import Fence
 from lxdnode.drivers.linux import cgroup
 from lxdnode.drivers.linux.netlink import network_namespace
 from lxdnode.drivers.network.external.announcement import SavedAnnouncements
-from tests.harness.daemons import Cluster, Daemon, processes_of, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of, within
 from tests.harness.servers import BRIDGE, PROFILE, host_of
 
 THRESHOLD = 5
@@ -80,6 +80,38 @@ def forget_orphans(member: Daemon) -> None:
         return not names
 
     within(30, "the orphans are deleted", forget)
+
+
+def diverged_data(api: Daemon) -> list[dict[str, Any]]:
+    """Return the diverged data of all projects."""
+    return list(api.get("/1.0/diverged-data?all-projects=true"))
+
+
+def discard_diverged(api: Daemon) -> bool:
+    """Have the diverged data of all projects deleted. Returns True, for `within`."""
+    for copy in diverged_data(api):
+        try:
+            api.delete(f"/1.0/diverged-data/{copy['name']}?project={copy['project']}")
+        except ApiError as error:
+            if "not found" not in str(error):  # Its member has just found that nothing diverged.
+                raise
+    return True
+
+
+def wait_set_aside(api: Daemon) -> list[dict[str, Any]]:
+    """Wait until there is diverged data and its members have set all of it aside, and return it."""
+
+    def kept() -> list[dict[str, Any]]:
+        copies = diverged_data(api)
+        assert not any(copy["problem"] for copy in copies), copies
+        return copies
+
+    return list(within(60, "the diverged data is set aside", kept))
+
+
+def diverged_volumes(member: Daemon) -> list[Path]:
+    """Return the directories of the volumes that have been set aside in a member's pools."""
+    return list(member.mounted.glob("storage-pools/*/*/*-diverged-*"))
 
 
 def status(member: Daemon, name: str) -> dict[str, Any]:

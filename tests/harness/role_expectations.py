@@ -128,6 +128,10 @@ _RULES = [
     *_collection(f"{_VOLUMES}/x", "storage_volumes"),
     # The entry in the trash and the off-site backup are those of instances.
     (r"GET (trash|offsite-backups)/x", "view instances"),
+    (r"GET diverged-data", "view project"),
+    (r"GET diverged-data/x", "view instances"),
+    (r"POST diverged-data/x", "create instances, access_files instances"),
+    (r"DELETE diverged-data/x", "delete instances"),
     (r"POST trash/x", "create instances"),
     (r"DELETE trash(/x)?", "delete instances"),
     (r"POST offsite-backups(/x/test)?", "manage_backups instances"),

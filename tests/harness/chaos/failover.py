@@ -110,11 +110,7 @@ class FailoverChaos:
         return next(member for member in self._cluster.members if member.name == location)
 
     def _forget_diverged(self, member: Daemon) -> None:
-        names = [item["name"] for item in member.get("/internal/unknown") if "-diverged-" in item["name"]]
-        if names:
-            within(
-                10, "the diverged data is deleted", lambda: member.post("/internal/unknown/forget", {"names": names})
-            )
+        within(10, "the diverged data is discarded", lambda: failover.discard_diverged(member))
 
     def _faults(self) -> list[Callable[[Daemon, list[Daemon]], list[End]]]:
         return [

@@ -56,7 +56,7 @@ IN_PROJECT = re.compile(
     r"|\w+ /1\.0/(instances|images|placement-groups|profiles|registries|storage-pools/<pool>/volumes|trash).*"
     r"|GET /1\.0/networks(?!/<name>/(forwards|load-balancers)).*"
     r"|GET /1\.0/(storage-pools|storage-volumes|projects|operations|events|metrics).*"
-    r"|GET /1\.0/network-allocations"
+    r"|GET /1\.0/network-allocations|\w+ /1\.0/diverged-data.*"
     r"|GET /1\.0/instance-states|POST /1\.0/remote-images"
 )
 

@@ -6,16 +6,20 @@ import signal
 import tarfile
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from lxdnode.drivers.storage.btrfs import subvolumes
 from tests.harness import failover, snapshot_history
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
-from tests.harness.failover import PATIENT, forget_orphans, shorten_lease
+from tests.harness.failover import PATIENT, shorten_lease
+from tests.harness.namespaces import run
 from tests.harness.programs import patched_daemon, takeovers
+from tests.harness.programs.failover_crashes import die_once_after_each_step
 from tests.harness.receivers import receivers
 from tests.harness.servers import PREFIX
 
@@ -43,7 +47,9 @@ def web(cluster: Cluster) -> Iterator[Daemon]:
     failover.set_threshold(api, PATIENT)
     for url in api.get("/1.0/instances"):
         api.lxc("delete", "--force", url.rpartition("/")[2])
+    failover.discard_diverged(api)
     for member in cluster.members:
+        within(30, "no diverged data", lambda member=member: not failover.diverged_volumes(member))
         within(30, f"{member.name} has no replica", lambda member=member: not replica_data(member))
         within(30, "the fence has exited", lambda member=member: not failover.fence_processes(member))
 
@@ -64,6 +70,22 @@ def replicate(api: Daemon) -> None:
     api.command("failover", "replicate", NAME)
 
 
+@contextmanager
+def without_spare(api: Daemon) -> Iterator[None]:
+    """Keep m3 from becoming a standby during the block, as if it were a witness."""
+    api.lxc("cluster", "set", "m3", "scheduler.instance=manual")
+    try:
+        yield
+    finally:
+        api.lxc("cluster", "unset", "m3", "scheduler.instance")
+
+
+def findings(member: Daemon) -> list[dict[str, Any]]:
+    """Return what a member's checks find about leftover data."""
+    report = json.loads(member.command("doctor", "--format", "json", check=False).stdout)
+    return [one for one in report["findings"] if one["type"] in ("Diverged data", "Orphaned volume")]
+
+
 def warnings(api: Daemon) -> str:
     return json.dumps([item for item in api.get("/1.0/warnings?recursion=1") if item["status"] == "new"])
 
@@ -82,7 +104,6 @@ def test_failover_is_notified_once(cluster: Cluster, web: Daemon, tmp_path: Path
             cluster[1].start().wait_ready()
             web.delete("/1.0/notification-channels/ops")
     assert (item["status"], item["location"], item["entity_url"]) == ("event", "m2", URL)
-    forget_orphans(cluster[1])
 
 
 @pytest.mark.release
@@ -122,11 +143,16 @@ def test_container_fails_over_with_its_volume_and_snapshots(cluster: Cluster, we
     assert f'replica_age_seconds{{name="{NAME}",project="default",standby="m2"}}' in metrics(cluster[1])
     shorten_lease(web, cluster[1])
 
-    with failover.CopyObserver(NAME) as observer:
+    with failover.CopyObserver(NAME) as observer, without_spare(web):
         failover.power_off(cluster[1])
         assert failover.wait_running(web, NAME, not_on=cluster[1]) == "m2"
         failover.set_threshold(web, PATIENT)
+        [copy] = failover.status(web, NAME)["diverged"]
+        assert (copy["location"], copy["problem"]) == ("m1", "m1 is offline") and copy["since"] < copy["until"]
+        before = cluster.switch.bytes_transferred(1)
         cluster[1].start().wait_ready()
+        assert failover.wait_protected(web, NAME)["standby"] == "m1"
+        assert cluster.switch.bytes_transferred(1) - before < len(large) / 4
 
     assert not observer.overlaps
     assert web.lxc("exec", NAME, "--", "cat", "/root/note", "/data/note").stdout == b"replicated" * 2
@@ -137,10 +163,9 @@ def test_container_fails_over_with_its_volume_and_snapshots(cluster: Cluster, we
     assert (events["instance-failed-over"]["from"], events["instance-failed-over"]["to"]) == ("m1", "m2")
     assert {"cluster-member-fenced", "cluster-member-healed"} <= events.keys()
     assert not [entry for entry in entries if entry["author"] == "replication"]
-    assert failover.wait_protected(web, NAME)["standby"] != "m2"
     web.lxc("restore", NAME, "kept")
     assert read(web, "/root/note") == "in the snapshot"
-    check_diverged_data(cluster[1])
+    check_diverged_data(web, cluster[1])
     web.lxc("delete", "--force", NAME)
     web.delete(VOLUME)
 
@@ -149,28 +174,151 @@ def metrics(member: Daemon) -> str:
     return member.request("GET", "/1.0/metrics")[2].decode()
 
 
-def check_diverged_data(old: Daemon) -> None:
-    """The returned member keeps its data under another name, where it can be read and then deleted."""
-
-    def orphans() -> list[str]:
-        names = [item["name"] for item in old.get("/internal/unknown")]
-        assert len(names) == 4 and all("-diverged-" in name for name in names), names
-        return names
-
-    within(30, "the diverged data is set aside", orphans)
-    assert "-diverged-" in warnings(old)
-    [name] = [orphan.rpartition("/")[2] for orphan in orphans() if "/containers/" in orphan]
-    volume = "data" + name.removeprefix(NAME)
-    within(30, "adoption", lambda: old.command("adopt", "--yes", name, f"default_{volume}"))
+def check_diverged_data(api: Daemon, old: Daemon) -> None:
+    """The returned member keeps its data as one copy, which another member opens with its volume and snapshots."""
+    [copy] = failover.wait_set_aside(api)
+    name = copy["name"]
+    [volume] = copy["volumes"]
+    assert not old.get("/internal/unknown")
+    [finding] = findings(old)
+    assert f"diverged open {name}" in finding["remedy"] and "forget" not in finding["remedy"]
+    api.command("failover", "diverged", "open", name)
+    assert not failover.diverged_data(api) and not old.get("/internal/unknown")
     [backup] = (old.directory / "backups" / name).glob("nightly.*")
     assert tarfile.is_tarfile(backup)
-    old.lxc("start", name)
-    assert old.lxc("exec", name, "--", "cat", "/root/note", "/data/note").stdout == b"diverged" * 2
-    adopted, original = (old.get(f"/1.0/instances/{one}")["expanded_config"] for one in (name, NAME))
-    assert adopted["volatile.eth0.hwaddr"] != original["volatile.eth0.hwaddr"]
-    old.lxc("delete", "--force", name)
-    old.lxc("storage", "volume", "delete", "default", volume)
-    forget_orphans(old)
+    api.lxc("start", name)
+    assert api.lxc("exec", name, "--", "cat", "/root/note", "/data/note").stdout == b"diverged" * 2
+    opened, original = (api.get(f"/1.0/instances/{one}")["expanded_config"] for one in (name, NAME))
+    assert opened["volatile.eth0.hwaddr"] != original["volatile.eth0.hwaddr"]
+    assert len(api.get(f"/1.0/instances/{name}/snapshots")) == 1
+    assert api.get(f"{VOLUME.replace('data', volume)}/snapshots")[0].endswith("/kept")
+    api.lxc("delete", "--force", name)
+    api.lxc("storage", "volume", "delete", "default", volume)
+
+
+def fail_over_with_diverged_data(cluster: Cluster, api: Daemon) -> None:
+    """Switch m1 off after a write that the replica lacks, and wait until the container runs on m2."""
+    write(api, "/root/note", "replicated")
+    replicate(api)
+    write(api, "/root/note", "diverged")
+    shorten_lease(api, cluster[1])
+    failover.power_off(cluster[1])
+    assert failover.wait_running(api, NAME, not_on=cluster[1]) == "m2"
+    failover.set_threshold(api, PATIENT)
+
+
+@pytest.mark.release
+def test_diverged_data_outlives_its_renamed_and_deleted_instance(cluster: Cluster, web: Daemon) -> None:
+    """The configured standby catches up from the common snapshot, although another member has a replica by then."""
+    web.call("POST", f"{URL}/files?path=/root/large", large := os.urandom(8 << 20))
+    fail_over_with_diverged_data(cluster, web)
+    web.lxc("stop", "--force", NAME)
+    web.lxc("config", "set", NAME, "cluster.failover.standby=m1")
+    assert failover.wait_protected(web, NAME)["standby"] == "m3"
+    web.lxc("rename", NAME, "renamed")
+    [copy] = failover.diverged_data(web)
+    assert copy["instance"] == "renamed"
+    with pytest.raises(ApiError, match="m1 is offline"):
+        web.post(f"/1.0/diverged-data/{copy['name']}", None)
+    before = cluster.switch.bytes_transferred(1)
+    cluster[1].start().wait_ready()
+    within(60, "m1 is the standby", lambda: failover.wait_protected(web, "renamed")["standby"] == "m1")
+    assert cluster.switch.bytes_transferred(1) - before < len(large) / 4
+    web.lxc("delete", "renamed")
+    with pytest.raises(ApiError, match=f"it has the diverged data {copy['name']}"):
+        web.delete("/1.0/cluster/members/m1")
+    with pytest.raises(ApiError, match=f"it has the diverged data {copy['name']}"):
+        web.delete("/1.0/storage-pools/default")
+    web.command("failover", "diverged", "open", copy["name"])
+    assert read(web, "/root/note", f"/1.0/instances/{copy['name']}") == "diverged"
+
+
+@pytest.mark.release
+def test_diverged_data_is_discarded_while_its_member_is_away(cluster: Cluster, web: Daemon) -> None:
+    fail_over_with_diverged_data(cluster, web)
+    [copy] = failover.diverged_data(web)
+    assert len(findings(web)) == 1
+    web.command("failover", "diverged", "discard", "--yes", copy["name"])
+    assert not findings(web)
+    cluster[1].start().wait_ready()
+    containers = cluster[1].mounted / "storage-pools/default/containers"
+    within(30, "m1 deletes it", lambda: not list(containers.iterdir()))
+    assert not findings(cluster[1])
+
+
+@pytest.mark.release
+def test_daemon_dies_while_it_sets_data_aside_and_starts_it(cluster: Cluster, web: Daemon) -> None:
+    old = cluster[1]
+    web.lxc("snapshot", NAME, "kept")
+
+    def restart_after_crash() -> None:
+        assert old.process is not None
+        within(60, "m1 dies", lambda: old.process and old.process.poll() == 9)
+        old.start()
+
+    with without_spare(web):
+        fail_over_with_diverged_data(cluster, web)
+        shorten_lease(web, cluster[2])
+        failover.power_off(cluster[2])
+        program = old.program
+        old.program = patched_daemon(die_once_after_each_step)
+        old.start()
+        restart_after_crash()
+        restart_after_crash()
+        within(60, "a commit", lambda: failover.set_threshold(web, PATIENT))
+    [copy] = failover.wait_set_aside(web)
+    assert [one["name"] for one in failover.status(web, NAME)["copies"]] == [copy["name"], "replica-on-m1"]
+    assert web.request("POST", f"{URL}/failover", {"accept_loss": True, "copy": copy["name"]})[0] == 202
+    old.program = program
+    restart_after_crash()
+    assert failover.wait_running(web, NAME, not_on=cluster[2]) == "m1"
+    assert read(web, "/root/note") == "diverged"
+    assert not old.get("/internal/unknown")
+    web.lxc("restore", NAME, "kept")
+    cluster[2].start().wait_ready()
+
+
+@pytest.mark.release
+def test_newer_replica_is_kept_if_another_copy_is_started(cluster: Cluster, web: Daemon) -> None:
+    fail_over_with_diverged_data(cluster, web)
+    write(web, "/root/note", "newer")
+    replicate(web)
+    web.lxc("cluster", "set", "m1", "scheduler.instance=manual")
+    cluster[1].start().wait_ready()
+    [copy] = failover.wait_set_aside(web)
+    web.post("/1.0/cluster/members/m3/state", {"action": "evacuate"})
+    shorten_lease(web, cluster[2])
+    failover.power_off(cluster[2])
+    within(60, "a commit", lambda: failover.set_threshold(web, PATIENT))
+    problems = within(
+        30, "copies", lambda: {one["name"]: one["problem"] for one in failover.status(web, NAME)["copies"]}
+    )
+    assert problems == {"replica-on-m3": "m3 is evacuated", copy["name"]: ""}
+    web.command("failover", "force", NAME, stdin=f"{copy['name']}\ny\n".encode())
+    assert read(web, "/root/note") == "diverged"
+    web.lxc("cluster", "unset", "m1", "scheduler.instance")
+    web.post("/1.0/cluster/members/m3/state", {"action": "restore"})
+    cluster[2].start().wait_ready()
+    kept = {one["location"]: one["name"] for one in failover.wait_set_aside(web)}
+    assert kept.keys() == {"m2", "m3"}
+    web.command("failover", "diverged", "open", kept["m3"])
+    assert read(web, "/root/note", f"/1.0/instances/{kept['m3']}") == "newer"
+
+
+@pytest.mark.release
+def test_diverged_data_without_a_record_is_one_finding_and_can_be_adopted(cluster: Cluster, web: Daemon) -> None:
+    """Commit b83f2a5d has left its volumes like this."""
+    web.lxc("snapshot", NAME, "kept")
+    pool = cluster[1].mounted / "storage-pools/default"
+    name = "old-diverged-20261231-120000"
+    write(web, "/root/note", "diverged")
+    (pool / "snapshots" / name).mkdir()
+    for path in ("containers/{}", "snapshots/{}/kept"):
+        run("btrfs", "subvolume", "snapshot", str(pool / path.format(NAME)), str(pool / path.format(name)))
+    [finding] = within(30, "a finding", lambda: findings(cluster[1]))
+    assert finding["remedy"].endswith(f"lxd-node adopt default/containers/{name}")
+    within(30, "adoption", lambda: cluster[1].command("adopt", "--yes", name))
+    assert read(web, "/root/note", f"/1.0/instances/{name}") == "diverged"
 
 
 def test_launch_on_a_dir_pool_cannot_ask_for_protection(web: Daemon) -> None:
@@ -244,7 +392,7 @@ def test_failover_of_an_idle_container_dates_the_loss_from_the_last_check(cluste
 def wait_until_set_aside(old: Daemon) -> None:
     volume = old.mounted / "storage-pools/default/containers" / NAME
     within(30, "the old data is set aside", lambda: not volume.exists())
-    forget_orphans(old)
+    within(30, "it is discarded", lambda: failover.discard_diverged(old))
 
 
 @pytest.mark.slow

@@ -22,6 +22,7 @@ from tests.harness.crash.disk_faults import fill
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.metrics import scrape
 from tests.harness.namespaces import run
+from tests.harness.restricted import Client
 from tests.harness.servers import PREFIX
 from tests.harness.workloads import rows
 
@@ -122,8 +123,8 @@ def service(cluster: Cluster) -> Iterator[Service]:
         wait_for_cleanup(cluster)
         within(30, "deletion", lambda: api.lxc("delete", "--force", "--project", PROJECT, NAME))
         api.delete(f"{VOLUMES}/data?project={PROJECT}")
-        for member in cluster.members:
-            failover.forget_orphans(member)
+        failover.discard_diverged(api)
+        within(30, "no diverged data", lambda: not any(map(failover.diverged_volumes, cluster.members)))
 
 
 def configure(api: Daemon, **seconds: int) -> None:
@@ -137,7 +138,7 @@ def make_large_change(api: Daemon) -> None:
 
 
 def wait_for_cleanup(cluster: Cluster) -> list[str]:
-    """Wait until only one member has the container's volumes, and return the names of all orphaned volumes."""
+    """Wait until only one member has the container's volumes, and return the names of all other data."""
 
     def is_clean() -> bool:
         paths = (f"containers/{PROJECT}_{NAME}", f"custom/{PROJECT}_data")
@@ -145,7 +146,9 @@ def wait_for_cleanup(cluster: Cluster) -> list[str]:
         return all(sum((pool / path).exists() for pool in pools) == 1 for path in paths)
 
     within(60, "the old data is deleted or set aside", is_clean)
-    return [item["name"] for member in cluster.members for item in member.get("/internal/unknown")]
+    within(30, "that is on record", lambda: not any(copy["problem"] for copy in failover.diverged_data(cluster[3])))
+    orphans = [item for member in cluster.members for item in member.get("/internal/unknown")]
+    return [item["name"] for item in (*orphans, *failover.diverged_data(cluster[3]))]
 
 
 def warnings(api: Daemon) -> str:
@@ -326,9 +329,107 @@ def test_forced_failover_waits_for_the_fence_and_reports_the_loss(cluster: Clust
     assert metrics.value("lxd_node_failovers_total", name=NAME) == 1
     assert metrics.value("lxd_node_failover_last_timestamp_seconds", name=NAME)
     cluster[1].start().wait_ready()
-    wait_for_cleanup(cluster)
-    [kept] = cluster[1].mounted.glob("storage-pools/default/custom/*-diverged-*/rows")
-    assert missing <= set(map(int, kept.read_bytes().split()))
+    [name] = wait_for_cleanup(cluster)
+    assert missing <= rows_in_diverged_data(cluster, name)
+
+
+def rows_in_diverged_data(cluster: Cluster, name: str) -> set[int]:
+    """Open diverged data as a client of the project, through m3, and return its rows. The instance is then deleted."""
+    api = cluster[3]
+    path = f"/1.0/diverged-data/{name}?project={PROJECT}"
+    [volume] = api.get(path)["volumes"]
+    tenant = Client.generate(api.directory.parent / name).trust(cluster.members, [PROJECT])
+    status, text = tenant.request(api, "POST", path)
+    assert status == 202, text
+    within(30, "it is opened", lambda: api.lxc("start", "--project", PROJECT, name))
+    stored = api.lxc("exec", "--project", PROJECT, name, "--", "cat", "/data/rows").stdout
+    api.lxc("delete", "--force", "--project", PROJECT, name)
+    api.delete(f"{VOLUMES}/{volume}?project={PROJECT}")
+    return set(map(int, stored.split()))
+
+
+def lose_two_hosts(cluster: Cluster, service: Service) -> tuple[set[int], set[int]]:
+    """Switch off m1, and then m2 before it has a standby. Start m1 again, and return the rows that only each has."""
+    api = service.api
+    api.lxc("cluster", "set", "m3", "scheduler.instance=manual")
+    failover.shorten_lease(api, cluster[1])
+    failover.power_off(cluster[1])
+    first = service.missing_on("m2")
+    count = len(service.writer.acknowledged)
+    service.writer.wait_for_rows("m2")
+    failover.shorten_lease(api, cluster[2])
+    failover.power_off(cluster[2])
+    second = set(service.writer.acknowledged[count:])
+    cluster[1].start().wait_ready()
+    configure(api, threshold=failover.PATIENT)
+    api.lxc("cluster", "unset", "m3", "scheduler.instance")
+    failover.wait_set_aside(api)
+    assert first and second
+    return first, second
+
+
+def test_copy_is_chosen_if_the_new_host_dies_before_there_is_a_replica(cluster: Cluster, service: Service) -> None:
+    api = service.api
+    api.post(url("/snapshots"), {"name": "kept"})
+    service.command("replicate")
+    identity = {key: api.get(url())["config"][key] for key in ("volatile.uuid", "volatile.cloud-init.instance-id")}
+    first, second = lose_two_hosts(cluster, service)
+    force = f"lxd-node failover force {NAME} --project {PROJECT}"
+    within(failover.FAILOVER_TIMEOUT, "it is down", lambda: force in service.status()["message"])
+    report = json.loads(api.command("doctor", "--format", "json", check=False).stdout)
+    assert [one for one in report["findings"] if one["is_outage"] and force in one["remedy"]]
+    [diverged, replica] = service.status()["copies"]
+    assert (diverged["type"], replica["name"]) == ("diverged", "replica-on-m1")
+
+    output = service.command("force", "--yes", "--copy", diverged["name"])
+    assert "replica-on-m1" in output and "is now on m1" in output
+    missing = service.missing_on("m1")
+    assert second <= missing and not first & missing
+    assert identity.items() <= api.get(url())["config"].items() and len(api.get(url("/snapshots"))) == 1
+    cluster[2].start().wait_ready()
+    [name] = wait_for_cleanup(cluster)
+    assert second <= rows_in_diverged_data(cluster, name)
+    failover.wait_protected(api, NAME)
+
+
+@pytest.mark.release
+def test_old_replica_is_chosen_and_both_hosts_keep_their_rows(cluster: Cluster, service: Service) -> None:
+    first, second = lose_two_hosts(cluster, service)
+    refused = service.api.command("failover", "force", "--yes", "--project", PROJECT, NAME, check=False)
+    assert refused.returncode and b"--copy" in refused.stderr
+    service.command("force", "--yes", "--copy", "replica-on-m1")
+    assert first | second <= service.missing_on("m1")
+    cluster[2].start().wait_ready()
+    older, newer = wait_for_cleanup(cluster)
+    assert first <= rows_in_diverged_data(cluster, older)
+    assert second <= rows_in_diverged_data(cluster, newer)
+
+
+@pytest.mark.release
+def test_chosen_copy_is_not_started_if_the_host_returns_before_its_fence(cluster: Cluster, service: Service) -> None:
+    api = service.api
+    api.lxc("cluster", "set", "m3", "scheduler.instance=manual")
+    failover.shorten_lease(api, cluster[1])
+    failover.power_off(cluster[1])
+    first = service.missing_on("m2")
+    configure(api, threshold=failover.PATIENT)
+    api.lxc("cluster", "set", "m1", "scheduler.instance=manual")
+    cluster[1].start().wait_ready()
+    [copy] = failover.wait_set_aside(api)
+    cluster[2].signal(signal.SIGSTOP)
+    try:
+        within(30, "copies are offered", lambda: service.status()["copies"])
+        body = {"accept_loss": True, "copy": copy["name"]}
+        within(30, "the request", lambda: api.request("POST", url("/failover"), body)[0] == 202)
+        with pytest.raises(ApiError, match="is being started"):
+            api.delete(f"/1.0/diverged-data/{copy['name']}?project={PROJECT}")
+        service.writer.wait_for_rows("m2")
+    finally:
+        cluster[2].signal(signal.SIGCONT)
+    within(30, "the failover is aborted", lambda: service.status()["status"] != "Failing over")
+    assert service.missing_on("m2") == first and len(failover.diverged_data(api)) == 1
+    for name in ("m1", "m3"):
+        api.lxc("cluster", "unset", name, "scheduler.instance")
 
 
 @pytest.mark.release

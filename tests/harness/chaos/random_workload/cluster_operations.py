@@ -90,10 +90,8 @@ def outage(g: Generator) -> Operation:
 
     def forget_diverged() -> bool:
         failover.set_threshold(api, failover.PATIENT)
-        names = [one["name"] for one in call(victim, "GET", "/internal/unknown") if "-diverged-" in one["name"]]
-        if names:
-            call(victim, "POST", "/internal/unknown/forget", {"names": names})
-        return not names
+        failover.discard_diverged(victim)
+        return not failover.diverged_volumes(victim)
 
     def check(before: Model, after: Model) -> str:
         left = operation.result["left"]

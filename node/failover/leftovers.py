@@ -1,0 +1,36 @@
+"""Tell the volumes that failovers and moves have left on this member from orphaned ones."""
+
+from collections.abc import Awaitable, Callable, Iterator
+
+from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.node.failover import copies
+from lxdnode.node.instances.intents import MOVES
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import View
+
+Located = tuple[str, Volume]
+"""The name of a pool, and a volume in it."""
+
+
+async def true_orphans(node: Node, scan: Callable[[View], Awaitable[list[Located]]]) -> list[Located]:
+    """Return the volumes without a record that `scan` finds, except diverged data and those of unfinished moves.
+
+    Whatever must not destroy data, such as the reset of a server, needs the unfiltered list instead.
+    """
+    known = set(_leftovers(node))  # Their cleanup may end during the scan.
+    found = await scan(node.store.view())
+    known.update(_leftovers(node))
+    return [located for located in found if located not in known]
+
+
+def _leftovers(node: Node) -> Iterator[Located]:
+    for entry in (entry for entry in copies.entries(node.store.view()) if entry.member == node.member):
+        for volume in entry.record.volumes:
+            yield volume.pool, copies.stored(volume, entry.record)
+            if not entry.is_kept:
+                yield volume.pool, Volume(volume.kind, volume.name)
+    for _id, move in node.local_state.all(MOVES):
+        for pool in filter(None, (move.pool, move.target)):
+            yield pool, Volume(Kind.CONTAINER, move.name)
+            yield from ((pool, Volume(Kind.SNAPSHOT, f"{move.name}/{name}")) for name in move.snapshots)
+        yield from ((part.pool, Volume(part.kind, part.name)) for part in move.volumes)
