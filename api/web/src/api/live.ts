@@ -58,6 +58,7 @@ const AFFECTED: Record<string, string[]> = {
     urls.instances.states,
     urls.offsiteBackups.status,
     urls.server.failover,
+    urls.divergedData.all,
     ...WITH_USERS,
   ],
   "image-": [urls.images.all],

@@ -14,6 +14,7 @@ export type BackupTarget = Schemas["BackupTarget"];
 export type BalancerState = Schemas["NetworkLoadBalancerState"];
 export type Certificate = Schemas["lxdnode.api.types.certificates.Certificate"];
 export type CurrentIdentity = Schemas["IdentityInfo"];
+export type DataCopy = Schemas["DataCopy"];
 export type Explanation = Schemas["Explanation"];
 export type ExternalAddress = Schemas["AddressStatus"];
 export type FailoverStatus = Schemas["FailoverStatus"];

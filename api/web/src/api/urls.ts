@@ -21,6 +21,7 @@ export const instances = {
   states: "/1.0/instance-states",
   session: (name: string, kind: string) => path`/1.0/instances/${name}/${kind}`,
 };
+export const divergedData = collection("/1.0/diverged-data");
 export const images = { ...collection("/1.0/images"), remote: "/1.0/remote-images" };
 export const imageAliases = collection("/1.0/images/aliases");
 export const profiles = collection("/1.0/profiles");

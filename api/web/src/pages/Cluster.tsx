@@ -11,6 +11,7 @@ import { Action, DialogAction } from "../components/actions";
 import { Badge, Copyable, Empty, Input, ListInput, Load, Meter, Page, Section, Select } from "../components/basics";
 import { useNames, useScope } from "../context";
 import * as format from "../format";
+import { DivergedData, describeCopy } from "./DivergedData";
 import { Maintenance } from "./evacuation";
 import { ExternalAddresses } from "./listeners";
 
@@ -50,6 +51,7 @@ export function Cluster() {
       {!isClustered && members.data && <MemberCharts name={members.data[0].server_name} />}
       {onServer("can_view_warnings") && <Warnings />}
       {isClustered && onServer("can_view_resources") && <Failover />}
+      <DivergedData />
       {isClustered && onServer("can_view_resources") && <ExternalAddresses />}
     </Page>
   );
@@ -214,7 +216,10 @@ function ForceFailover({ status }: { status: FailoverStatus }) {
       title={`Fail over ${name} now?`}
       done={`Failed over ${name}`}
       run={({ text }) =>
-        call("POST", query(urls.instances.failover(name), { project }), { accept_loss: text("loss") !== "" })
+        call("POST", query(urls.instances.failover(name), { project }), {
+          accept_loss: text("loss") !== "" || status.copies.length > 0,
+          copy: text("copy"),
+        })
       }
     >
       <p>It starts on another member as soon as it has certainly stopped on {location}.</p>
@@ -223,14 +228,26 @@ function ForceFailover({ status }: { status: FailoverStatus }) {
           Replica: <ReplicaAge status={status} withStandby />
         </p>
       )}
-      <Select
-        label={`If ${location} cannot send the newest data`}
-        name="loss"
-        options={[
-          ["", "Do not fail over"],
-          ["accept", "Fail over, and lose the writes that the replica lacks"],
-        ]}
-      />
+      {status.copies.length ? (
+        <Select
+          label="Copy to start"
+          help={`No replica can take over. The other copies are kept, and so is the data on ${location}.`}
+          name="copy"
+          options={status.copies.map((copy) => [
+            copy.name,
+            `${copy.type === "replica" ? "Old replica" : "Diverged data"}: ${describeCopy(copy)}`,
+          ])}
+        />
+      ) : (
+        <Select
+          label={`If ${location} cannot send the newest data`}
+          name="loss"
+          options={[
+            ["", "Do not fail over"],
+            ["accept", "Fail over, and lose the writes that the replica lacks"],
+          ]}
+        />
+      )}
     </DialogAction>
   );
 }

@@ -14,6 +14,7 @@ import { useNames, useParameter, useScope, useTargets } from "../context";
 import * as format from "../format";
 import { addressesOf } from "../usage";
 import { ReplicaAge, lastFailover } from "./Cluster";
+import { describeCopy } from "./DivergedData";
 import { HistoryList } from "./History";
 import { PowerActions, isActive, isVm, typeLabel } from "./Instances";
 import { LatestProgress } from "./Operations";
@@ -152,6 +153,7 @@ function Overview({ instance }: Pick<Props, "instance">) {
           ["Would not follow", failover?.bound_addresses?.join(". ")],
           ["Replica", failover?.standby && <ReplicaAge status={failover} withStandby />],
           ["Last failover", failover && lastFailover(failover)],
+          ["Diverged data", failover?.diverged.map((copy) => `${copy.name}: ${describeCopy(copy)}`).join(". ")],
         ]}
       />
       {instance.status === "Error" && (

@@ -1,0 +1,72 @@
+/** The writes that failovers have left on the old members of instances. */
+
+import { call, query } from "../api/client";
+import { useApi } from "../api/live";
+import type { DataCopy } from "../api/types";
+import * as urls from "../api/urls";
+import { Table } from "../components/Table";
+import { Action, DialogAction } from "../components/actions";
+import { Section } from "../components/basics";
+import * as format from "../format";
+
+const REFRESH_SECONDS = 10;
+
+function period({ since, until }: DataCopy): string {
+  if (!until) return "The last writes before the failover";
+  return `Writes ${since ? `from ${format.time(since)} ` : ""}until ${format.time(until)}`;
+}
+
+/** What a copy of an instance's data holds, where it is, and why it cannot be used at the moment. */
+export function describeCopy(copy: DataCopy): string {
+  return `${period(copy)}, on ${copy.location}${copy.problem && ` (${copy.problem})`}`;
+}
+
+function Actions({ copy }: { copy: DataCopy }) {
+  const { name, project } = copy;
+  const url = query(urls.divergedData.one(name), { project });
+  return (
+    <>
+      <Action
+        label="Open"
+        name={`Open ${name}`}
+        disabled={!!copy.problem}
+        done={`Opened ${name} as a stopped instance`}
+        run={() => call("POST", url)}
+      />
+      <DialogAction
+        label="Discard"
+        name={`Discard ${name}`}
+        kind="danger"
+        title={`Discard ${name}?`}
+        done={`Discarded ${name}`}
+        run={() => call("DELETE", url)}
+      >
+        <p>{describeCopy(copy)}. There is no other copy of them, and this cannot be undone.</p>
+      </DialogAction>
+    </>
+  );
+}
+
+/** The diverged data of all projects that the user may see. Without any, nothing is shown. */
+export function DivergedData() {
+  const copies = useApi<DataCopy[]>(query(urls.divergedData.all, { "all-projects": "true" }), REFRESH_SECONDS).data;
+  if (!copies?.length) return null;
+  return (
+    <Section title="Diverged data">
+      <p>These instances lack writes from before a failover. Open the data as a stopped instance to recover them.</p>
+      <Table
+        label="copies"
+        rows={copies}
+        empty={null}
+        id={(row) => `${row.project}/${row.name}`}
+        columns={[
+          { title: "Name", text: (row) => row.name },
+          { title: "Instance", text: (row) => row.instance },
+          { title: "Project", text: (row) => row.project, minor: true },
+          { title: "Holds", text: describeCopy },
+        ]}
+        actions={(row) => <Actions copy={row} />}
+      />
+    </Section>
+  );
+}
