@@ -44,7 +44,7 @@ class DataCopy(msgspec.Struct):
         location: The member that has it.
         since: Diverged data holds the writes from this time on, which the instance lacks. Null for a replica, or if
             the time is unknown.
-        until: It holds no later write. Null if the time is unknown.
+        until: It holds no later write.
         volumes: The names that its custom volumes get when it is opened.
         problem: Why it cannot be used at the moment, or "".
     """
@@ -55,7 +55,7 @@ class DataCopy(msgspec.Struct):
     project: str
     location: str
     since: datetime | None
-    until: datetime | None
+    until: datetime
     volumes: list[str]
     problem: str
 
@@ -136,10 +136,14 @@ def describe(view: View, entry: Entry, members: Members) -> DataCopy:
         project=entry.project,
         location=name_of(view, entry.member),
         since=to_datetime(record.since) if record.since else None,
-        until=to_datetime(record.until) if record.until else None,
+        until=to_datetime(_until(record)),
         volumes=[custom_name(one, record) for one in record.volumes if one.kind is Kind.CUSTOM],
         problem=unavailable(view, entry, members),
     )
+
+
+def _until(record: Divergence) -> float:
+    return record.until or db.time_of_suffix(record.suffix)
 
 
 def custom_name(volume: VolumeRef, divergence: Divergence) -> str:
@@ -156,10 +160,8 @@ def unavailable(view: View, entry: Entry, members: Members) -> str:
     return "" if entry.is_kept else f"{name_of(view, entry.member)} has yet to set it aside"
 
 
-def period(since: datetime | None, until: datetime | None) -> str:
+def period(since: datetime | None, until: datetime) -> str:
     """Describe the writes that a copy holds, as a noun phrase."""
-    if until is None:
-        return "the last writes before the failover"
     return f"the writes {f'from {since:%F %T} ' if since else ''}until {until:%F %T} UTC"
 
 
@@ -230,7 +232,7 @@ def _candidates(view: View, instance: Expanded, members: Members) -> list[tuple[
             copy.problem = f"{copy.location} {obstacles[member]}"
         elif name := db.missing_volume(view, instance, db.data_to_start(view, instance.id, member, choice)):
             copy.problem = f'it lacks the volume "{name}"'
-    return sorted(found, key=lambda one: -one[2].until.timestamp() if one[2].until else 0)
+    return sorted(found, key=lambda one: one[2].until, reverse=True)
 
 
 def startable(view: View, instance: Expanded, members: Members) -> list[DataCopy]:
@@ -295,7 +297,9 @@ def record_kept(tx: Tx, member: int, key: str, volumes: Collection[VolumeRef], r
     tx.delete(DIVERGENCES, key, group)
     if volumes:
         project = record.project or project_id(tx, split_qualified(record.name)[0]) or ""
-        kept = msgspec.structs.replace(record, volumes=tuple(volumes), project=project, backups={}, copies={})
+        kept = msgspec.structs.replace(
+            record, volumes=tuple(volumes), project=project, until=_until(record), backups={}, copies={}
+        )
         tx.put(DIVERGED, key, kept, group)
     if replica and tx.get(REPLICAS, group, record.container) is None:
         is_wanted = db.is_wanted_as_standby(tx, record.container, member)

@@ -1,5 +1,6 @@
 """Queries and transaction functions for replicas and for the failover of an instance."""
 
+import calendar
 import time
 import uuid
 from collections.abc import Collection, Iterator, Mapping
@@ -49,6 +50,7 @@ from lxdnode.node.store.tables import Tx, View
 
 MARKER = "-diverged-"
 """What follows the original name of a volume that a failover has left behind, and precedes the time."""
+_TIME_FORMAT = "%Y%m%d-%H%M%S"
 _MAX_NAME_LENGTH = 63
 _STARTS_FIRST = 30.0
 """Seconds after an instance's failover for which the starts of other instances may delay its replication."""
@@ -148,7 +150,12 @@ def _name_conflict(view: View, instance: Expanded, member: int) -> str:
 
 def diverged_suffix(at: float) -> str:
     """Return what is appended to the names of the volumes that were left behind at a Unix time."""
-    return MARKER + time.strftime("%Y%m%d-%H%M%S", time.gmtime(at))
+    return MARKER + time.strftime(_TIME_FORMAT, time.gmtime(at))
+
+
+def time_of_suffix(suffix: str) -> float:
+    """Return the Unix time from which `diverged_suffix` has made a suffix."""
+    return calendar.timegm(time.strptime(suffix, MARKER + _TIME_FORMAT))
 
 
 def diverged_name(kind: Kind, name: str, id: str, suffix: str) -> str:
@@ -464,7 +471,7 @@ def data_to_start(view: View, id: str, member: int, choice: str) -> Replica:
     left = view.get(DIVERGED, choice, str(member))
     if left is None or left.is_discarded:
         raise NodeError("The chosen diverged data has been opened or discarded")
-    return Replica(tuple(Copy(volume, "", left.states.get(volume.id, {})) for volume in left.volumes), left.since)
+    return Replica(tuple(Copy(volume, "", left.states.get(volume.id, {})) for volume in left.volumes), left.until)
 
 
 def _record_divergences(
@@ -481,9 +488,6 @@ def _record_divergences(
     since = replica.taken_at if is_complete else past.lost_since
     if choice:
         _keep_replicas(tx, instance, common)
-        previous = tx.peek.get(FAILOVERS, id)
-        since = previous.at if previous and (chosen or replica.is_outdated) else since
-        tx.put(FAILOVERS, id, msgspec.structs.replace(past, copy=choice, lost_since=since))
     left = [volume for group in replicated_volumes(tx, instance, incomplete=True) for volume in group]
     backups = {key: backup.name for key, backup in tx.all(BACKUPS, id)}
     if not (left or backups):
@@ -622,7 +626,7 @@ def finish(tx: Tx, id: str, member: int, fetched: Divergence | None = None) -> N
     if fetched and (past := tx.get(FAILOVERS, id)):
         if all(volume.id in fetched.copies for volume in fetched.volumes):  # Otherwise a snapshot is missing.
             tx.put(FAILOVERS, id, msgspec.structs.replace(past, lost_since=0.0))
-            for key in [key for key, left in tx.all(DIVERGENCES, str(past.source)) if left == fetched]:
+            for key in [key for key, left in tx.peek.all(DIVERGENCES, str(past.source)) if left == fetched]:
                 tx.put(DIVERGENCES, key, msgspec.structs.replace(fetched, transfer="fetched"), str(past.source))
         for volume in fetched.volumes:
             if volume.id in fetched.states:

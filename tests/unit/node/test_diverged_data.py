@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from lxdnode.drivers.storage.base import Kind
-from lxdnode.node.failover import copies
+from lxdnode.node.failover import copies, db
 from lxdnode.node.failover.records import Divergence, VolumeRef
 
 SUFFIX = "-diverged-20270131-120000"
@@ -44,8 +44,12 @@ def test_volume_that_was_set_aside_is_recognized(name: str, suffix: str) -> None
     [
         (NOON.replace(hour=11), NOON, "the writes from 2027-01-31 11:00:00 until 2027-01-31 12:00:00 UTC"),
         (None, NOON, "the writes until 2027-01-31 12:00:00 UTC"),
-        (None, None, "the last writes before the failover"),
     ],
 )
-def test_period_names_what_is_known(since: datetime | None, until: datetime | None, text: str) -> None:
+def test_period_names_what_is_known(since: datetime | None, until: datetime, text: str) -> None:
     assert copies.period(since, until) == text
+
+
+def test_suffix_gives_the_end_of_the_period_for_a_record_without_one() -> None:
+    assert db.diverged_suffix(NOON.timestamp()) == SUFFIX
+    assert db.time_of_suffix(SUFFIX) == NOON.timestamp()

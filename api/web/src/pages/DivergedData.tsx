@@ -12,7 +12,6 @@ import * as format from "../format";
 const REFRESH_SECONDS = 10;
 
 function period({ since, until }: DataCopy): string {
-  if (!until) return "The last writes before the failover";
   return `Writes ${since ? `from ${format.time(since)} ` : ""}until ${format.time(until)}`;
 }
 
