@@ -63,11 +63,25 @@ _RETURN_HOOK = (
 )
 """Stop hook that returns physical NICs to the host while liblxc still holds the network namespace."""
 
+_OOM_HOOK = (
+    'while IFS=: read -r id names path; do case ",$names," in *",$4,"*) group=$3${path%/*}/$5;; esac; '
+    'done < "/proc/$PPID/cgroup"; '
+    'for file in "$group/memory.events" "$group/memory.oom_control" "$group/init.scope/memory.oom_control"; do '
+    'test -e "$file" && while read -r key count; do test "$key" = oom_kill && test "$count" != 0 && echo > "$6"; '
+    'done < "$file"; done; '
+)
+"""First part of the stop hook, which creates the `oom_marker` if the OOM killer has acted in the container.
+
+The daemon would come too late: liblxc removes the cgroup next. That is beside the monitor's. cgroup v1 counts a kill
+only in the victim's own cgroup, and systemd moves itself to `init.scope`.
+"""
+
 _STOP_HOOK = (
     'read -r init rest < "/proc/$PPID/task/$PPID/children"; read -r stat < "/proc/$init/stat"; '
-    'test "${stat##* }" != 1 || LXC_TARGET=reboot; echo "$LXC_TARGET" > "$0"; test "$LXC_TARGET" != reboot'
+    'test "${stat##* }" != 1 || LXC_TARGET=reboot; '
+    'echo "$LXC_TARGET ${LXD_NODE_WAIT_STATUS:-${stat##* }}" > "$0"; test "$LXC_TARGET" != reboot'
 )
-"""Post-stop hook that records whether the container stopped or asked for a reboot.
+"""Post-stop hook that records whether the container stopped or asked for a reboot, and the wait status of init.
 
 It fails on a reboot, so that liblxc exits and the daemon starts the container with its current configuration.
 
@@ -188,7 +202,7 @@ def render(configuration: Configuration, layout: Layout) -> str:
     """
     lines = [
         *(_application(configuration.application) if configuration.application else []),
-        *_base(configuration),
+        *_base(configuration, layout),
         *([f"lxc.hook.start-host = test -e {configuration.permit}"] if configuration.permit else []),
         *([f"lxc.hook.mount = {configuration.mount_hook}"] if configuration.mount_hook else []),
         *_rootfs(configuration),
@@ -205,7 +219,7 @@ def render(configuration: Configuration, layout: Layout) -> str:
     return "\n".join([*lines, *configuration.raw.splitlines()]) + "\n"
 
 
-def _base(configuration: Configuration) -> Iterable[str]:
+def _base(configuration: Configuration, layout: Layout) -> Iterable[str]:
     container, monitor = cgroup_names(configuration.group)
     yield f"lxc.log.file = {configuration.lxc_log}"
     yield "lxc.log.level = warn"
@@ -226,8 +240,15 @@ def _base(configuration: Configuration) -> Iterable[str]:
     yield f"lxc.cgroup.dir.monitor.pivot = {PIVOT}"
     yield "lxc.hook.version = 1"
     paths = (configuration.stopped.parent, sys.executable, Path(__file__).parents[3])
-    yield f"lxc.hook.stop = sh -c {shlex.quote(_RETURN_HOOK)} {shlex.join(map(str, paths))}"
+    hierarchy = (layout.hierarchies["memory"], "memory") if "memory" in layout.hierarchies else (layout.unified, "")
+    arguments = (*paths, *hierarchy, container, oom_marker(configuration.stopped))
+    yield f"lxc.hook.stop = sh -c {shlex.quote(_OOM_HOOK + _RETURN_HOOK)} {shlex.join(map(str, arguments))}"
     yield f"lxc.hook.post-stop = sh -c {shlex.quote(_STOP_HOOK)} {shlex.quote(str(configuration.stopped))}"
+
+
+def oom_marker(stopped: Path) -> Path:
+    """Return the file that tells of an OOM kill in a stopped container, given its `Configuration.stopped`."""
+    return stopped.with_name(f"{stopped.name}.oom")
 
 
 def _application(application: Application) -> Iterable[str]:

@@ -18,12 +18,12 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_exit import Exit, exit_of_init
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout, remove
@@ -49,6 +49,7 @@ from lxdnode.drivers.lxc.config_file import (
     cgroup_names,
     has_device_rules,
     is_default_rule,
+    oom_marker,
     render,
 )
 from lxdnode.drivers.lxc.criu import precopy
@@ -59,7 +60,6 @@ from lxdnode.drivers.lxc.staging_mount import staged
 from lxdnode.drivers.storage import fsutil
 
 logger = structlog.get_logger(__name__)
-StopReason = Literal["stop", "reboot"]
 STOP_SIGNAL_FILE = "application/stop-signal"
 """Holds the number of an application's stop signal. The path is relative to the directory of `stopped`."""
 HALT_SIGNAL_FILE = "halt-signal"
@@ -122,30 +122,21 @@ class RunningContainer:
         """Wait until init has exited."""
         await self.init.wait()
 
-    async def wait_stopped(self) -> StopReason:
-        """Wait until the container has stopped, and remove its cgroups.
-
-        Returns:
-            "reboot" if the container requested a reboot, and "stop" otherwise.
-        """
+    async def wait_stopped(self) -> Exit:
+        """Wait until the container has stopped, remove its cgroups, and return how it has ended."""
         await self.monitor.wait()
-        is_alive = self.init.alive
-        if is_alive:  # The monitor died before init, so the container is unsupervised.
+        if self.init.alive:  # The monitor died before init, so the container is unsupervised.
             try:
                 await self.kill()
             except DriverError as error:
                 logger.error("container did not stop cleanly", instance=self.name, error=str(error))
                 await self.init.wait()
         await trio.to_thread.run_sync(self.groups.remove, cgroup_names(self.groups.name.removeprefix(PAYLOAD_PREFIX)))
-        return "stop" if is_alive else await self._stop_reason()
-
-    async def _stop_reason(self) -> StopReason:
-        with contextlib.suppress(FileNotFoundError):
-            if self.stopped.read_text().strip() == "reboot":
-                ran = time.clock_gettime(time.CLOCK_BOOTTIME) - self.started / os.sysconf("SC_CLK_TCK")
-                await trio.sleep(max(_MIN_REBOOT_INTERVAL - ran, 0))
-                return "reboot"
-        return "stop"
+        ended = last_exit(self.stopped)
+        if ended.kind == "reboot":
+            ran = time.clock_gettime(time.CLOCK_BOOTTIME) - self.started / os.sysconf("SC_CLK_TCK")
+            await trio.sleep(max(_MIN_REBOOT_INTERVAL - ran, 0))
+        return ended
 
     async def kill(self) -> None:
         """Kill the container immediately, even if it is frozen.
@@ -410,6 +401,7 @@ class Runtime:
     def _prepare(self, configuration: Configuration, file: Path) -> None:
         remove(self.layout, cgroup_names(configuration.group))
         configuration.stopped.unlink(missing_ok=True)
+        oom_marker(configuration.stopped).unlink(missing_ok=True)
         if configuration.lxc_log.exists():
             configuration.lxc_log.rename(configuration.lxc_log.with_name(configuration.lxc_log.name + ".old"))
         file.write_text(render(configuration, self.layout))
@@ -470,6 +462,17 @@ class Runtime:
             if groups.name or init.alive
             else None
         )
+
+
+def last_exit(stopped: Path) -> Exit:
+    """Return how a stopped container has ended, given its `Configuration.stopped`."""
+    try:
+        target, *status = stopped.read_text().split()
+        if target == "reboot":
+            return Exit("reboot")
+        return exit_of_init(int("".join(status)), has_oom_kills=oom_marker(stopped).exists())
+    except (FileNotFoundError, ValueError):  # The monitor was killed before it ran its hooks, or the disk is full.
+        return Exit("crash")
 
 
 def _write_network_sysctls(running: RunningContainer, sysctls: Mapping[str, str]) -> None:

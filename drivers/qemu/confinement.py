@@ -60,6 +60,15 @@ class MachineCgroup:
             except OSError as error:
                 raise DriverError(f"Failed to set {setting.file} to {setting.value}: {error.strerror}") from None
 
+    def has_oom_kills(self) -> bool:
+        """Return whether the OOM killer has killed a process in this cgroup, for its limit or for the host's."""
+        path = self.path("memory", "memory.oom_control" if self.layout.version("memory") == 1 else "memory.events")
+        try:
+            lines = path.read_text().splitlines() if path else []
+        except OSError:
+            return False
+        return any(line.startswith("oom_kill ") and line != "oom_kill 0" for line in lines)
+
     def open_process(self, pid: int) -> Process | None:
         """Return the process with a PID if it runs in this cgroup, and so has not merely reused the PID."""
         process = Process.open(pid)

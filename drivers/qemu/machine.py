@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.linux import cgroup
 from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.linux.timeouts import scaled_timeout
@@ -77,7 +77,7 @@ class Machine:
     async def wait_exited(self) -> None:
         await self.process.wait()
 
-    async def wait_stopped(self) -> Literal["stop", "reboot"]:
+    async def wait_stopped(self) -> Exit:
         """Wait for QEMU's exit. A reboot ends it too, so that a new process applies the latest configuration.
 
         While the daemon is down, the guest reboots within the same process.
@@ -86,9 +86,11 @@ class Machine:
             while not (await resets.next()).data.get("guest"):
                 pass
             await self.kill()
-            return "reboot"
+            return Exit("reboot")
         await self.process.wait()
-        return "stop"
+        if self.monitor.is_powered_off:
+            return Exit("shutdown")
+        return Exit("crash", is_out_of_memory=self.group.has_oom_kills())
 
     async def shut_down(self) -> None:
         while self.alive:

@@ -63,10 +63,12 @@ class Monitor:
 
     Attributes:
         is_paused: Whether the guest's CPUs are stopped. It is reliable once a command has returned.
+        is_powered_off: Whether the guest has shut down. QEMU also exits with status 0 after a SIGTERM.
     """
 
     def __init__(self, path: Path) -> None:
         self.is_paused = False
+        self.is_powered_off = False
         self._stream: trio.SocketStream | None = None
         self._connected = trio.Event()
         self._sending = trio.Lock()
@@ -146,6 +148,8 @@ class Monitor:
     def _dispatch(self, message: _Message) -> None:
         if message.event in ("STOP", "RESUME"):
             self.is_paused = message.event == "STOP"
+        elif message.event == "SHUTDOWN":
+            self.is_powered_off = bool(message.data.get("guest"))
         elif message.id == "status" and isinstance(message.result, dict):
             self.is_paused = not message.result.get("running")
         for subscriber, keys in self._subscribers.items():

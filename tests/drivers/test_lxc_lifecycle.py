@@ -16,6 +16,7 @@ import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.linux import blocking_io
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout, Setting
 from lxdnode.drivers.linux.process import Process, start_time
@@ -56,7 +57,7 @@ async def test_container_start_exec_and_kill(runtime: RuntimeHost, privileged: b
     assert (status_of(running.init.pid)["Uid"].split()[0] == "0") == privileged
     assert owner_of(configuration.rootfs / "bin/busybox") == 0  # Nothing is shifted on disk.
     await running.kill()
-    assert await running.wait_stopped() == "stop"
+    assert await running.wait_stopped() == Exit("crash", 137)
     assert remaining_cgroups(configuration) == []
     assert "lxc" not in sys.modules
 
@@ -135,7 +136,28 @@ async def test_clean_shutdown_stops_container(runtime: RuntimeHost) -> None:
     await within(10, lambda: bool(int(status_of(running.init.pid)["SigCgt"], 16) & 1 << (signal.SIGPWR - 1)))
     with trio.fail_after(10):
         await running.shut_down()
-        assert await running.wait_stopped() == "stop"
+        assert await running.wait_stopped() == Exit("shutdown", 0)
+
+
+@pytest.mark.cgroup
+async def test_kill_for_lack_of_memory_is_recognized(runtime: RuntimeHost) -> None:
+    if runtime.containers.layout.version("memory") == 1:
+        files = {"memory.limit_in_bytes": "16M", "memory.swappiness": "0"}
+    else:
+        files = {"memory.max": "16M", "memory.swap.max": "0"}
+    configuration = runtime.configure(limits=tuple(Setting("memory", file, value) for file, value in files.items()))
+    init = configuration.rootfs / "sbin/init"
+    init.unlink()
+    init.write_text('#!/bin/sh\nuntil [ -e /go ]; do sleep 0.1; done\ntext=x\nwhile :; do text="$text$text"; done\n')
+    init.chmod(0o755)
+    running = await runtime.start(configuration)
+    (configuration.rootfs / "go").touch()
+    with trio.fail_after(60):
+        assert await running.wait_stopped() == Exit("crash", 137, is_out_of_memory=True)
+    (configuration.rootfs / "go").unlink()
+    running = await runtime.start(configuration)
+    await running.kill()
+    assert await running.wait_stopped() == Exit("crash", 137)
 
 
 async def test_reboot_is_detected_and_uses_new_configuration(
@@ -145,7 +167,7 @@ async def test_reboot_is_detected_and_uses_new_configuration(
     running = await runtime.start(configuration)
     await runtime.run("c1", "reboot", "-n", "-f")
     with trio.fail_after(10):
-        assert await running.wait_stopped() == "reboot"
+        assert await running.wait_stopped() == Exit("reboot")
     running = await runtime.start(replace(configuration, environment={"GREETING": "hello"}))
     await within(10, lambda: "GREETING=hello" in environment_of(running.init.pid))  # It is empty during an exec.
 
@@ -316,7 +338,7 @@ async def test_container_is_killed_when_monitor_dies(runtime: RuntimeHost) -> No
     running = await runtime.start(configuration)
     running.monitor.signal(signal.SIGKILL)
     with trio.fail_after(10):
-        assert await running.wait_stopped() == "stop"
+        assert await running.wait_stopped() == Exit("crash")
     assert not running.alive
     assert (await runtime.start(configuration)).alive  # The start removes the leftover cgroups.
 

@@ -38,7 +38,7 @@ async def test_repeated_start_and_stop_run_no_helper_program(runtime: RuntimeHos
     assert set(of_process(running.init.pid)) == set(configuration.idmap)
     await running.kill()
     assert not list(MOUNTS.glob(f"*/{PIVOT}.{configuration.group}"))
-    assert (configuration.stopped.read_text(), executed.read_text()) == ("stop\n", "")
+    assert (configuration.stopped.read_text(), executed.read_text()) == ("stop 9\n", "")
 
 
 async def test_ids_outside_the_subordinate_range_are_still_refused(runtime: RuntimeHost, executed: Path) -> None:

@@ -20,6 +20,7 @@ import trio
 from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices import cleanup
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_exit import exit_status
 from lxdnode.drivers.linux.container_stats import Stats
 from lxdnode.drivers.linux.fsync import sync_directory
 from lxdnode.drivers.linux.usage import Usage
@@ -53,10 +54,9 @@ class InstancePaths:
     def exit_status(self) -> int | None:
         """Return how an application has ended since its last start, with 128 + N for signal N, or None."""
         try:
-            code = os.waitstatus_to_exitcode(int(self.wait_status.read_text()))
+            return exit_status(int(self.wait_status.read_text()))
         except (OSError, ValueError):
             return None
-        return code if code >= 0 else 128 - code
 
     def create_directories(self) -> None:
         """Create the log and device directories for a start. This also clears the `is_autostart_blocked` flag."""

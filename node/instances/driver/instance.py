@@ -6,6 +6,8 @@ from typing import Literal, Protocol
 
 import trio
 
+from lxdnode.drivers.instance_exit import Exit
+
 
 class RunningInstance(Protocol):
     """The processes of a running instance. Methods raise DriverError if a host operation fails."""
@@ -41,8 +43,8 @@ class RunningInstance(Protocol):
     async def wait_exited(self) -> None:
         """Wait until the main process has exited. Unlike `wait_stopped`, this cleans nothing up."""
 
-    async def wait_stopped(self) -> Literal["stop", "reboot"]:
-        """Wait until the instance has exited, and return whether it stopped or requested a reboot."""
+    async def wait_stopped(self) -> Exit:
+        """Wait until the instance has exited, and return how it has ended."""
 
     async def wait_for_cgroups(self) -> None:
         """Wait until the instance's cgroups can be read and written."""

@@ -454,7 +454,7 @@ class Runner:
         """Wait for an instance to exit and clean up. Call the exit handler unless an operation handles the exit."""
         current_requestor.set("")  # Do not attribute the exit to the requestor of the start.
         try:
-            live.target = await live.running.wait_stopped()
+            live.target = "reboot" if (await live.running.wait_stopped()).kind == "reboot" else "stop"
         except DriverError as error:
             logger.error("instance did not stop cleanly", instance=live.running.name, error=str(error))
         await self.driver(live.type).post_stop(live)

@@ -6,11 +6,12 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal, NoReturn
+from typing import NoReturn
 
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.linux.container_stats import Stats
 from lxdnode.drivers.linux.process import Process
@@ -62,10 +63,10 @@ class _Running:
     async def wait_exited(self) -> None:
         await self.process.wait()
 
-    async def wait_stopped(self) -> Literal["stop"]:
+    async def wait_stopped(self) -> Exit:
         await self.process.wait()
         await trio.Path(self.pid_file).unlink()
-        return "stop"
+        return Exit("crash")
 
     async def kill(self) -> None:
         self.process.signal(signal.SIGKILL)
