@@ -25,6 +25,7 @@ from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_message, fi
 from lxdnode.node.healthchecks.monitor import HealthMonitor
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.instances import intents
+from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.intents import IMAGE_UPDATES, UpdateIntent
 from lxdnode.node.instances.lifecycle import creation
 from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
@@ -248,7 +249,7 @@ class Updater:
                 raise NodeError(f"The new version is unhealthy: {health.message}")
             if live.running.alive:
                 return
-            live.is_stop_requested = True  # `boot.autorestart` must not act after a failed rollback.
+            self.lifecycle.runner.transition(live, Event.REQUEST_STOP)  # No restart may follow a failed rollback.
         raise NodeError('The new version has exited. "lxd-node logs" shows its output')
 
     async def _roll_back(self, id: str, intent: UpdateIntent, requestor: str) -> str:

@@ -127,7 +127,7 @@ class HealthMonitor:
 
 def _can_answer(live: InstanceHandle) -> bool:
     """Return False while an instance is frozen, is being stopped, or is still arriving from another member."""
-    return live.running.alive and not (live.running.frozen or live.busy or live.held)
+    return live.running.alive and not (live.running.frozen or live.run_state.is_claimed or live.run_state.is_held)
 
 
 def _next_state(old: HealthState, check: Check, failure: Failure | None, is_excused: bool) -> HealthState:

@@ -14,6 +14,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
+from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import Expanded
 
@@ -57,7 +58,7 @@ async def live_cutover(
     checkpoints = instances.runner.checkpoints(live.type)
     is_written = False
     has_left = False
-    live.busy = True
+    instances.runner.transition(live, Event.CLAIM)
     try:
         written = checkpoints.checkpointed(instance.id, live, stop=True, predumps=predumps, directory=directory)
         with ExitStack() as stack:
@@ -77,7 +78,8 @@ async def live_cutover(
         )
         await live.running.kill()
     finally:
-        live.busy = has_left
+        if not has_left:
+            instances.runner.transition(live, Event.RELEASE)
         if directory and not has_left:  # Also on cancellation, which `still` does not handle.
             with trio.CancelScope(shield=True):
                 await live.running.freeze(False)

@@ -19,6 +19,7 @@ from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.interface import LiveMigrationDriver
+from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_no_pending_shift
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import BACKUPS, INSTANCES, Instance, expand
@@ -319,7 +320,7 @@ class MoveSource:
                 except NodeError:
                     may_have_left = False  # The rollback is committed.
                     raise
-                live.busy = True
+                self._instances.runner.transition(live, Event.CLAIM)
         finally:
             if not may_have_left:
                 with trio.CancelScope(shield=True):

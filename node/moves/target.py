@@ -21,6 +21,7 @@ from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.interface import LiveMigrationDriver, MachineDescription
+from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_name_unused
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import Expanded, expand
@@ -226,7 +227,7 @@ class MoveTarget:
         self._live_migration(id)  # Raises for a container.
         await runner.start(id, event="", stateful=True, held=True, incoming=machine)
         if live := runner.live(id):
-            live.busy = True  # If it exits, the instance has not stopped.
+            runner.transition(live, Event.CLAIM)  # If it exits, the instance has not stopped.
 
     async def open_channel(self, id: str, move: str, channel: str) -> trio.SocketStream:
         """Return a channel to the virtual machine that waits for the live move with the operation ID `move`."""
@@ -234,7 +235,7 @@ class MoveTarget:
 
     def _waiting_machine(self, id: str, move: str) -> InstanceHandle:
         live = self._instances.runner.live(id)
-        if live is None or not live.held or self._recovery.first_pass_received.get(id) != move:
+        if live is None or not live.run_state.is_held or self._recovery.first_pass_received.get(id) != move:
             raise NodeError("The daemon or QEMU on the target member exited during the move. Retry the move")
         return live
 

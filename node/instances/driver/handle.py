@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 import trio
@@ -26,6 +26,7 @@ from lxdnode.drivers.linux.fsync import sync_directory
 from lxdnode.drivers.linux.usage import Usage
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice, save_attached_devices
 from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec, MainProcess, RunningInstance
+from lxdnode.node.instances.driver.run_state import Event, RunState
 from lxdnode.node.instances.records import Devices, Expanded
 from lxdnode.node.projects.records import split_qualified
 from lxdnode.node.store.tables import DEFAULT_PROJECT
@@ -212,18 +213,14 @@ class InstanceHandle(ABC):
 
     Attributes:
         ended: Set once the instance has exited and been cleaned up.
-        target: Whether the instance stopped or is rebooting.
-        busy: An operation is responsible for handling the instance's exit.
-        is_stop_requested: The instance was asked to shut down, so `boot.autorestart` ignores its exit.
+        run_state: Only the runner changes this.
         applied: The expanded configuration that is currently applied.
         desired_devices: The configured expanded devices.
         attached_devices: The devices that are actually attached.
         lock: Held while the applied configuration or the devices change.
-        pausing: The instance is briefly frozen while its files are copied.
-        held: Set for a live-migrated instance that stays frozen until the migration commits. Calling it records the
-            start.
         health: None without a health check.
         report_state: Records the instance's state after its runtime has frozen it. The runner sets this.
+        report_event: `Runner.transition`, for the drivers, which cannot import it. The runner sets this.
     """
 
     def __init__(
@@ -239,20 +236,21 @@ class InstanceHandle(ABC):
         self.lock = trio.Lock()
         self.devlxd_events = DevlxdEvents()
         self.console_clients = ConsoleClients()
-        self.busy = False
-        self.is_stop_requested = False
-        self.pausing = False
-        self.held: Callable[[], Awaitable[None]] | None = None
+        self.run_state = RunState()
+        self.report_event: Callable[[InstanceHandle, Event], None]
         self.report_state: Callable[[], Awaitable[None]]
         self.health: HealthState | None = None
         self.ended = trio.Event()
-        self.target: Literal["stop", "reboot"] = "stop"
 
     async def abort(self) -> None:
         """Kill the instance and wait for its cleanup, without recording the stop. May raise DriverError."""
-        self.busy = True
+        self.report_event(self, Event.CLAIM)
         await self.running.kill()
         await self.ended.wait()
+
+    def set_paused(self, is_paused: bool) -> None:
+        """Tell the runner that the daemon is about to freeze the instance for a copy or a move, or has resumed it."""
+        self.report_event(self, Event.PAUSE if is_paused else Event.UNPAUSE)
 
     @property
     def is_frozen(self) -> bool:
@@ -260,7 +258,7 @@ class InstanceHandle(ABC):
 
         An instance that is only briefly frozen for a copy counts as running, and requests wait until it resumes.
         """
-        return self.running.frozen and not self.pausing
+        return self.running.frozen and not self.run_state.is_paused
 
     @property
     def bridged(self) -> list[Nic]:

@@ -12,6 +12,7 @@ from lxdnode.drivers.config import is_false, is_true, parse_integer
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.instances.config.instance_keys import START_PROTECTION
 from lxdnode.node.instances.driver.instance import RunningInstance
+from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
@@ -144,10 +145,10 @@ class Autostart:
         live = lifecycle.runner.live(instance.id)
         if live is None:
             return
-        if live.held and instance.record.member != self._node.member:  # It still runs on the source of its move.
-            await live.abort()
+        if live.run_state.is_held and instance.record.member != self._node.member:
+            await live.abort()  # It still runs on the source of its move.
             return
-        live.busy = True
+        lifecycle.runner.transition(live, Event.CLAIM)
         power = "FROZEN" if live.is_frozen else "RUNNING"
         event = await lifecycle.shut_down_or_kill(instance.id, live, shutdown_timeout(instance))
         await self._reports.report(instance.id, STOPPED, event, power=power)

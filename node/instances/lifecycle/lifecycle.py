@@ -23,6 +23,7 @@ from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.config import unsupported_keys, vm_disks
 from lxdnode.node.instances.config.instance_keys import START_PROTECTION
 from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.failover_policy import pools_of
 from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.intents import current, wait_for_recovery
@@ -414,11 +415,8 @@ class Lifecycle:
 
         The caller must hold the instance's lock. The power state stays RUNNING, and an ephemeral instance is kept.
         """
-        live.busy = True
-        try:
+        with self.runner.claimed(live):
             event = await self.shut_down_or_kill(id, live, timeout)
-        finally:
-            live.busy = live.ended.is_set()
         await self._reports.report(id, STOPPED, event, power="RUNNING")
 
     async def shut_down_or_kill(self, id: str, live: InstanceHandle, timeout: int) -> str:
@@ -465,15 +463,12 @@ class Lifecycle:
         Raises:
             NodeError: The clean shutdown timed out. The instance keeps running.
         """
-        live.busy = True
-        try:
+        with self.runner.claimed(live):
             if force:
                 await live.running.kill()
             else:
                 await self.shut_down(id, live, timeout)
             await live.ended.wait()
-        finally:
-            live.busy = live.ended.is_set()
         if restarting:
             await self._reports.report(id, STOPPED, power="RUNNING")
         else:
@@ -508,13 +503,10 @@ class Lifecycle:
             power: `RUNNING` if the instance is to be started again.
         """
         await self._thaw(id, live)
-        live.busy = True
-        try:
+        with self.runner.claimed(live):
             async with self.runner.checkpoints(live.type).checkpointed(id, live, stop=True):
                 pass
             await live.ended.wait()
-        finally:
-            live.busy = live.ended.is_set()
         await self._reports.report(id, STOPPED, "instance-stopped", power=power, stateful=True)
         await self.runner.checkpoint_store.clear_intent(id)
 
@@ -524,7 +516,7 @@ class Lifecycle:
         Raises:
             NodeError: It is still running after `timeout` seconds. A negative timeout means no limit.
         """
-        live.is_stop_requested = True
+        self.runner.transition(live, Event.REQUEST_STOP)
         await self._thaw(id, live)
         with trio.move_on_after(timeout if timeout >= 0 else float("inf")):
             await live.running.shut_down()
@@ -540,7 +532,7 @@ class Lifecycle:
     async def _on_exit(self, id: str, live: InstanceHandle) -> None:
         """Handle an instance exit that the daemon did not request: a reboot or shutdown from inside."""
         self._exited[id] = live
-        async with self._node.locks.hold(id, Action.START if live.target == "reboot" else Action.STOP):
+        async with self._node.locks.hold(id, Action.START if live.run_state.is_rebooting else Action.STOP):
             if self.runner.live(id) is None:
                 await self._handle_exit(id, live)
             if self._exited[id] is live:  # Otherwise it has already exited again.
@@ -557,12 +549,12 @@ class Lifecycle:
             await self._reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
             return
         is_stopping = (status and status.stopped_for) or self._lease.is_handing_over(id)
-        if is_stopping and live.target != "reboot":  # An earlier daemon process began the shutdown.
+        if is_stopping and not live.run_state.is_rebooting:  # An earlier daemon process began the shutdown.
             await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
             if id in self._lease.listed():
                 self._lease.start_later(id)
             return
-        if live.target == "reboot":
+        if live.run_state.is_rebooting:
             try:
                 await self.runner.start(id, "instance-restarted", is_reboot=True)
                 logger.info("instance has rebooted", instance=name)
@@ -594,7 +586,7 @@ class Lifecycle:
                 await self._stop_running(id, live, timeout, force)
                 await self._delete_ephemeral(id)
             elif ended := self._exited.get(id):  # Its exit is handled next.
-                ended.is_stop_requested = True
+                self.runner.transition(ended, Event.DISMISS)
                 await self._reports.report(id, STOPPED)
             else:
                 await self._restarts.leave_stopped(id)
@@ -605,7 +597,7 @@ class Lifecycle:
         In a fast reboot loop, it runs too briefly for a normal stop to catch it.
         """
         while (ended := self._exited.get(id)) is not None:
-            ended.target = "stop"
+            self.runner.transition(ended, Event.DISMISS)
             async with self._node.locks.hold(id, Action.STOP):
                 if (live := self.runner.live(id)) is not None:
                     await self._stop_running(id, live, timeout=0, force=True)
@@ -700,7 +692,7 @@ class Lifecycle:
         live = self.runner.live(id)
         if live is None or not live.running.alive:
             return action is Action.STOP
-        return action in (Action.START, Action.RESTART) and not live.busy
+        return action in (Action.START, Action.RESTART) and not live.run_state.is_claimed
 
     @asynccontextmanager
     async def queued(self, id: str, action: Action) -> AsyncIterator[None]:

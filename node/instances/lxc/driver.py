@@ -133,10 +133,9 @@ class LxcDriver:
             Rollback() as undo,
         ):
             live = await self._launch(instance, spec, undo, idmapped, cpus.pop(id, ""), app)
-            live.pausing = spec.held
-            undo.add(f"kill {instance.qualified_name}", live.abort)
             self._watch(live)
             supervise(live)
+            undo.add(f"kill {instance.qualified_name}", live.abort)
             async with live.lock:  # A concurrent update would not yet find the proxy processes that it must stop.
                 await self._devices.post_start(instance, live)
                 if app:

@@ -71,7 +71,7 @@ class Checkpoints(CheckpointStore):
         is_stopped = False
         await self._node.local_state.put(CHECKPOINTS, id, CheckpointIntent())
         async with live.lock:
-            live.pausing = True
+            live.set_paused(True)
             try:
                 await live.guest.detach()
                 await live.machine.freeze(True)
@@ -153,7 +153,7 @@ class Checkpoints(CheckpointStore):
         return MachineDescription(msgspec.json.encode(live.layout).decode(), disks)
 
     async def send(self, live: VmHandle, connect: Callable[[str], socket.socket]) -> None:
-        live.pausing = True
+        live.set_paused(True)
         await migration.mirror_disks(live.machine.monitor, live.disks, partial(connect, _DISK))
         await live.guest.detach()
         await migration.send_memory(live.machine.monitor, connect(_MEMORY))
@@ -165,7 +165,7 @@ class Checkpoints(CheckpointStore):
                 await live.machine.freeze(False)
                 await live.guest.attach()
         finally:
-            live.pausing = False
+            live.set_paused(False)
 
     async def accept(self, live: VmHandle, channel: str) -> trio.SocketStream:
         if channel == _MEMORY:

@@ -187,7 +187,6 @@ class QemuDriver:
         """Complete the hardware of a paused machine, and let the guest run unless it is held."""
         if spec.permit and not spec.permit.exists():
             raise DriverError(f"Cannot start {instance.name}: this member's lease has expired")
-        live.pausing = spec.held
         await self._nursery.start(live.console.run)
         await hardware.set_cpus(live.machine, live.layout.cpus)
         await self._devices.attach_all(instance, live, launcher)
@@ -288,7 +287,7 @@ class QemuDriver:
 
     async def post_stop(self, live: VmHandle) -> None:
         live.tasks.cancel()
-        if live.target == "reboot":  # An agent that has written a cloud-init seed reboots before it reports.
+        if live.run_state.is_rebooting:  # An agent that has written a cloud-init seed reboots before it reports.
             await live.guest.confirm_templates()
         try:
             await trio.to_thread.run_sync(self._clean_after, live)

@@ -12,6 +12,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.driver.run_state import Phase
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.records import INSTANCES, STOPPED, expand
 from lxdnode.node.instances.running.runner import Runner
@@ -71,11 +72,12 @@ class AutoRestarts:
                 return True
             self.cancel(id)
         last = self._runner.live(id) or exited
-        return last is not None and not last.running.alive and not last.busy and self.applies(id, last)
+        return last is not None and not last.running.alive and not last.run_state.is_claimed and self.applies(id, last)
 
     def applies(self, id: str, ended: InstanceHandle) -> bool:
         """Return whether `boot.autorestart` applies to an exit."""
-        if ended.is_stop_requested or ended.target == "reboot" or not self._node.store.view().get(INSTANCES, id):
+        is_requested = ended.run_state.phase in (Phase.STOP_REQUESTED, Phase.DISMISSED)
+        if is_requested or ended.run_state.is_rebooting or not self._node.store.view().get(INSTANCES, id):
             return False
         return self._is_enabled(id)
 

@@ -32,7 +32,7 @@ class _Freezer:
         if not live.running.alive:  # It has exited in the meantime.
             yield
             return
-        live.pausing = True
+        live.set_paused(True)
         try:
             await live.running.freeze(True)
             yield
@@ -40,7 +40,7 @@ class _Freezer:
             with trio.CancelScope(shield=True):
                 if live.running.alive:
                     await live.running.freeze(False)
-                live.pausing = False
+                live.set_paused(False)
 
     async def wait_stopped(self) -> None:
         await self.live.running.wait_exited()

@@ -7,16 +7,18 @@ only from /proc.
 import os
 import resource
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import structlog
 import trio
 
 from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.storage.base import POOLS, STATE
@@ -37,6 +39,7 @@ from lxdnode.node.instances.driver.interface import (
     MachineDescription,
     StartSpec,
 )
+from lxdnode.node.instances.driver.run_state import Event, Phase
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.logs import LogBudget
 from lxdnode.node.instances.records import FROZEN, HEALTH, INSTANCES, RUNNING, STOPPED, Expanded, expand
@@ -151,6 +154,8 @@ class Runner:
         self.drivers = drivers(node, storage, self.shifter)
         self.checkpoint_store = CheckpointStore(node, storage)
         self._live: dict[str, InstanceHandle] = {}
+        self._held_starts = WeakKeyDictionary[InstanceHandle, Callable[[], Awaitable[None]]]()
+        """The function that records the start of each held instance."""
         self._networks = networks
         self._on_end = on_end
         self.range = idmap.host_range()
@@ -252,6 +257,20 @@ class Runner:
             return STOPPED
         return FROZEN if live.is_frozen else RUNNING
 
+    def transition(self, live: InstanceHandle, event: Event | Exit) -> None:
+        """Change an instance's run state."""
+        live.run_state = live.run_state.after(event)
+
+    @contextmanager
+    def claimed(self, live: InstanceHandle) -> Iterator[None]:
+        """Leave an instance's exit to the caller, unless the instance outlives the block."""
+        self.transition(live, Event.CLAIM)
+        try:
+            yield
+        finally:
+            if not live.ended.is_set():
+                self.transition(live, Event.RELEASE)
+
     def cgroup_of(self, instance: Expanded) -> str:
         """Return the name of the cgroup in which an instance runs or would be started, for fencing."""
         live = self._live.get(instance.id)  # An adopted instance has the cgroup of its former record.
@@ -326,7 +345,7 @@ class Runner:
 
     async def _start(self, instance: Expanded, spec: StartSpec, event: str) -> None:
         id = instance.id
-        live = await self.driver(instance.type).start(instance, spec, self._supervise)
+        live = await self.driver(instance.type).start(instance, spec, partial(self._supervise, is_held=spec.held))
         self._apply_missed_changes(instance)
         if _has_checkpoint(spec.volume):
             await self.checkpoint_store.delete(id)
@@ -335,7 +354,7 @@ class Runner:
             self._reports.report, id, RUNNING, event, started=True, idmap=current_map, host_names=live.host_names
         )
         if spec.held:
-            live.held = report
+            self._held_starts[live] = report
         else:
             await report()
         self.on_configured(live)
@@ -414,7 +433,7 @@ class Runner:
         The caller must be inside `update_lock`.
         """
         live = self._live.get(id)  # Read before any await: `update_lock` has not locked an instance that starts later.
-        if live and live.held and live.busy:  # It is receiving its state, and must remain identical to its source.
+        if live and live.run_state.phase is Phase.RECEIVING:  # It must remain identical to its source.
             return
         instance = await self._complete_nics(id) if live and live.running.alive else None
         await self._node.watermark.advance()  # Do this after reading the database, which can advance during the write.
@@ -427,7 +446,7 @@ class Runner:
         with self.addresses.changing(instance, live):
             await self._networks.prepare_nics(instance)  # Before a new NIC asks for its address.
             await self.driver(live.type).update_devices(instance, live)
-        if not live.held:
+        if not live.run_state.is_held:
             await self._reports.report_host_names(instance, live.host_names)
 
     async def _complete_nics(self, id: str) -> Expanded:
@@ -441,10 +460,13 @@ class Runner:
             )
         return await self.addresses.allocate(id, in_use=True)
 
-    def _supervise(self, live: InstanceHandle) -> None:
+    def _supervise(self, live: InstanceHandle, *, is_held: bool = False) -> None:
         id = live.id  # A closure over the handle would keep its descriptors open until a full garbage collection.
         self._live[id] = live
         live.report_state = lambda: self._reports.report(id, self.state(id))
+        live.report_event = self.transition
+        if is_held:
+            self.transition(live, Event.HOLD)
         self.reattacher.mark_running(live.id)
         if live.bridged:
             self._networks.repairs.request_port_check()
@@ -454,14 +476,16 @@ class Runner:
         """Wait for an instance to exit and clean up. Call the exit handler unless an operation handles the exit."""
         current_requestor.set("")  # Do not attribute the exit to the requestor of the start.
         try:
-            live.target = "reboot" if (await live.running.wait_stopped()).kind == "reboot" else "stop"
+            ended = await live.running.wait_stopped()
         except DriverError as error:
             logger.error("instance did not stop cleanly", instance=live.running.name, error=str(error))
+            ended = Exit("crash")
+        self.transition(live, ended)
         await self.driver(live.type).post_stop(live)
         if self._live.get(id) is live:
             del self._live[id]
         live.ended.set()
-        if not live.busy:
+        if not live.run_state.is_claimed:
             await self._on_end(id, live)
 
     async def _reattach_all(self) -> None:
@@ -509,12 +533,12 @@ class Runner:
         live = self._live.get(id)
         if live is None:
             await self.reattach(id)
-        elif live.held:
-            was_receiving = live.busy
-            live.busy = False
+        elif live in self._held_starts:
+            was_receiving = live.run_state.phase is Phase.RECEIVING
+            self.transition(live, Event.RELEASE)
             await live.running.freeze(False)
-            report, live.held, live.pausing = live.held, None, False
-            await report()
+            self.transition(live, Event.ARRIVE)
+            await self._held_starts.pop(live)()
             if was_receiving and self._live.get(id) is live:
                 self.update(id)  # `apply_locked` has skipped any change of its profiles.
         elif live.is_frozen and expand(self._node.store.view(), id).status.state != FROZEN:
@@ -538,7 +562,7 @@ class Runner:
                     instance=instance.qualified_name,
                     error=str(error),
                 )
-                live.busy = False
+                self.transition(live, Event.RELEASE)
         elif not running.has_cgroups:
             self._node.jobs.start(_REATTACH, live.id, self.reattacher.sync_state_later, live.id, live)
         else:

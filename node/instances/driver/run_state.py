@@ -1,0 +1,97 @@
+"""The run state of an instance that has processes on this member, and its transitions. node/DESIGN.md draws them.
+
+`Runner.transition` is the only code that gives a handle a new state.
+"""
+
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+from lxdnode.drivers.instance_exit import Exit
+
+
+class Phase(Enum):
+    """Who handles the instance's exit, and whether it is expected."""
+
+    RUNNING = auto()
+    """The runner handles its exit."""
+    CLAIMED = auto()
+    """An operation, such as a forced stop or a live move, handles its exit."""
+    STOPPING = auto()
+    """Claimed, and asked to shut down."""
+    STOP_REQUESTED = auto()
+    """It was asked to shut down, but no operation waits for that. It is not restarted, unless it reboots."""
+    DISMISSED = auto()
+    """A client has stopped it between its exit and its next start. It stays stopped even after a reboot."""
+    HELD = auto()
+    """It was started for a live move, and stays frozen and unrecorded until that commits."""
+    RECEIVING = auto()
+    """Held and claimed. It is receiving its state, or is being killed."""
+
+
+class Event(Enum):
+    """What changes a run state, apart from the exit."""
+
+    CLAIM = auto()
+    RELEASE = auto()
+    REQUEST_STOP = auto()
+    DISMISS = auto()
+    HOLD = auto()
+    ARRIVE = auto()
+    PAUSE = auto()
+    UNPAUSE = auto()
+
+
+_TRANSITIONS = {
+    (Phase.RUNNING, Event.CLAIM): Phase.CLAIMED,
+    (Phase.RUNNING, Event.REQUEST_STOP): Phase.STOP_REQUESTED,
+    (Phase.RUNNING, Event.DISMISS): Phase.DISMISSED,
+    (Phase.RUNNING, Event.HOLD): Phase.HELD,
+    (Phase.CLAIMED, Event.RELEASE): Phase.RUNNING,
+    (Phase.CLAIMED, Event.REQUEST_STOP): Phase.STOPPING,
+    (Phase.STOPPING, Event.RELEASE): Phase.STOP_REQUESTED,
+    (Phase.STOP_REQUESTED, Event.CLAIM): Phase.STOPPING,
+    (Phase.STOP_REQUESTED, Event.DISMISS): Phase.DISMISSED,
+    (Phase.HELD, Event.CLAIM): Phase.RECEIVING,
+    (Phase.HELD, Event.ARRIVE): Phase.RUNNING,
+    (Phase.HELD, Event.DISMISS): Phase.DISMISSED,
+    (Phase.RECEIVING, Event.RELEASE): Phase.HELD,
+    (Phase.RECEIVING, Event.ARRIVE): Phase.CLAIMED,
+}
+"""Any other event leaves the phase as it is."""
+_PAUSES = {Event.PAUSE: True, Event.HOLD: True, Event.UNPAUSE: False, Event.ARRIVE: False}
+
+
+@dataclass(frozen=True)
+class RunState:
+    """The state of one run of an instance.
+
+    Attributes:
+        is_paused: The daemon itself may have frozen it, for a copy or a move. To clients, it is still running.
+        exit: None until it has ended.
+    """
+
+    phase: Phase = Phase.RUNNING
+    is_paused: bool = False
+    exit: Exit | None = None
+
+    def after(self, event: Event | Exit) -> "RunState":
+        """Return the state that follows an event."""
+        if isinstance(event, Exit):
+            return replace(self, exit=event)
+        phase = _TRANSITIONS.get((self.phase, event), self.phase)
+        return replace(self, phase=phase, is_paused=_PAUSES.get(event, self.is_paused))
+
+    @property
+    def is_claimed(self) -> bool:
+        """Whether an operation handles the exit."""
+        return self.phase in (Phase.CLAIMED, Phase.STOPPING, Phase.RECEIVING)
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the instance waits for the commit of its live move."""
+        return self.phase in (Phase.HELD, Phase.RECEIVING)
+
+    @property
+    def is_rebooting(self) -> bool:
+        """Whether the instance has ended in order to start again, and no client has stopped it since."""
+        return self.exit is not None and self.exit.kind == "reboot" and self.phase is not Phase.DISMISSED

@@ -1,0 +1,49 @@
+"""The transitions of an instance's run state."""
+
+import re
+from functools import reduce
+from pathlib import Path
+
+import pytest
+
+from lxdnode.drivers.instance_exit import Exit
+from lxdnode.node.instances.driver.run_state import Event, Phase, RunState
+
+
+def after(events: str) -> RunState:
+    steps: list[Event | Exit] = [Exit("reboot") if name == "REBOOT" else Event[name] for name in events.split()]
+    return reduce(RunState.after, steps, RunState())
+
+
+@pytest.mark.parametrize(
+    ("events", "phase", "flags"),
+    [
+        pytest.param("", Phase.RUNNING, "", id="start"),
+        pytest.param("CLAIM", Phase.CLAIMED, "claimed", id="forced stop"),
+        pytest.param("CLAIM RELEASE", Phase.RUNNING, "", id="failed checkpoint"),
+        pytest.param("CLAIM REQUEST_STOP", Phase.STOPPING, "claimed", id="clean stop"),
+        pytest.param("CLAIM REQUEST_STOP RELEASE", Phase.STOP_REQUESTED, "", id="stop that timed out"),
+        pytest.param("REQUEST_STOP CLAIM RELEASE", Phase.STOP_REQUESTED, "", id="request outlasts a claim"),
+        pytest.param("PAUSE", Phase.RUNNING, "paused", id="copy"),
+        pytest.param("PAUSE CLAIM", Phase.CLAIMED, "claimed paused", id="kill during a copy"),
+        pytest.param("PAUSE CLAIM UNPAUSE", Phase.CLAIMED, "claimed", id="end of that copy"),
+        pytest.param("HOLD", Phase.HELD, "held paused", id="restored container"),
+        pytest.param("HOLD CLAIM", Phase.RECEIVING, "claimed held paused", id="incoming machine"),
+        pytest.param("HOLD CLAIM RELEASE ARRIVE", Phase.RUNNING, "", id="committed move"),
+        pytest.param("HOLD CLAIM ARRIVE", Phase.CLAIMED, "claimed", id="kill during the arrival"),
+        pytest.param("REBOOT", Phase.RUNNING, "rebooting", id="reboot"),
+        pytest.param("REQUEST_STOP REBOOT", Phase.STOP_REQUESTED, "rebooting", id="reboot after an ignored stop"),
+        pytest.param("REBOOT DISMISS", Phase.DISMISSED, "", id="stop of a reboot loop"),
+    ],
+)
+def test_transitions(events: str, phase: Phase, flags: str) -> None:
+    state = after(events)
+    true = [name for name in ("claimed", "held", "paused", "rebooting") if getattr(state, f"is_{name}")]
+    assert (state.phase, true) == (phase, flags.split())
+
+
+def test_only_the_runner_changes_the_run_state() -> None:
+    root = Path(__file__).parents[3]
+    sources = (path for package in ("api", "node") for path in (root / package).rglob("*.py"))
+    writes = [path.name for path in sources for _ in re.findall(r"\.run_state = ", path.read_text())]
+    assert sorted(writes) == ["handle.py", "runner.py"]
