@@ -11,8 +11,10 @@ from lxdnode.api.types.backups import Backup, LegacyBackup
 from lxdnode.api.types.instances import Instance, Snapshot
 from lxdnode.node.auth.grants import Grants
 from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances.failures import failure_of
 from lxdnode.node.instances.records import (
     ERROR,
+    FAILURES,
     INSTANCES,
     STATUS,
     STATUS_CODES,
@@ -97,7 +99,7 @@ class InstanceJsonCache:
 def _key(view: View, id: str, instance: InstanceRecord, live_state: LiveState) -> _Key:
     profiles = (view.revision(PROFILES, profile) for profile in instance.profiles)
     member = view.revision(MEMBERS, str(instance.member))
-    own = (view.revision(INSTANCES, id), view.revision(STATUS, id), member)
+    own = (view.revision(INSTANCES, id), view.revision(STATUS, id), view.revision(FAILURES, id), member)
     return (*own, STATUS_CODES[live_state.state(view, id)], live_state.stored.get(id, -1), *profiles)
 
 
@@ -123,6 +125,7 @@ def render_instance(view: View, instance: Expanded, live_state: LiveState, grant
         last_used_at=to_datetime(status.last_used_at),
         location=name_of(view, record.member),
         project=record.project,
+        failure=failure_of(view, instance) or msgspec.UNSET,
     )
     is_complete = config_secrets.may_read(grants, record.project, instance.id)
     return rendered if is_complete else config_secrets.hide_in(rendered)

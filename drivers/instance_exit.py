@@ -5,6 +5,7 @@ import signal
 from dataclasses import dataclass
 from typing import Literal
 
+OUT_OF_MEMORY = "it was killed for lack of memory"
 _SIGNALED = 128
 
 
@@ -26,7 +27,7 @@ class Exit:
         if self.kind != "crash":
             return "it has rebooted" if self.kind == "reboot" else "it has shut down by itself"
         if self.is_out_of_memory:
-            return "it was killed for lack of memory" + (f" (exit status {self.status})" if self.status else "")
+            return OUT_OF_MEMORY + (f" (exit status {self.status})" if self.status else "")
         if self.status is None:
             return "it was killed or has crashed"
         if self.status - _SIGNALED in set(signal.Signals):

@@ -80,7 +80,7 @@ class InstanceManager:
         self.runner = self.lifecycle.runner
         self._storage = storage
         self.launches = Launches(node)
-        self.boot = Autostart(node, self.lifecycle, self.reports)
+        self.boot = Autostart(node, self.lifecycle, self.reports, self.lease)
         self._changes = InstanceReconciler(node, storage, self.lifecycle)
         self.profile_changes = ProfileChanges(
             node, self.runner, self.lifecycle.root_volumes, self.lifecycle.held_allocations, self._maas
@@ -144,6 +144,7 @@ class InstanceManager:
             self.boot.done.set()
             for id in interrupted:
                 self.evacuations.finish_move(id)
+            await self.boot.report_unstarted()
 
     async def _recover(self, nursery: trio.Nursery, volumes: set[str]) -> None:
         """Run the steps of crash recovery, each with the locks of what the previous daemon process left unfinished.

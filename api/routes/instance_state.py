@@ -21,8 +21,19 @@ from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.failover import status as failover_status
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy, states
+from lxdnode.node.instances.failures import failure_of
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import FROZEN, INSTANCES, RUNNING, STATUS, STOPPED, Instance, Status, update_error
+from lxdnode.node.instances.records import (
+    FAILURES,
+    FROZEN,
+    INSTANCES,
+    RUNNING,
+    STATUS,
+    STOPPED,
+    Instance,
+    Status,
+    update_error,
+)
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import with_project
@@ -70,6 +81,9 @@ async def show_state(request: ApiRequest) -> Response:
     state, view = await states.read(request.services.instances.runner, instance), request.node.store.view()
     if failover_policy.is_requested(view, instance.record):
         state["failover"] = failover_status.status_of(view, instance, request.node.members)
+    failure = failure_of(view, instance)
+    if failure:
+        state["failure"] = failure
     if error := update_error(view, instance.id, instance.record):
         state["update_error"] = error
     return sync(config_secrets.visible_state(state, request.caller.grants, instance.project, instance.id))
@@ -157,7 +171,9 @@ def _select(request: ApiRequest, view: View, action: _Action) -> dict[str, Insta
             state = (view.get(STATUS, id) or Status()).state
         else:
             continue
-        if instance.phase not in ("pending", "deleting") and state in action.states:
+        failure = view.get(FAILURES, id)
+        is_restarting = action is _ACTIONS["stop"] and failure is not None and failure.restarted_by == instance.member
+        if instance.phase not in ("pending", "deleting") and (state in action.states or is_restarting):
             selected[id] = instance
     return selected
 

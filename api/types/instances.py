@@ -8,6 +8,7 @@ import msgspec
 from lxdnode.api.types.bounds import Name, ProfileNames
 from lxdnode.node.failover.status import FailoverStatus
 from lxdnode.node.instances.driver.handle import HealthState
+from lxdnode.node.instances.failures import FailureState
 
 Devices = dict[str, dict[str, str]]
 
@@ -173,7 +174,11 @@ class ChangedProfile(msgspec.Struct):
 
 
 class Instance(msgspec.Struct):
-    """An instance. `location` is the name of the cluster member that it is on."""
+    """An instance. `location` is the name of the cluster member that it is on.
+
+    `failure` is present after it has crashed or not started, and while it is restarting. As in Incus, `status` is then
+    `Stopped` or `Running`.
+    """
 
     architecture: str
     config: dict[str, str]
@@ -192,6 +197,7 @@ class Instance(msgspec.Struct):
     location: str
     project: str
     type: str = "container"
+    failure: FailureState | msgspec.UnsetType = msgspec.UNSET
 
 
 class SnapshotsPost(msgspec.Struct):
@@ -246,7 +252,7 @@ class State(msgspec.Struct):
     `started_at` is in the year 1 while it is stopped. A disk's `total` is its quota in bytes, or 0.
     `exit_status` tells how an application ended last, with 128 + N for signal N.
     `health` is present while it runs with a health check, and `update_error` if its last image update has failed.
-    `failover` is present only with `cluster.failover=true`.
+    `failover` is present only with `cluster.failover=true`, and `failure` as in the instance.
     """
 
     status: str
@@ -260,6 +266,7 @@ class State(msgspec.Struct):
     started_at: datetime
     failover: FailoverStatus | msgspec.UnsetType = msgspec.UNSET
     health: HealthState | msgspec.UnsetType = msgspec.UNSET
+    failure: FailureState | msgspec.UnsetType = msgspec.UNSET
     update_error: str | msgspec.UnsetType = msgspec.UNSET
     exit_status: int | msgspec.UnsetType = msgspec.UNSET
 

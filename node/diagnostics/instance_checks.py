@@ -1,35 +1,51 @@
-"""Findings for this member's instances that are unhealthy, or whose update has failed."""
+"""Findings for this member's instances that are down, keep restarting or are unhealthy, or whose update has failed."""
 
 from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
+from lxdnode.drivers.instance_exit import OUT_OF_MEMORY
 from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.instances import failover_policy, failures
 from lxdnode.node.instances.config.healthcheck_keys import check_of
-from lxdnode.node.instances.records import HEALTH, INSTANCES, UNHEALTHY, UPDATES, Instance, expand, update_error
+from lxdnode.node.instances.records import (
+    FAILURES,
+    HEALTH,
+    INSTANCES,
+    UNHEALTHY,
+    UPDATES,
+    Instance,
+    expand,
+    update_error,
+)
+from lxdnode.node.notifications.records import Severity
 from lxdnode.node.state import Node
 from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import View
 from lxdnode.node.tasks import Task
 from lxdnode.node.trio_util import Sliced
 
+_RESTARTING = "Instance keeps restarting"
+_DOWN = "Protected instance is down"
 _UNHEALTHY = "Instance is unhealthy"
 _NOT_UPDATED = "Instance update has failed"
+_OUT_OF_MEMORY = "Raise its limits.memory, or free memory on its member. "
 _REMEDIES = {
+    _RESTARTING: '"lxc console NAME --show-log" shows its output. Fix the cause, or run "lxc stop NAME"',
+    _DOWN: 'Fix the cause and run "lxc start NAME". If it is meant to stay stopped, run "lxc stop NAME"',
     _UNHEALTHY: '"lxd-node health NAME" shows the last probe. Repair the service, or correct the healthcheck.* keys',
     _NOT_UPDATED: 'Fix that cause, and run "lxd-node update NAME"',
 }
+_TABLES = (FAILURES.name, HEALTH.name, UPDATES.name)
 _MAX_NAMED = 10
 """Findings of one type for one project. The rest share one, so that a tenant cannot cause thousands of warnings."""
 
 
 async def check_instances(context: Context) -> list[Finding]:
-    """Check that this member's instances pass their health checks, and that their last updates have succeeded."""
+    """Check that this member's instances stay up and pass their health checks, and that their updates succeed."""
     findings = []
     counts = Counter[tuple[str, str]]()
-    async for id in Sliced(
-        sorted({*context.view.raw_records(HEALTH.name, ""), *context.view.raw_records(UPDATES.name, "")})
-    ):
+    async for id in Sliced(sorted({id for table in _TABLES for id in context.view.raw_records(table, "")})):
         instance = context.view.get(INSTANCES, id)
         if instance is None or instance.member != context.member:
             continue
@@ -38,18 +54,28 @@ async def check_instances(context: Context) -> list[Finding]:
             name = instance.qualified_name
             if counts[type, instance.project] <= _MAX_NAMED:
                 source = url("instances", instance.name, project=instance.project)
-                findings.append(
-                    Finding(type, "moderate", f'Instance "{name}": {reason}', _REMEDIES[type], name, source)
-                )
+                findings.append(_finding(type, f'Instance "{name}": {reason}', name, source))
     for (type, project), count in counts.items():
         if count > _MAX_NAMED:
             message = f'This also applies to {count - _MAX_NAMED} more instances of project "{project}"'
-            findings.append(Finding(type, "moderate", message, _REMEDIES[type], f"project {project}"))
+            findings.append(_finding(type, message, f"project {project}"))
     return findings
 
 
+def _finding(type: str, message: str, subject: str, source: str = "") -> Finding:
+    severity: Severity = "high" if type in (_RESTARTING, _DOWN) else "moderate"
+    remedy = (_OUT_OF_MEMORY if OUT_OF_MEMORY in message else "") + _REMEDIES[type]
+    return Finding(type, severity, message, remedy, subject, source, is_outage=type != _NOT_UPDATED)
+
+
 def _problems(view: View, id: str, instance: Instance) -> Iterator[tuple[str, str]]:
-    if (health := view.get(HEALTH, id)) and health.status == UNHEALTHY and check_of(expand(view, id).config):
+    expanded = expand(view, id)
+    failure = failures.failure_of(view, expanded)
+    if failure and failures.is_looping(failure):
+        yield _RESTARTING, f"{failure.reason}, and is restarted again and again"
+    elif failure and failures.stays_down(failure, expanded) and failover_policy.is_requested(view, instance):
+        yield _DOWN, f"{failure.reason} (at {failure.at:%F %T} UTC)"
+    if (health := view.get(HEALTH, id)) and health.status == UNHEALTHY and check_of(expanded.config):
         yield _UNHEALTHY, f"{health.message} (since {datetime.fromtimestamp(health.since, UTC):%F %T} UTC)"
     if error := update_error(view, id, instance):
         yield _NOT_UPDATED, error
@@ -65,4 +91,4 @@ def task(node: Node) -> Task:
             known[:] = findings
             node.diagnostics_due.set()
 
-    return Task("instance-warnings", compare, after=node.ready, tables=(HEALTH.name, UPDATES.name), pause=lambda: 2.0)
+    return Task("instance-warnings", compare, after=node.ready, tables=_TABLES, pause=lambda: 2.0)

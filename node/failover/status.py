@@ -7,6 +7,7 @@ from datetime import datetime
 
 import msgspec
 
+from lxdnode.drivers.config import is_false
 from lxdnode.node.failover import db, freshness
 from lxdnode.node.failover.copies import DataCopy, diverged_data_of, startable
 from lxdnode.node.failover.records import (
@@ -18,14 +19,17 @@ from lxdnode.node.failover.records import (
     pending_handover,
     replicas_of,
 )
-from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances import failover_policy, failures
+from lxdnode.node.instances.config.healthcheck_keys import check_of
 from lxdnode.node.instances.config.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER_INTERVAL
-from lxdnode.node.instances.records import INSTANCES, Expanded, expand
+from lxdnode.node.instances.records import HEALTH, INSTANCES, STOPPED, UNHEALTHY, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import to_datetime
+
+_NOT_STARTED = "it should run, but has not started yet"
 
 
 class LastFailover(msgspec.Struct):
@@ -49,7 +53,8 @@ class FailoverStatus(msgspec.Struct):
     """The protection of an instance that has `cluster.failover=true`.
 
     Attributes:
-        status: `Protected`, `Degraded` if its replica is late, `Unprotected` or `Failing over`.
+        status: `Protected`, `Degraded` if its replica is late, `Unprotected` or `Failing over`. One that would fail
+            over, but does not serve where it is, is `Down`, `Restarting` or `Unhealthy`.
         message: Why it is not `Protected`, or that slow transfers lengthen its interval.
         standby: The member that has or receives the replica. It is "" on shared storage.
         replica_taken_at: When the newest complete replica was last known to have all writes, or null. It advances
@@ -129,6 +134,7 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
         status.message = ", and ".join(
             filter(None, (f"its replica is {status.replica_age} seconds old", status.message))
         )
+    _add_service_problem(status, *_service_problem(view, instance))
     return status
 
 
@@ -145,8 +151,35 @@ def _describe_replica(status: FailoverStatus, instance: Expanded, replica: Repli
         status.message = f"slow transfers lengthen its replication interval from {configured} to {duration} seconds"
 
 
+def _add_service_problem(status: FailoverStatus, name: str, message: str) -> None:
+    """Add the result of `_service_problem` to a status. It hides no other problem, whose warning would then flap."""
+    if name and status.status == "Protected":
+        status.status = name
+        status.message = message
+    elif name and status.status != "Failing over" and message != _NOT_STARTED:
+        status.message = f"{status.message}; {message}"
+
+
+def _service_problem(view: View, instance: Expanded) -> tuple[str, str]:
+    """Return `Down`, `Restarting` or `Unhealthy` and the reason, or two empty strings."""
+    failure = failures.failure_of(view, instance)
+    if failure and failure.is_restarting:
+        return "Restarting", f"{failure.reason}, and is being restarted"
+    if failure and failures.stays_down(failure, instance):
+        return "Down", failure.reason
+    is_due = failover_policy.should_run(instance) and not is_false(instance.config.get("boot.autostart"))
+    if is_due and instance.status.state == STOPPED:
+        return "Down", _NOT_STARTED
+    health = view.get(HEALTH, instance.id)
+    if health and health.status == UNHEALTHY and check_of(instance.config):
+        return "Unhealthy", f"it fails its health check: {health.message}"
+    return "", ""
+
+
 def is_down(view: View, instance: Expanded, members: Members) -> bool:
-    """Return whether an instance should run, but has been fenced, has lost its pool or has yet to start elsewhere."""
+    """Return whether an instance should run, but is fenced, has lost its pool, keeps crashing or has not started."""
+    if _service_problem(view, instance)[0] in ("Down", "Restarting"):
+        return True
     owner = instance.record.member
     is_lost = db.is_fenced(view, instance.id) or failover_policy.failed_pool(instance, members, owner)
     return failover_policy.should_run(instance) and bool(is_lost or db.unstarted_on(view, instance))

@@ -29,6 +29,7 @@ from lxdnode.node.instances.addresses import ip_allocations, ports
 from lxdnode.node.instances.config import applicability, cloud_init, unsupported_keys, validation, volatile
 from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
 from lxdnode.node.instances.records import (
+    FAILURES,
     FROZEN,
     HEALTH,
     INSTANCES,
@@ -40,6 +41,7 @@ from lxdnode.node.instances.records import (
     STOPPED,
     UPDATES,
     Expanded,
+    Failure,
     Instance,
     Snapshot,
     Status,
@@ -578,6 +580,8 @@ def delete_records(tx: Tx, id: str) -> None:
         tx.delete(FAILOVERS, id)
     if tx.peek.get(HEALTH, id):
         tx.delete(HEALTH, id)
+    if tx.peek.get(FAILURES, id):
+        tx.delete(FAILURES, id)
     if tx.peek.get(UPDATES, id):
         tx.delete(UPDATES, id)
 
@@ -629,6 +633,14 @@ def transition(
         tx.delete(HEALTH, id)
     if event:
         tx.event(event, lifecycle_events.url("instances", instance.name, project=instance.project))
+
+
+def set_failure(tx: Tx, id: str, failure: Failure | None) -> None:
+    """Record why an instance has ended by itself or has not started, or delete that record."""
+    if failure is not None:
+        tx.put(FAILURES, id, failure)
+    elif tx.get(FAILURES, id):
+        tx.delete(FAILURES, id)
 
 
 def fill_volatile(tx: Tx, id: str, host: Host) -> None:

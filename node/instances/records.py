@@ -208,6 +208,27 @@ class Health(Record, frozen=True):
     since: float = 0.0
 
 
+class Failure(Record, frozen=True):
+    """Database record of why an instance has ended by itself or has not started, keyed by its ID.
+
+    It lasts until the instance is stopped, is started by anything but a restart or reboot, or has run for a minute.
+
+    Attributes:
+        reason: A clause such as "it has exited with status 3".
+        is_crash: False for a clean exit, which is recorded only if a restart follows.
+        at: Unix time.
+        restarts: Automatic restarts in a row, including a pending one.
+        restarted_by: ID of the member that restarts or has restarted it, or 0 if it stays stopped.
+    """
+
+    reason: str = ""
+    exit_status: int | None = None
+    is_crash: bool = True
+    at: float = 0.0
+    restarts: int = 0
+    restarted_by: int = 0
+
+
 class UpdateState(Record, frozen=True):
     """Database record of the image updates of an application container, keyed by its ID.
 
@@ -225,6 +246,7 @@ class UpdateState(Record, frozen=True):
 
 
 HEALTH = Table("instance_health", Health)
+FAILURES = Table("instance_failures", Failure)
 UPDATES = Table("instance_updates", UpdateState)
 PLACEMENT_GROUPS = Table("placement_groups", PlacementGroup, "placement_group")
 INSTANCES = Table("containers", Instance, KIND)

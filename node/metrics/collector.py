@@ -183,7 +183,7 @@ class Metrics:
         for instance in failover_status.requested(view, self._node.member):
             status = failover_status.status_of(view, instance, members)
             labels = (status.name, status.project)
-            samples.add("lxd_node_failover_protected", status.status in ("Protected", "Degraded"), *labels)
+            samples.add("lxd_node_failover_protected", status.status not in ("Unprotected", "Failing over"), *labels)
             samples.add("lxd_node_failovers_total", status.last_failover.count if status.last_failover else 0, *labels)
             if status.last_failover:
                 samples.add("lxd_node_failover_last_timestamp_seconds", status.last_failover.at.timestamp(), *labels)

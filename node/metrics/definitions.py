@@ -84,7 +84,7 @@ MEMBER_METRICS = (
         "lxd_node_failover_down",
         "gauge",
         ("name", "project"),
-        "On the leader, 1 for a protected instance that should run, but has lost its member or pool and waits.",
+        "On the leader, 1 for a protected instance that should run, but is stopped, restarts or has lost its member.",
     ),
     Metric("lxd_node_failovers_total", "counter", ("name", "project"), "Failovers of one of this member's instances."),
     Metric(

@@ -304,11 +304,12 @@ _BY_TABLE[METRICS_CERTIFICATES.name] = replace(_BY_TABLE[CERTIFICATES.name], tab
 EXPLICIT_ACTIONS = {
     "instance-started": "An instance was started.",
     "instance-stopped": "An instance was stopped by force, or with its state.",
-    "instance-shutdown": "An instance shut down cleanly, on request or by itself.",
+    "instance-shutdown": "An instance shut down cleanly on request, or ended by itself.",
     "instance-restarted": "An instance was restarted, or rebooted by itself.",
     "instance-paused": "An instance was frozen.",
     "instance-resumed": "An instance was unfrozen.",
     "instance-ready": "The guest of an instance reported through devlxd that it is ready.",
+    "instance-recovered": "An instance has run for a minute since its last automatic restart.",
     "instance-healthy": "An instance has passed its health check, after a start or after it was unhealthy.",
     "instance-unhealthy": "An instance has failed its health check too often, last because of `reason`.",
     "instance-image-updated": "An application container now has the image `digest`. The old one is in `snapshot`.",

@@ -139,7 +139,7 @@ async def test_clean_shutdown_stops_container(runtime: RuntimeHost) -> None:
         assert await running.wait_stopped() == Exit("shutdown", 0)
 
 
-@pytest.mark.cgroup
+@pytest.mark.cgroup("memory")
 async def test_kill_for_lack_of_memory_is_recognized(runtime: RuntimeHost) -> None:
     if runtime.containers.layout.version("memory") == 1:
         files = {"memory.limit_in_bytes": "16M", "memory.swappiness": "0"}

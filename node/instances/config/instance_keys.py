@@ -111,10 +111,10 @@ INSTANCE_KEYS = Table(
         Key(
             "boot.autorestart",
             boolean,
-            "false",
             live=True,
             extension="instance_auto_restart",
-            doc="Start the instance again when it stops by itself, after a delay that grows from 1 to 60 seconds",
+            doc="Start the instance again when it stops by itself, after a delay that grows from 1 to 60 seconds; "
+            "if unset, only after a crash and with `cluster.failover`",
         ),
         Key("boot.autostart.delay", integer, "0", doc="Seconds to wait after this instance's start"),
         Key("boot.autostart.priority", integer, "0", doc="Instances with a higher value start first"),

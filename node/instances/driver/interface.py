@@ -14,6 +14,7 @@ from typing import Any, Protocol, TypeVar
 
 import trio
 
+from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.linux.files import Root
 from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
@@ -199,6 +200,9 @@ class InstanceDriver(Protocol[Handle]):
 
     async def find_all(self) -> Mapping[str, RunningInstance]:
         """Return all running instances by name, including those that a previous daemon process started."""
+
+    def last_exit(self, name: str) -> Exit:
+        """Return how an instance has ended while the daemon was down. If that is unknown, it is a crash."""
 
     def cgroup_name(self, id: str, name: str) -> str:
         """Return the name of the cgroup in which an instance's processes are started."""

@@ -10,13 +10,17 @@ import trio
 
 from lxdnode.drivers.config import is_false, is_true, parse_integer
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_exit import Exit
+from lxdnode.node.errors import error_message
+from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.config.instance_keys import START_PROTECTION
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.run_state import Event
+from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.locks import Action
+from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.state import Node
@@ -42,7 +46,8 @@ class Autostart:
         done: Set once every autostart has succeeded, failed or timed out.
     """
 
-    def __init__(self, node: Node, instances: Lifecycle, reports: StatusWriter) -> None:
+    def __init__(self, node: Node, instances: Lifecycle, reports: StatusWriter, lease: LeaseHolder) -> None:
+        self._lease = lease
         self._node = node
         self._reports = reports
         self._instances = instances
@@ -91,8 +96,30 @@ class Autostart:
                 await self._instances.start(instance.id, stateful=now.status.stateful)
         except Exception as error:  # No failure may prevent the other instances or the daemon from starting.
             logger.error("failed to autostart instance", instance=instance.qualified_name, exc_info=error)
+            if not isinstance(error, NoLease):  # It then starts once there is a lease.
+                await self._report_down(instance.id, f"it did not start with its daemon: {error_message(error)}")
         self._queued.discard(instance.id)
         ended.set()
+
+    async def report_unstarted(self) -> None:
+        """Record the failures of the instances that have crashed while the daemon was down, and were not started."""
+        runner = self._instances.runner
+        await self._instances.restarts.resume()
+        for id in runner.reattacher.exited_unseen - self._lease.fence.fenced():
+            if self._node.store.view().get(INSTANCES, id) is None:
+                continue
+            instance = self._reports.expand_with_pending(id)
+            is_left = failover_policy.should_run(instance) and not should_autostart(instance)
+            if is_left and instance.record.phase == "created" and not instance.status.stopped_for:
+                ended = runner.driver(instance.type).last_exit(instance.qualified_name)
+                if ended.kind == "crash":
+                    await self._report_down(id, f"while its daemon was down, {ended.describe()}", ended)
+
+    async def _report_down(self, id: str, reason: str, ended: Exit | None = None) -> None:
+        """Record a failure, unless something else starts or stops the instance."""
+        holder = self._node.locks.holder(id)
+        if self._instances.runner.live(id) is None and not (holder and holder.effect is Effect.POWER):
+            await self._reports.report_failure(id, self._instances.restarts.failure(id, reason, ended))
 
     async def stop_all(self, on_stopped: Callable[[str], None]) -> None:
         """Stop all instances on this member in priority order, for host shutdown.

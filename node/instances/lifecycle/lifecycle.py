@@ -6,6 +6,7 @@ runner, volumes to `RootVolumes`, and database writes to transaction functions.
 
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -14,9 +15,10 @@ import trio
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import RestoreRefused, with_remedy
+from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.instance_type import CONTAINER, lxd_message
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.errors import NodeError, instance_busy
+from lxdnode.node.errors import NodeError, error_message, instance_busy
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db
 from lxdnode.node.instances.addresses.maas.registration import Registration
@@ -25,6 +27,7 @@ from lxdnode.node.instances.config.instance_keys import START_PROTECTION
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.failover_policy import pools_of
+from lxdnode.node.instances.failures import failure_of, is_looping
 from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.intents import current, wait_for_recovery
 from lxdnode.node.instances.lifecycle.held_allocations import HeldAllocations
@@ -43,6 +46,7 @@ from lxdnode.node.instances.records import (
 )
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.autorestart import AutoRestarts
+from lxdnode.node.instances.running.exit_policy import Next, after_exit
 from lxdnode.node.instances.running.runner import NewDrivers, Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.snapshot_db import add_all, batched_deletions, batches_to_add
@@ -70,6 +74,7 @@ from lxdnode.node.work_queue import JobKind
 logger = structlog.get_logger(__name__)
 _RECORD_USE = JobKind("record the use of the image of", INSTANCES.name)
 _FINISH_STOP = JobKind("finish the stop of", INSTANCES.name)
+_REPORT_WAIT = JobKind("record the crash of", INSTANCES.name)
 _SCHEDULED_WAIT_TIMEOUT = 30.0
 _DELETION_FIELDS = ("member", "phase", "operation")
 _LOCK_TIMEOUT = 10.0
@@ -105,7 +110,7 @@ class Lifecycle:
         self.renames = Renames(node, self.runner, self.root_volumes, maas)
         self.held_allocations = HeldAllocations(node, self.runner, self.root_volumes)
         self.transfers = Transfers()
-        self._restarts = AutoRestarts(node, self.runner, reports, lease, self._delete_ephemeral)
+        self.restarts = AutoRestarts(node, self.runner, reports, lease, self._delete_ephemeral)
         self._exited: dict[
             str, InstanceHandle
         ] = {}  # Instances that exited by themselves, until they restart or stay stopped.
@@ -286,7 +291,7 @@ class Lifecycle:
                 raise NodeError("The instance is already running")
             self._check_start_protection(id)
             await self._start(id, stateful)
-            self._restarts.cancel(id)
+            self.restarts.cancel(id)
 
     def _check_start_protection(self, id: str) -> None:
         """Refuse a requested start. Reboots, moves and failovers only keep an instance running, and do not ask."""
@@ -314,9 +319,9 @@ class Lifecycle:
         force = force or timeout == 0
         if force and await self._abort_start(id):
             async with self._node.locks.hold(id, Action.STOP):
-                await self._restarts.leave_stopped(id)
+                await self.restarts.leave_stopped(id)
                 return
-        if self._restarts.is_restarting(id, self._exited.get(id)):
+        if self.restarts.is_restarting(id, self._exited.get(id)) or self.restarts.is_down(id):
             await self._stop_crash_loop(id, timeout, force)
             return
         if force and id in self._exited:
@@ -326,6 +331,7 @@ class Lifecycle:
         if stateful:
             self.runner.require_checkpoints(live.type, "Unable to checkpoint the container.")
         if force and self._node.locks.holder(id) is Action.STOP:
+            self.runner.transition(live, Event.REQUEST_STOP)  # The other operation may not have claimed it yet.
             await live.running.kill()
             async with self._node.locks.hold(id, Action.STOP):
                 return  # The other stop operation has recorded the new state.
@@ -530,31 +536,37 @@ class Lifecycle:
         )
 
     async def _on_exit(self, id: str, live: InstanceHandle) -> None:
-        """Handle an instance exit that the daemon did not request: a reboot or shutdown from inside."""
+        """Handle an exit that no operation has claimed: a reboot, a shutdown from inside or a crash."""
         self._exited[id] = live
+        if self._node.locks.holder(id):
+            self._node.jobs.request(_REPORT_WAIT, id, self._report_waiting_crash, _LOCK_TIMEOUT)
         async with self._node.locks.hold(id, Action.START if live.run_state.is_rebooting else Action.STOP):
             if self.runner.live(id) is None:
                 await self._handle_exit(id, live)
             if self._exited[id] is live:  # Otherwise it has already exited again.
                 del self._exited[id]
 
+    async def _report_waiting_crash(self, id: str) -> None:
+        """Record that an instance is down, if a long operation still keeps its crash from being handled."""
+        ended = self._exited.get(id)
+        holder = self._node.locks.holder(id)
+        if not ended or not holder or holder.effect is Effect.POWER or self.runner.live(id):
+            return
+        facts = self.restarts.facts(ended)
+        step, reason = after_exit(facts)
+        recorded = failure_of(self._node.store.view(), self._get(id))
+        if step in (Next.RESTART, Next.STAY_DOWN) and not (recorded and is_looping(recorded)):
+            failure = self.restarts.failure(id, f"{reason}, and is busy with a {holder.text} operation", facts.exit)
+            await self._reports.report_failure(id, failure)
+
     async def _handle_exit(self, id: str, live: InstanceHandle) -> None:
-        name, status = live.running.name, self._node.store.view().get(STATUS, id)
-        if id in self._lease.fence.fenced():
-            logger.warning("instance was fenced: this member's lease has expired, or it fails over", instance=name)
-            await self._reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
-            return
-        if status and id in self._lease.listed() and (failure := await self.pool_failure(id)):
-            logger.warning("instance has stopped after its pool failed", instance=name, reason=failure)
-            await self._reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
-            return
-        is_stopping = (status and status.stopped_for) or self._lease.is_handing_over(id)
-        if is_stopping and not live.run_state.is_rebooting:  # An earlier daemon process began the shutdown.
-            await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
-            if id in self._lease.listed():
-                self._lease.start_later(id)
-            return
-        if live.run_state.is_rebooting:
+        name = live.running.name
+        facts = self.restarts.facts(live)
+        if not facts.is_fenced and id in self._lease.listed() and self._node.store.view().get(STATUS, id):
+            pool_failure = await self.pool_failure(id)
+            facts = replace(self.restarts.facts(live), pool_failure=pool_failure)
+        step, reason = after_exit(facts)
+        if step is Next.REBOOT:
             try:
                 await self.runner.start(id, "instance-restarted", is_reboot=True)
                 logger.info("instance has rebooted", instance=name)
@@ -565,31 +577,44 @@ class Lifecycle:
                 return
             except Exception as error:  # Never crash the daemon.
                 logger.error("failed to restart instance after its reboot", instance=name, exc_info=error)
-        elif self._restarts.applies(id, live):
-            logger.warning("instance stopped by itself, and will be restarted", instance=name)
-            self._restarts.schedule(id)
+                facts = replace(self.restarts.facts(live), exit=Exit("crash"))
+                step = after_exit(facts)[0]
+                reason = f"it did not start after its reboot: {error_message(error)}"
+        await self._follow_exit(id, name, step, reason, facts.exit)
+
+    async def _follow_exit(self, id: str, name: str, step: Next, reason: str, ended: Exit) -> None:
+        """Carry out what follows an exit, other than a reboot."""
+        if step is Next.AWAIT_FAILOVER:
+            logger.warning("instance has stopped, and waits for failover", instance=name, reason=reason)
+            await self._reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
+        elif step is Next.AWAIT_MOVE:
             await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
-            return
+            if id in self._lease.listed():
+                self._lease.start_later(id)
+        elif step is Next.RESTART:
+            logger.warning("instance stopped by itself, and will be restarted", instance=name, reason=reason)
+            await self.restarts.schedule(id, self.restarts.failure(id, reason, ended), "instance-shutdown")
         else:
-            logger.info("instance stopped by itself", instance=name)
-        await self._reports.report(id, STOPPED, "instance-shutdown")
-        try:
-            await self._delete_ephemeral(id)
-        except Exception as error:  # Never crash the daemon. The next daemon process retries.
-            logger.error("failed to delete ephemeral instance", instance=name, exc_info=error)
+            logger.info("instance stopped by itself", instance=name, reason=reason)
+            failure = self.restarts.failure(id, reason, ended) if step is Next.STAY_DOWN else None
+            await self._reports.report(id, STOPPED, "instance-shutdown", failure=failure)
+            try:
+                await self._delete_ephemeral(id)
+            except Exception as error:  # Never crash the daemon. The next daemon process retries.
+                logger.error("failed to delete ephemeral instance", instance=name, exc_info=error)
 
     async def _stop_crash_loop(self, id: str, timeout: int, force: bool) -> None:
-        """Stop an instance that `boot.autorestart` is about to start, or is starting."""
+        """Stop an instance that is about to be restarted, is being restarted, or is down after a failure."""
         async with self.queued(id, Action.STOP):
             if live := self.runner.live(id):
-                self._restarts.cancel(id)
+                self.restarts.cancel(id)
                 await self._stop_running(id, live, timeout, force)
                 await self._delete_ephemeral(id)
             elif ended := self._exited.get(id):  # Its exit is handled next.
                 self.runner.transition(ended, Event.DISMISS)
                 await self._reports.report(id, STOPPED)
             else:
-                await self._restarts.leave_stopped(id)
+                await self.restarts.leave_stopped(id)
 
     async def _stop_reboot_loop(self, id: str) -> None:
         """Force-stop a rebooting instance.

@@ -13,13 +13,14 @@ from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.devices.nic import start_barrier
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.linux import cgroup, idmap, kernel_modules, scm_rights
 from lxdnode.drivers.linux.apparmor import AppArmor
 from lxdnode.drivers.linux.blocking_io import close, open_files, run_blocking
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.procfs import idmap_of, root_of
 from lxdnode.drivers.lxc.config_file import Configuration, cgroup_names
-from lxdnode.drivers.lxc.containers import RunningContainer, Runtime
+from lxdnode.drivers.lxc.containers import RunningContainer, Runtime, last_exit
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
 from lxdnode.drivers.lxc.interception import supervisor as interception
 from lxdnode.drivers.rollback import Rollback
@@ -303,6 +304,9 @@ class LxcDriver:
     async def find_all(self) -> Mapping[str, RunningInstance]:
         reattached = await self._runtime.reattach_all(lambda name: self._paths(name).stopped)
         return {name: self._with_start_marker(running) for name, running in reattached.items()}
+
+    def last_exit(self, name: str) -> Exit:
+        return last_exit(self._paths(name).stopped)
 
     def cgroup_name(self, id: str, name: str) -> str:
         return cgroup_names(cgroup_name(name, id, self._node.member))[0]

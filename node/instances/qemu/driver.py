@@ -13,6 +13,7 @@ from lxdnode.drivers.config import is_true, without_empty
 from lxdnode.drivers.devices.device import escape_name
 from lxdnode.drivers.devices.nic import hotplug
 from lxdnode.drivers.errors import DriverError, format_os_error
+from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.linux import cgroup
 from lxdnode.drivers.linux.apparmor import AppArmor, Confinement
 from lxdnode.drivers.linux.files import Root
@@ -326,6 +327,9 @@ class QemuDriver:
 
     async def find_all(self) -> Mapping[str, RunningInstance]:
         return {name: found for name in await self.running_names() if (found := await self.find(name))}
+
+    def last_exit(self, name: str) -> Exit:
+        return Exit("crash")  # QEMU tells only a connected daemon of a shutdown.
 
     def cgroup_name(self, id: str, name: str) -> str:
         return f"qemu.{name}.{id[:8]}.{self._node.member}"

@@ -1,20 +1,31 @@
-"""Restart instances that have `boot.autorestart`, with a backoff.
+"""Restart instances that have ended by themselves, with a backoff, and record why they have ended.
 
-The backoff is kept in memory: the next daemon process autostarts what was waiting.
+The timers are kept in memory: the next daemon process autostarts what was waiting.
 """
 
+import time
 from collections.abc import Awaitable, Callable
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node.errors import NodeError
+from lxdnode.drivers.instance_exit import Exit
+from lxdnode.node.errors import NodeError, error_message
+from lxdnode.node.instances.config.instance_keys import FAILOVER
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.driver.run_state import Phase
 from lxdnode.node.instances.fencing.lease import LeaseHolder
-from lxdnode.node.instances.records import INSTANCES, STOPPED, expand
+from lxdnode.node.instances.records import FAILURES, INSTANCES, STATUS, STOPPED, Failure, Status, expand, expanded_value
+from lxdnode.node.instances.running.exit_policy import (
+    STABLE_TIME,
+    ExitFacts,
+    Next,
+    after_exit,
+    restart_delay,
+    wants_restart,
+)
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
@@ -24,10 +35,8 @@ from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
 _RESTART = JobKind("restart", INSTANCES.name)
-_FIRST_DELAY = 1.0
-_MAX_DELAY = 60.0
-_STABLE_TIME = 60.0
-"""Seconds that an instance must run for its next delay to be the first again."""
+_FORGET = JobKind("record the recovery of", INSTANCES.name)
+_MAX_REASON = 500
 
 
 class AutoRestarts:
@@ -48,22 +57,42 @@ class AutoRestarts:
         self._delete_ephemeral = delete_ephemeral
         self._waiting: dict[str, float] = {}
         """When each restart is due."""
-        self._last: dict[str, tuple[float, float]] = {}
-        """The delay of each recent restart, and when it was due."""
 
-    def schedule(self, id: str) -> None:
-        """Restart an instance after twice as long a delay as last time."""
-        now = trio.current_time()
-        self._last = {other: last for other, last in self._last.items() if now < last[1] + _STABLE_TIME}
-        delay = min(2 * self._last[id][0], _MAX_DELAY) if id in self._last else _FIRST_DELAY
-        self._last[id] = (delay, now + delay)
-        self._waiting[id] = now + delay
-        self._node.jobs.start(_RESTART, id, self._restart_at, id, now + delay)
+    def facts(self, live: InstanceHandle) -> ExitFacts:
+        """Return the facts of an exit, apart from the health of the pools. Until its kind is known, it is a crash."""
+        id = live.id
+        status = self._node.store.view().get(STATUS, id) or Status()
+        return ExitFacts(
+            exit=live.run_state.exit or Exit("crash"),
+            phase=live.run_state.phase,
+            autorestart=self._setting(id, "boot.autorestart"),
+            is_protected=self._is_protected(id),
+            is_fenced=id in self._lease.fence.fenced(),
+            is_leaving=bool(status.stopped_for) or self._lease.is_handing_over(id),
+        )
+
+    def failure(self, id: str, reason: str, ended: Exit | None = None) -> Failure:
+        """Return the record of a new failure. Without `ended`, it is a failed start, which keeps the exit status."""
+        previous = self._reports.failure(id) or Failure()
+        return Failure(
+            reason=reason[:_MAX_REASON],
+            exit_status=ended.status if ended else previous.exit_status,
+            is_crash=ended is None or ended.kind != "shutdown",
+            at=time.time(),
+            restarts=previous.restarts,
+        )
+
+    async def schedule(self, id: str, failure: Failure, event: str = "") -> None:
+        """Record a locked instance's failure, and restart it after twice as long a delay as last time."""
+        failure = replace(failure, restarts=failure.restarts + 1, restarted_by=self._node.member)
+        due = trio.current_time() + restart_delay(failure.restarts)
+        self._waiting[id] = due
+        self._node.jobs.start(_RESTART, id, self._restart_at, id, due)
+        await self._reports.report(id, STOPPED, event, power="RUNNING", failure=failure)
 
     def cancel(self, id: str) -> None:
-        """End an instance's wait and forget its delay, because a client has started or stopped it."""
+        """End an instance's wait, because a client has started or stopped it."""
         self._waiting.pop(id, None)
-        self._last.pop(id, None)
 
     def is_restarting(self, id: str, exited: InstanceHandle | None) -> bool:
         """Return whether an instance is about to be restarted. `exited` is its handle while its exit is handled."""
@@ -72,50 +101,94 @@ class AutoRestarts:
                 return True
             self.cancel(id)
         last = self._runner.live(id) or exited
-        return last is not None and not last.running.alive and not last.run_state.is_claimed and self.applies(id, last)
-
-    def applies(self, id: str, ended: InstanceHandle) -> bool:
-        """Return whether `boot.autorestart` applies to an exit."""
-        is_requested = ended.run_state.phase in (Phase.STOP_REQUESTED, Phase.DISMISSED)
-        if is_requested or ended.run_state.is_rebooting or not self._node.store.view().get(INSTANCES, id):
+        if last is None or last.running.alive or last.run_state.is_claimed:
             return False
-        return self._is_enabled(id)
+        return after_exit(self.facts(last))[0] is Next.RESTART
+
+    def is_down(self, id: str) -> bool:
+        """Return whether a protected instance is stopped after a failure, which a client's stop acknowledges."""
+        return self._runner.live(id) is None and self._reports.failure(id) is not None and self._is_protected(id)
+
+    async def leave_stopped(self, id: str) -> None:
+        """Leave a locked instance stopped on purpose, if it is waiting for a restart or is down."""
+        if self._waiting.get(id) or self.is_down(id):
+            self.cancel(id)
+            await self._reports.report(id, STOPPED, "instance-stopped")
+            await self._delete_ephemeral(id)
+
+    async def resume(self) -> None:
+        """Conclude the restarts that an earlier daemon process has recorded. Call this after the autostart."""
+        for id, _recorded in self._node.store.view().all(FAILURES):
+            failure = self._reports.failure(id)
+            if not failure or failure.restarted_by != self._node.member or id in self._waiting:
+                continue
+            if self._runner.live(id):
+                self._node.jobs.request(_FORGET, id, self._forget_when_stable)
+            elif self._node.locks.holder(id) not in (Action.START, Action.STOP):
+                await self._reports.report_failure(id, replace(failure, restarted_by=0))
 
     async def _restart_at(self, id: str, due: float) -> None:
         """Start an instance at a time on trio's clock, unless it was started, stopped, moved or deleted by then."""
         await trio.sleep_until(due)
-        if self._waiting.get(id) != due:
-            return
-        async with self._node.locks.hold(id, Action.START):
-            if self._waiting.get(id) != due:
-                return
-            try:
-                if self._may_restart(id):
-                    if self._is_enabled(id):
-                        await self._runner.start(id, "instance-restarted", is_reboot=True)
-                    else:
-                        await self.leave_stopped(id)
-            except (NodeError, DriverError, OSError) as error:
-                logger.warning("failed to restart instance", instance=self._reports.name(id), error=str(error))
-                self.schedule(id)
-            finally:
-                if self._waiting.get(id) == due:
-                    del self._waiting[id]
+        while self._waiting.get(id) == due:
+            await self._node.log.wait_until(lambda: not self._may_leave(id))
+            async with self._node.locks.hold(id, Action.START):
+                if self._waiting.get(id) != due or self._may_leave(id):
+                    continue
+                try:
+                    await self._restart(id)
+                finally:
+                    if self._waiting.get(id) == due:
+                        del self._waiting[id]
 
-    def _may_restart(self, id: str) -> bool:
+    def _may_leave(self, id: str) -> bool:
+        """Return whether an instance is being moved or handed over. If that fails, it must still be restarted."""
+        record = self._node.store.view().get(INSTANCES, id)
+        return record is not None and (record.phase == "moving" or self._lease.is_handing_over(id))
+
+    async def _restart(self, id: str) -> None:
         view = self._node.store.view()
         record = view.get(INSTANCES, id)
         if not record or record.member != self._node.member or record.phase != "created" or self._runner.live(id):
-            return False
-        is_leaving = self._node.shutdown.is_set() or settings_of(view, record.member).evacuated
-        return not is_leaving and not self._lease.is_handing_over(id)
-
-    async def leave_stopped(self, id: str) -> None:
-        """Leave a locked instance stopped if it is waiting for `boot.autorestart`."""
-        if self._waiting.get(id):
-            self.cancel(id)
-            await self._reports.report(id, STOPPED)
+            return
+        if self._node.shutdown.is_set():
+            return
+        if settings_of(view, record.member).evacuated:  # The evacuation or the restore starts it.
+            await self._reports.report_failure(id, None)
+            return
+        failure = self._reports.failure(id) or Failure()
+        autorestart = self._setting(id, "boot.autorestart")
+        if not wants_restart(autorestart, is_protected=self._is_protected(id), is_crash=failure.is_crash):
+            down = replace(failure, restarted_by=0) if failure.is_crash else None
+            await self._reports.report(id, STOPPED, "instance-stopped", failure=down)
             await self._delete_ephemeral(id)
+            return
+        try:
+            await self._runner.start(id, "instance-restarted", is_reboot=True)
+        except (NodeError, DriverError, OSError) as error:
+            logger.warning("failed to restart instance", instance=record.qualified_name, error=str(error))
+            await self.schedule(id, self.failure(id, f"it did not start again: {error_message(error)}"))
+        else:
+            self._node.jobs.request(_FORGET, id, self._forget_when_stable, STABLE_TIME)
 
-    def _is_enabled(self, id: str) -> bool:
-        return is_true(expand(self._node.store.view(), id).config.get("boot.autorestart"))
+    async def _forget_when_stable(self, id: str) -> float | None:
+        """Delete an instance's failure once it has run for `STABLE_TIME`, or return the seconds until it may have."""
+        view = self._node.store.view()
+        failure = self._reports.failure(id)
+        if not failure or not view.get(INSTANCES, id) or expand(view, id).record.member != self._node.member:
+            return None
+        if self._runner.state(id) == STOPPED:  # It may only be rebooting.
+            return STABLE_TIME if failure.restarted_by else None
+        remaining = self._reports.expand_with_pending(id).status.last_used_at + STABLE_TIME - time.time()
+        if 0 < remaining <= STABLE_TIME:
+            return remaining
+        await self._reports.report_failure(id, None, "instance-recovered")
+        return None
+
+    def _is_protected(self, id: str) -> bool:
+        return is_true(self._setting(id, FAILOVER))
+
+    def _setting(self, id: str, key: str) -> str:
+        view = self._node.store.view()
+        record = view.get(INSTANCES, id)
+        return expanded_value(view, record, key) if record else ""

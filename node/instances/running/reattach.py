@@ -37,6 +37,7 @@ class Reattacher:
 
     Attributes:
         ran_before_ready: IDs of the instances that were running at any time before the daemon became ready.
+        exited_unseen: IDs of the instances that have stopped while the daemon was down.
     """
 
     def __init__(self, node: Node, instances: LiveInstances, reports: StatusWriter, drivers: Drivers) -> None:
@@ -45,6 +46,7 @@ class Reattacher:
         self._reports = reports
         self._drivers = drivers
         self.ran_before_ready: set[str] = set()
+        self.exited_unseen: set[str] = set()
 
     def mark_running(self, id: str) -> None:
         """Remember that an instance was started or reattached before the daemon became ready."""
@@ -97,6 +99,7 @@ class Reattacher:
                 cleaned up too.
         """
         stopped = self._recorded_but_not_running(view)
+        self.exited_unseen.update(stopped)
         failed = {id: name for name in interrupted_starts if (id := find_qualified(view, name))}
         async with trio.open_nursery() as nursery:  # Finish before any of them is started again.
             for id, name in (stopped | failed).items():

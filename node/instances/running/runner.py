@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
+import msgspec
 import structlog
 import trio
 
@@ -312,7 +313,8 @@ class Runner:
         Args:
             stateful: Restore the instance from its checkpoint.
             held: Keep it frozen, and do not record the start, until `resume_after_move` is called.
-            is_reboot: The guest has rebooted. It can do so indefinitely, so no `@startup` snapshot is taken.
+            is_reboot: The guest has rebooted or crashed. It can do so indefinitely, so no `@startup` snapshot is
+                taken. The record of its failure is kept.
             incoming: See `StartSpec`.
 
         Raises:
@@ -336,22 +338,30 @@ class Runner:
                     permit=permit,
                     before_boot=partial(self._before_boot, instance, is_reboot),
                 )
-                await self._start(instance, spec, event)
+                await self._start(instance, spec, event, is_reboot)
 
     async def _before_boot(self, instance: Expanded, is_reboot: bool) -> Expanded:
         if self.before_start and not is_reboot:
             await self.before_start(instance)
         return self._reports.expand_with_pending(instance.id)
 
-    async def _start(self, instance: Expanded, spec: StartSpec, event: str) -> None:
+    async def _start(self, instance: Expanded, spec: StartSpec, event: str, is_reboot: bool) -> None:
         id = instance.id
         live = await self.driver(instance.type).start(instance, spec, partial(self._supervise, is_held=spec.held))
         self._apply_missed_changes(instance)
         if _has_checkpoint(spec.volume):
             await self.checkpoint_store.delete(id)
         current_map = instance.idmap if instance.type == CONTAINER else None
+        failure = msgspec.UNSET if is_reboot else None
         report = partial(
-            self._reports.report, id, RUNNING, event, started=True, idmap=current_map, host_names=live.host_names
+            self._reports.report,
+            id,
+            RUNNING,
+            event,
+            started=True,
+            idmap=current_map,
+            host_names=live.host_names,
+            failure=failure,
         )
         if spec.held:
             self._held_starts[live] = report

@@ -19,7 +19,7 @@ from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.driver.handle import InstancePaths
-from lxdnode.node.instances.records import INSTANCES, READY_KEY, STOPPED, Expanded, expand
+from lxdnode.node.instances.records import FAILURES, INSTANCES, READY_KEY, STOPPED, Expanded, Failure, expand
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
@@ -52,6 +52,7 @@ class StatusReport(msgspec.Struct, frozen=True):
     changed: dict[str, str | None] = {}
     stateful: bool | None = None
     host_names: dict[str, str] | None = None
+    failure: Failure | msgspec.UnsetType | None = msgspec.UNSET
 
     def merged_with(
         self, state: str, event: str, used_at: float | None, changed: Mapping[str, str | None], stateful: bool | None
@@ -64,6 +65,7 @@ class StatusReport(msgspec.Struct, frozen=True):
             {**self.changed, **changed},
             stateful,
             self.host_names,
+            self.failure,
         )
 
     def describe(self, name: str) -> str:
@@ -94,6 +96,8 @@ class StatusReport(msgspec.Struct, frozen=True):
                 host_names=self.host_names,
                 **self.changed,
             )
+        if self.failure is not msgspec.UNSET:
+            instance_db.set_failure(tx, id, self.failure)
 
 
 UNREPORTED = StateKind("unreported", StatusReport)
@@ -170,6 +174,7 @@ class StatusWriter:
         power: str = "",
         stateful: bool = False,
         host_names: dict[str, str] | None = None,
+        failure: Failure | msgspec.UnsetType | None = None,
     ) -> None:
         """Record an instance's new state in the database. Without quorum, the report is queued.
 
@@ -178,6 +183,7 @@ class StatusWriter:
             power: Value for `volatile.last_state.power`, which controls autostart. By default it follows `state`.
             stateful: The stopped instance has a checkpoint.
             host_names: The host interfaces of the started instance's NICs, by device name.
+            failure: Why it has ended by itself. By default, an earlier failure is deleted. UNSET keeps it.
         """
         now = time.time() if started else None
         power = power or ("STOPPED" if state == STOPPED else "RUNNING")
@@ -191,6 +197,8 @@ class StatusWriter:
             known = self._pending.get(id) or StatusReport(state)
             if host_names is not None:
                 known = msgspec.structs.replace(known, host_names=host_names)
+            if failure is not msgspec.UNSET:
+                known = msgspec.structs.replace(known, failure=failure)
             await self._commit_or_enqueue(id, known.merged_with(state, event, now, extra, stateful))
 
     async def report_ready(self, id: str, is_ready: bool) -> None:
@@ -202,6 +210,20 @@ class StatusWriter:
             known, changed = self._pending.get(id) or StatusReport(state), {_READY: "true" if is_ready else None}
             event = "instance-ready" if is_ready else ""
             await self._commit_or_enqueue(id, known.merged_with(state, event, None, changed, known.stateful))
+
+    async def report_failure(self, id: str, failure: Failure | None, event: str = "") -> None:
+        """Record or delete an instance's failure, without changing whether it should run. Queued without quorum."""
+        async with self._node.locks.hold_named(f"report:{id}", "report"):
+            state = self._state(id)
+            known = msgspec.structs.replace(self._pending.get(id) or StatusReport(state), failure=failure)
+            await self._commit_or_enqueue(id, known.merged_with(state, event, None, {}, known.stateful))
+
+    def failure(self, id: str) -> Failure | None:
+        """Return an instance's failure, even if it is not in the database yet."""
+        report = self._pending.get(id)
+        if report is None or report.failure is msgspec.UNSET:
+            return self._node.store.view().get(FAILURES, id)
+        return report.failure
 
     def is_ready(self, id: str) -> bool:
         """Return whether an instance's guest has reported that it is ready."""

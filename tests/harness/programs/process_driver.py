@@ -98,7 +98,7 @@ class _Driver:
     maintain = validate = check_next_start = _skip_async
     update_devices = detach_unconfigured = post_stop = clean_confinement = _skip_async
     check_host = clean_devices = remove_files = _skip
-    cgroup_name = open_files = open_sftp = _refuse
+    cgroup_name = last_exit = open_files = open_sftp = _refuse
 
     async def run(self, devlxd: DevlxdHandler, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()

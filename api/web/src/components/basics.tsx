@@ -152,6 +152,8 @@ const TONES: Record<string, string[]> = {
     "offline",
     "unhealthy",
     "Down",
+    "Restarting",
+    "Unhealthy",
     "Cannot move",
     "Failed",
     "Overdue",

@@ -16,7 +16,7 @@ import { addressesOf } from "../usage";
 import { ReplicaAge, lastFailover } from "./Cluster";
 import { describeCopy } from "./DivergedData";
 import { HistoryList } from "./History";
-import { PowerActions, isActive, isVm, typeLabel } from "./Instances";
+import { PowerActions, isActive, isVm, statusOf, typeLabel } from "./Instances";
 import { LatestProgress } from "./Operations";
 import { Snapshots } from "./Snapshots";
 import { BackupsOf } from "./backups";
@@ -55,7 +55,7 @@ export function Instance() {
     <Page
       title={name}
       parent={["Instances", "/instances"]}
-      badge={loaded.data && <Badge>{loaded.data.status}</Badge>}
+      badge={loaded.data && <Badge>{statusOf(loaded.data)}</Badge>}
       actions={
         loaded.data && (
           <>
@@ -119,6 +119,7 @@ function Overview({ instance }: Pick<Props, "instance">) {
   const readings = useReadings(loaded, LIVE_SECONDS / SAMPLE_SECONDS + 2);
   const [root] = Object.values(state?.disk ?? {});
   const failover = state?.failover;
+  const { failure } = instance;
   return (
     <div className="stack">
       <Facts
@@ -133,7 +134,9 @@ function Overview({ instance }: Pick<Props, "instance">) {
           ["Architecture", instance.architecture],
           ["Created", format.time(instance.created_at)],
           ["Processes", state?.processes === -1 ? "Unknown: the agent is not running" : state?.processes],
-          ["Last exit status", state?.exit_status?.toString()],
+          ["Last failure", failure && `${format.time(failure.at)}: ${failure.reason}`],
+          ["Restarts in a row", failure?.restarts ? failure.restarts : undefined],
+          ["Last exit status", (failure?.exit_status ?? state?.exit_status)?.toString()],
           ["Disk usage", root?.usage > 0 && format.bytes(root.usage)],
           ["CPU limit", instance.expanded_config["limits.cpu"]],
           ["Memory limit", instance.expanded_config["limits.memory"]],

@@ -18,6 +18,13 @@ const SHUTDOWN_SECONDS = 60;
 const MAX_ADDRESSES = 4;
 
 export const isActive = (instance: Instance) => ["Running", "Ready", "Frozen"].includes(instance.status);
+const isRestarting = (instance: Instance) => instance.status !== "Error" && !!instance.failure?.is_restarting;
+/** A stop also ends the restarts of an instance, and the warning about a protected one that is down. */
+const isStoppable = (instance: Instance) =>
+  isActive(instance) ||
+  isRestarting(instance) ||
+  (instance.status === "Stopped" && !!instance.failure && isTrue(instance.expanded_config["cluster.failover"]));
+export const statusOf = (instance: Instance) => (isRestarting(instance) ? "Restarting" : instance.status);
 export const isVm = ({ type }: Instance | Image) => type === "virtual-machine";
 export const typeLabel = (one: Instance | Image) => (isVm(one) ? "Virtual machine" : "Container");
 
@@ -54,8 +61,9 @@ export function PowerActions({ instances, onDeleted }: { instances: Instance[]; 
     // The server would refuse only after the instance has been killed.
     if (isTrue(instance.expanded_config["security.protection.delete"]))
       throw new Error("It is protected. Remove security.protection.delete from its configuration first");
-    if (isActive(instance)) await change(instance, "stop", true);
-    if (!(isActive(instance) && instance.ephemeral)) await call("DELETE", api(urls.instances.one(instance.name)));
+    const needsStop = isActive(instance) || isRestarting(instance);
+    if (needsStop) await change(instance, "stop", true);
+    if (!(needsStop && instance.ephemeral)) await call("DELETE", api(urls.instances.one(instance.name)));
   };
   return (
     <>
@@ -67,15 +75,15 @@ export function PowerActions({ instances, onDeleted }: { instances: Instance[]; 
         />
       )}
       {operable.length > 0 &&
-        ["Restart", "Stop"].map((label) => (
+        Object.entries({ Restart: active, Stop: operable.filter(isStoppable) }).map(([label, some]) => (
           <DialogAction
             key={label}
             label={label}
-            title={`${label} ${subject(active)}?`}
-            disabled={!active.length}
-            run={({ flag }) => forEach(active, (one) => change(one, label.toLowerCase(), flag("force")))}
+            title={`${label} ${subject(some)}?`}
+            disabled={!some.length}
+            run={({ flag }) => forEach(some, (one) => change(one, label.toLowerCase(), flag("force")))}
           >
-            {names(active)}
+            {names(some)}
             <Check name="force" label="Kill the processes instead of shutting down cleanly" />
           </DialogAction>
         ))}
@@ -172,7 +180,16 @@ export function Instances() {
                   </>
                 ),
               },
-              { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
+              {
+                title: "Status",
+                text: statusOf,
+                render: (row) => (
+                  <>
+                    <Badge>{statusOf(row)}</Badge>
+                    {row.failure && <small className="subtitle">{row.failure.reason}</small>}
+                  </>
+                ),
+              },
               ...(isClustered ? [{ title: "Member", text: (row: Instance) => row.location }] : []),
               { title: "Type", text: (row) => (isVm(row) ? "VM" : "Container"), minor: true },
               ...stateColumns,

@@ -1,0 +1,49 @@
+"""Describe an instance that is down or restarting after it has ended by itself, for the API and the checks."""
+
+from datetime import datetime
+
+import msgspec
+
+from lxdnode.node.instances.records import FAILURES, STOPPED, Expanded
+from lxdnode.node.store.tables import View
+from lxdnode.node.timeutil import to_datetime
+
+_LOOP_RESTARTS = 3
+"""Restarts in a row from which an instance counts as restarting even while it runs."""
+
+
+class FailureState(msgspec.Struct, frozen=True):
+    """Why an instance has last ended by itself, or has not started.
+
+    Attributes:
+        is_restarting: It waits for a restart, or has ended again and again.
+        reason: A clause such as "it was killed for lack of memory (exit status 137)".
+        exit_status: That of a container's init, with 128 + N for signal N. Null if it is unknown.
+        restarts: Automatic restarts since it has last run for a minute, including one that it waits for.
+    """
+
+    is_restarting: bool
+    reason: str
+    exit_status: int | None
+    restarts: int
+    at: datetime
+
+
+def failure_of(view: View, instance: Expanded) -> FailureState | None:
+    """Return an instance's failure, or None if it has since been stopped, been started or run for a minute."""
+    failure = view.get(FAILURES, instance.id)
+    if failure is None:
+        return None
+    is_due = failure.restarted_by == instance.record.member  # A pending restart does not move with the instance.
+    is_restarting = is_due and (instance.status.state == STOPPED or failure.restarts >= _LOOP_RESTARTS)
+    return FailureState(is_restarting, failure.reason, failure.exit_status, failure.restarts, to_datetime(failure.at))
+
+
+def is_looping(failure: FailureState) -> bool:
+    """Return whether an instance ends again and again. This stays true during its short runs."""
+    return failure.is_restarting and failure.restarts >= _LOOP_RESTARTS
+
+
+def stays_down(failure: FailureState, instance: Expanded) -> bool:
+    """Return whether an instance is stopped, and no restart is due."""
+    return instance.status.state == STOPPED and not failure.is_restarting
