@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import TypeVar
 
+import structlog
 import trio
 
 from lxdnode.drivers.storage.base import Volume
@@ -16,6 +17,7 @@ from lxdnode.node.instances.volumes.backup_paths import remove as remove_backups
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import members
 from lxdnode.node.moves import db as move_db
+from lxdnode.node.moves.decisions import Ending, what_ends_move
 from lxdnode.node.moves.replicator import Replicator
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
@@ -25,6 +27,7 @@ from lxdnode.node.store.tables import Tx
 from lxdnode.node.work_queue import JobKind
 
 T = TypeVar("T")
+logger = structlog.get_logger(__name__)
 _FINALIZE = JobKind("clean up after the move of", INSTANCES.name, first_retry=2.0)
 _RETRY_INTERVAL = 2.0
 """Seconds between attempts to roll back a move while there is no quorum."""
@@ -100,44 +103,35 @@ class MoveRecovery:
         intent = self._node.local_state.get(MOVES, id)
         if intent is None:
             return True
-        member = self._node.member
-        if intent.side in ("receive", "take"):
-            instance = self._node.store.view().get(INSTANCES, id)
-            # Even if it is not moving: that transaction may still commit.
-            if intent.side == "take" and instance is not None:
-                await self._roll_back(id, instance.member)
-                instance = self._node.store.view().get(INSTANCES, id)
-            has_stayed = instance is not None and instance.member == member
-            if instance and instance.phase == "moving" and (has_stayed or intent.operation in ("", instance.operation)):
-                raise Unavailable("the instance's move to another member is still in progress")
-        else:
-            has_stayed = await self._roll_back(id)
-        if intent.side == "pool":
-            has_stayed = await self._finalize_pool_move(id, intent)
-        elif not has_stayed:
+        ending, reason = await self._decide(id, intent)
+        if ending is Ending.WAIT:
+            raise Unavailable(reason)
+        logger.debug("ending a move", instance=intent.name, ending=ending.name, reason=reason)
+        if ending is Ending.REMOVE:
             await self.remove_local_data(id, intent)
-        else:
+        elif ending in (Ending.KEEP_OLD_POOL, Ending.KEEP_NEW_POOL) and not self._is_name_reused(id, intent.name):
+            unused = intent.target if ending is Ending.KEEP_OLD_POOL else intent.pool
+            instance = get_instance(self._node, id)
+            await self._root_volumes.delete_from_pool(unused, intent.name, intent.snapshots, instance)
+        elif ending is Ending.KEEP:
             if intent.side == "send" and self._storage.shared.is_shared(get_instance(self._node, id).pool):
                 await self._root_volumes.acquire_shared(get_instance(self._node, id), intent.snapshots)
             if intent.side == "receive" and intent.is_replicated:
                 await self.replicator.arrived(id)
             await self._instances.runner.resume_after_move(id)
         await self.clear_intent(id)
-        return has_stayed
+        return ending not in (Ending.REMOVE, Ending.KEEP_NEW_POOL)
 
-    async def _finalize_pool_move(self, id: str, intent: MoveIntent) -> bool:
-        """Delete the unused copy after a move between pools, and return whether the instance is in its original pool.
-
-        If the instance has no record any more, both copies are kept, because either could be the valid one.
-        """
+    async def _decide(self, id: str, intent: MoveIntent) -> tuple[Ending, str]:
+        """Roll a move back if that is up to this member, and return the result of `what_ends_move`."""
+        if intent.side in ("send", "pool"):
+            has_stayed = await self._roll_back(id)
+            return what_ends_move(intent, self._node.store.view().get(INSTANCES, id), is_here=has_stayed)
         instance = self._node.store.view().get(INSTANCES, id)
-        if instance is None:
-            return True
-        is_kept = instance.pool == intent.pool
-        if not self._is_name_reused(id, intent.name):
-            left = intent.target if is_kept else intent.pool
-            await self._root_volumes.delete_from_pool(left, intent.name, intent.snapshots, instance)
-        return is_kept
+        if intent.side == "take" and instance is not None:  # Even if it is not moving: that may still commit.
+            await self._roll_back(id, instance.member)
+            instance = self._node.store.view().get(INSTANCES, id)
+        return what_ends_move(intent, instance, is_here=instance is not None and instance.member == self._node.member)
 
     async def remove_local_data(self, id: str, intent: MoveIntent) -> None:
         """Stop a moved instance and delete its local data, unless another local instance has taken its name."""

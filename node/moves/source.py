@@ -27,6 +27,7 @@ from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves import live_machine, live_sync, volumes
+from lxdnode.node.moves.decisions import Method, how_to_move
 from lxdnode.node.moves.live_cutover import CheckpointFailed, check_not_frozen, live_cutover
 from lxdnode.node.moves.recovery import MoveRecovery, get_instance, transact
 from lxdnode.node.moves.target import HandoverRequest
@@ -82,30 +83,37 @@ class MoveSource:
         async with self._instances.exclusive(id, Action.MOVE, locked):
             check_no_pending_shift(self._node.local_state, id)
             live = self._instances.runner.live(id)
-            if live is not None and not (live_migration or stop):
+            checkpoints = self._instances.runner.driver(live.type).checkpoints if live else None
+            migration = checkpoints.live_migration if checkpoints else None
+            method, reason = how_to_move(
+                is_running=live is not None,
+                is_shared=self.is_shared(id),
+                wants_live=live_migration,
+                may_stop=stop is not None,
+                can_stream=migration is not None,
+            )
+            logger.debug("decided how to move an instance", instance=name, method=method.name, reason=reason)
+            if method is Method.REFUSED:
                 raise NodeError(move_db.RUNNING_ERROR)
-            if live is not None and self.is_shared(id):
-                # Its processes would keep the volume busy, and the target needs it.
-                raise NodeError(move_db.RUNNING_ERROR)
-            is_live = live is not None and live_migration
-            migration = self._instances.runner.checkpoints(live.type).live_migration if live and is_live else None
+            if live and method.has_checkpoint:
+                self._instances.runner.checkpoints(live.type)  # Raises if its driver has none.
             handover = HandoverRequest(
                 self._node.member,
                 name,
                 operation,
-                live=is_live,
+                live=method.has_checkpoint or method is Method.STREAM,
                 requestor=lifecycle_events.requestor_of(requestor),
                 restarts=live is not None and stop is not None,
-                volumes=await self._prepare_volumes(id, target, locked, is_live=is_live and not migration),
+                volumes=await self._prepare_volumes(id, target, locked, is_live=method.has_checkpoint),
             )
             self._node.store.dry_run(partial(_begin, id=id, handover=handover))
             handover.incremental = not await self._needs_tar(id, is_running=live is not None)
             handover.is_replicated = self._uses_replica(id, handover)
-            if live and migration:
+            if live and migration and method is Method.STREAM:
                 await self._send_machine(live, migration, target, handover, requestor)
                 return
             if live is not None:
-                await self._send_running(id, live, target, handover, requestor, stop)
+                await self._send_running(id, live, method, target, handover, requestor, stop)
                 return
             try:
                 await self._hand_over(id, target, handover, requestor)
@@ -203,6 +211,7 @@ class MoveSource:
         self,
         id: str,
         live: InstanceHandle,
+        method: Method,
         target: int,
         handover: HandoverRequest,
         requestor: str,
@@ -222,7 +231,8 @@ class MoveSource:
             while stop and (previous == math.inf or _SHORT_PASS < duration < _MIN_GAIN * previous):
                 previous = duration
                 duration = await self._precopy(id, target, handover)  # Catches up with the writes during the last.
-            has_left = handover.live and await self._send_processes(id, live, target, handover, may_fail=bool(stop))
+            may_fail = method is Method.CHECKPOINT_OR_RESTART
+            has_left = handover.live and await self._send_processes(id, live, target, handover, may_fail=may_fail)
             if stop and not has_left:
                 point_of_no_return()
                 await stop(live)
