@@ -64,7 +64,7 @@ _RETURN_HOOK = (
 """Stop hook that returns physical NICs to the host while liblxc still holds the network namespace."""
 
 _OOM_HOOK = (
-    'while IFS=: read -r id names path; do case ",$names," in *",$4,"*) group=$3${path%/*}/$5;; esac; '
+    'group=; while IFS=: read -r id names path; do case ",$names," in *",$4,"*) group=$3${path%/*}/$5;; esac; '
     'done < "/proc/$PPID/cgroup"; '
     'for file in "$group/memory.events" "$group/memory.oom_control" "$group/init.scope/memory.oom_control"; do '
     'test -e "$file" && while read -r key count; do test "$key" = oom_kill && test "$count" != 0 && echo > "$6"; '

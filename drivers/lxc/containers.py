@@ -471,7 +471,7 @@ def last_exit(stopped: Path) -> Exit:
         if target == "reboot":
             return Exit("reboot")
         return exit_of_init(int("".join(status)), has_oom_kills=oom_marker(stopped).exists())
-    except (FileNotFoundError, ValueError):  # The monitor was killed before it ran its hooks, or the disk is full.
+    except (OSError, ValueError, OverflowError):  # The monitor was killed before its hooks, or the disk is full.
         return Exit("crash")
 
 

@@ -25,6 +25,7 @@ from lxdnode.node.instances.config.instance_keys import DEFAULT_FAILOVER_INTERVA
 from lxdnode.node.instances.records import HEALTH, INSTANCES, STOPPED, UNHEALTHY, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
+from lxdnode.node.members.records import settings_of
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import to_datetime
@@ -168,7 +169,7 @@ def _service_problem(view: View, instance: Expanded) -> tuple[str, str]:
     if failure and failures.stays_down(failure, instance):
         return "Down", failure.reason
     is_due = failover_policy.should_run(instance) and not is_false(instance.config.get("boot.autostart"))
-    if is_due and instance.status.state == STOPPED:
+    if is_due and instance.status.state == STOPPED and not settings_of(view, instance.record.member).evacuated:
         return "Down", _NOT_STARTED
     health = view.get(HEALTH, instance.id)
     if health and health.status == UNHEALTHY and check_of(instance.config):

@@ -110,7 +110,7 @@ class Autostart:
                 continue
             instance = self._reports.expand_with_pending(id)
             is_left = failover_policy.should_run(instance) and not should_autostart(instance)
-            if is_left and instance.record.phase == "created" and not instance.status.stopped_for:
+            if is_left and not instance.status.stopped_for:
                 ended = runner.driver(instance.type).last_exit(instance.qualified_name)
                 if ended.kind == "crash":
                     await self._report_down(id, f"while its daemon was down, {ended.describe()}", ended)
@@ -118,7 +118,9 @@ class Autostart:
     async def _report_down(self, id: str, reason: str, ended: Exit | None = None) -> None:
         """Record a failure, unless something else starts or stops the instance."""
         holder = self._node.locks.holder(id)
-        if self._instances.runner.live(id) is None and not (holder and holder.effect is Effect.POWER):
+        record = self._node.store.view().get(INSTANCES, id)
+        is_own = record is not None and (record.member, record.phase) == (self._node.member, "created")
+        if is_own and self._instances.runner.live(id) is None and not (holder and holder.effect is Effect.POWER):
             await self._reports.report_failure(id, self._instances.restarts.failure(id, reason, ended))
 
     async def stop_all(self, on_stopped: Callable[[str], None]) -> None:
