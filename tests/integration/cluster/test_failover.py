@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import subprocess
 import tarfile
 import time
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from lxdnode.drivers.linux.process import parent
 from lxdnode.drivers.storage.btrfs import subvolumes
 from tests.harness import failover, snapshot_history
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
@@ -20,8 +22,8 @@ from tests.harness.failover import PATIENT, shorten_lease
 from tests.harness.namespaces import run
 from tests.harness.programs import patched_daemon, takeovers
 from tests.harness.programs.failover_crashes import die_once_after_each_step
-from tests.harness.receivers import receivers
-from tests.harness.servers import PREFIX
+from tests.harness.receivers import Receivers, receivers
+from tests.harness.servers import PREFIX, host_of
 
 NAME = f"web{os.getpid()}"
 URL = f"/1.0/instances/{NAME}"
@@ -88,6 +90,139 @@ def findings(member: Daemon) -> list[dict[str, Any]]:
 
 def warnings(api: Daemon) -> str:
     return json.dumps([item for item in api.get("/1.0/warnings?recursion=1") if item["status"] == "new"])
+
+
+@pytest.fixture
+def webhook(cluster: Cluster, web: Daemon, tmp_path: Path) -> Iterator[Receivers]:
+    """A receiver, whose inbox `ops` gets the notifications."""
+    with receivers(tmp_path / "receivers", cluster.switch.up(4)[3]) as remote:
+        config = {"webhook.url": remote.url("ops"), "interval": "0", "severity": "high", "resolved.delay": "0"}
+        web.post("/1.0/notification-channels", {"name": "ops", "type": "webhook", "config": config})
+        yield remote
+        web.delete("/1.0/notification-channels/ops")
+
+
+def kill_init(api: Daemon) -> int:
+    pid: int = api.get(f"{URL}/state")["pid"]
+    assert pid
+    os.kill(pid, signal.SIGKILL)
+    return pid
+
+
+def set_init(api: Daemon, script: str) -> None:
+    """Replace the program that the next start runs as init."""
+    api.lxc("exec", NAME, "--", "sh", "-c", 'rm /sbin/init; echo "$0" > /sbin/init; chmod +x /sbin/init', script)
+
+
+def wait_status(api: Daemon, wanted: str) -> str:
+    """Wait for a status in the failover list, and return its message."""
+    entry = within(30, wanted, lambda: (one := failover.status(api, NAME))["status"] == wanted and one)
+    return str(entry["message"])
+
+
+def is_down_in_metrics(cluster: Cluster) -> bool:
+    return any(f'failover_down{{name="{NAME}",project="default"}} 1' in metrics(one) for one in cluster.members)
+
+
+@pytest.mark.slow
+def test_killed_container_serves_again_but_a_clean_exit_is_final(cluster: Cluster, web: Daemon) -> None:
+    write(web, "/root/index.html", "served")
+    set_init(web, "#!/bin/sh\nhttpd -p 80 -h /root\nexec busybox init")
+    web.lxc("config", "device", "add", NAME, "http", "proxy", "listen=tcp:0.0.0.0:8080", "connect=tcp:127.0.0.1:80")
+    url = f"http://{host_of(cluster[1]).address}:8080/"
+    fetch = [*host_of(cluster[3]).enter, "curl", "--silent", "--noproxy", "*", "--max-time", "2", url]
+
+    kill_init(web)  # Only the new init starts the server.
+
+    within(30, "it serves", lambda: subprocess.run(fetch, capture_output=True, check=False).stdout == b"served")
+    failover.wait_protected(web, NAME)
+    failure = web.get(URL)["failure"]
+    assert (failure["is_restarting"], failure["reason"]) == (False, "it was killed by SIGKILL (exit status 137)")
+    web.lxc("exec", NAME, "--", "sh", "-c", "setsid poweroff -f -n -d 1 < /dev/null > /dev/null 2>&1 &")
+    within(30, "it stays stopped", lambda: web.get(URL)["config"]["volatile.last_state.power"] == "STOPPED")
+    assert "failure" not in web.get(URL)
+    assert failover.status(web, NAME)["status"] == "Protected"
+
+
+@pytest.mark.slow
+def test_crash_loop_is_notified_once_and_ends_with_a_stop(cluster: Cluster, web: Daemon, webhook: Receivers) -> None:
+    set_init(web, "#!/bin/sh\nsleep 1\nexit 3")
+
+    kill_init(web)
+
+    [item] = within(30, "a notification", lambda: webhook.items("ops", "Instance keeps restarting"))
+    assert item["entity_url"] == URL and NAME in item["message"]
+    restarts = web.get(URL)["failure"]["restarts"]
+
+    def has_crashed_again() -> bool:
+        seen.add((failover.status(web, NAME)["status"], web.get(f"{URL}/state")["failure"]["is_restarting"]))
+        return bool(web.get(URL)["failure"]["restarts"] > restarts)
+
+    seen: set[tuple[str, bool]] = set()
+    within(60, "the next crash", has_crashed_again)
+    assert seen == {("Restarting", True)}
+    assert web.get(URL)["failure"]["exit_status"] == 3 and is_down_in_metrics(cluster)
+    assert b"it has exited with status 3" in web.command("failover", "list", "--format=csv").stdout
+    assert len(webhook.items("ops", "Instance keeps restarting")) == 1
+    web.lxc("stop", "--all", "--force")
+    assert "failure" not in web.get(URL) and "restarting" not in warnings(web)
+    assert webhook.wait("ops", "Instance keeps restarting", 2)[1]["status"] == "resolved"
+
+
+@pytest.mark.release
+def test_crash_loop_for_lack_of_memory_ends_with_a_higher_limit(web: Daemon) -> None:
+    grow = 'text=x; for _ in $(seq 26); do text="$text$text"; done; text='
+    set_init(web, f"#!/bin/sh\nsleep 1\n{grow}\nexec busybox init")
+    web.lxc("config", "set", NAME, "limits.memory=32MiB", "limits.memory.swap=false")
+    kill_init(web)
+    within(60, "the warning", lambda: "it was killed for lack of memory (exit status 137)" in warnings(web))
+    assert "Raise its limits.memory" in warnings(web)
+    within(30, "the limit is removed", lambda: web.lxc("config", "unset", NAME, "limits.memory"))
+    within(120, "it has run for a minute", lambda: "failure" not in web.get(URL))
+    assert "restarting" not in warnings(web) and failover.status(web, NAME)["status"] == "Protected"
+
+
+@pytest.mark.release
+def test_crash_without_autorestart_is_notified(cluster: Cluster, web: Daemon, webhook: Receivers) -> None:
+    web.lxc("config", "set", NAME, "boot.autorestart=false")
+    monitor = parent(web.get(f"{URL}/state")["pid"])
+    assert monitor
+    os.kill(monitor, signal.SIGKILL)
+    [item] = webhook.wait("ops", "Protected instance is down")
+    assert item["entity_url"] == URL
+    assert wait_status(web, "Down") == "it was killed or has crashed"
+    assert is_down_in_metrics(cluster)
+    web.lxc("stop", NAME)
+    failover.wait_protected(web, NAME)
+    assert "is down" not in warnings(web)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("obstacle", ["none", "no autostart", "no init"])
+def test_crash_while_the_daemon_is_down(cluster: Cluster, web: Daemon, obstacle: str) -> None:
+    if obstacle == "no autostart":
+        web.lxc("config", "set", NAME, "boot.autostart=false")
+    if obstacle == "no init":
+        web.lxc("exec", NAME, "--", "rm", "/sbin/init")
+    pid = web.get(f"{URL}/state")["pid"]
+    cluster[1].kill()
+    os.kill(pid, signal.SIGKILL)
+    within(30, "it has stopped", (cluster[1].directory / "devices" / NAME / "stopped").exists)
+    cluster[1].start().wait_ready()
+    if obstacle == "none":
+        within(30, "it runs again", lambda: web.get(f"{URL}/state")["pid"] not in (0, pid))
+        assert "is down" not in warnings(web)
+        return
+    within(30, "the warning", lambda: "Protected instance is down" in warnings(web))
+    reason = "while its daemon was down, it was killed by" if obstacle == "no autostart" else "it did not start with"
+    assert wait_status(web, "Down").startswith(reason)
+
+
+@pytest.mark.release
+def test_unhealthy_container_is_not_listed_as_protected(web: Daemon) -> None:
+    keys = ("healthcheck.command=false", "healthcheck.failure_count=1", "healthcheck.start_period=0")
+    web.lxc("config", "set", NAME, *keys)
+    assert wait_status(web, "Unhealthy").startswith("it fails its health check")
 
 
 @pytest.mark.release

@@ -1,6 +1,8 @@
 """Moves and evacuations of running containers with custom volumes, in the btrfs pool `default` and the dir `plain`."""
 
 import json
+import os
+import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -289,6 +291,22 @@ def test_volume_that_gains_a_user_ends_the_move_without_a_restart(cluster: Clust
             api.put("/1.0/instances/other/state", {"action": "start"})
     assert "also attached to other" in result_of(api, move)["err"]
     assert (guest.check(), guest.boots) == ("m1", 1)
+
+
+@pytest.mark.release
+def test_crash_during_a_move_is_reported_until_the_restart(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "crashed", "bb", ["default"])
+    api.lxc("config", "set", guest.name, "cluster.failover=true")
+    failover.wait_protected(api, guest.name)
+    with at(cluster[2], "copy") as flag:
+        move = start_operation(api, f"{guest.url}?target=m2", MOVE)
+        within(60, "the copy has begun", flag.read_text)
+        os.kill(api.get(f"{guest.url}/state")["pid"], signal.SIGKILL)
+        within(30, "it is listed as down", lambda: failover.status(api, guest.name)["status"] == "Down")
+        assert b"is busy with a move operation" in cluster[1].command("doctor", check=False).stdout
+    assert "stopped or rebooted by itself" in result_of(api, move)["err"]
+    assert failover.wait_running(api, guest.name) == "m1"
+    failover.wait_protected(api, guest.name)
 
 
 @pytest.mark.release

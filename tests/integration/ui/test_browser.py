@@ -102,6 +102,26 @@ def test_profile_edit_survives_a_conflict_and_is_reverted(ui: Ui, cluster: Clust
 
 
 @pytest.mark.release
+def test_crash_loop_is_shown_and_stopped(ui: Ui, cluster: Cluster) -> None:
+    api = cluster[1]
+    create(api, "default", "crasher", target="m2")
+    api.lxc("config", "set", "crasher", "boot.autorestart=true")
+    api.lxc("file", "delete", "crasher/sbin/init")
+    api.lxc("file", "push", "-", "crasher/sbin/init", "--mode=0755", stdin=b"#!/bin/sh\nsleep 1\nexit 3\n")
+    api.lxc("start", "crasher")
+    ui.go("/instances")
+    within(60, "it loops", lambda: api.get("/1.0/instances/crasher")["failure"]["restarts"] >= 4)
+    ui.see("Restarting")
+    ui.see("it has exited with status 3")
+    ui.follow("crasher")
+    ui.see("Restarting")
+    expect(ui.page.locator("dt:text-is('Last exit status') + dd")).to_have_text("3")
+    assert ui.confirm("Stop") == "Stop instance crasher?"
+    ui.see("Stopped")
+    assert api.get("/1.0/instances/crasher")["config"]["volatile.last_state.power"] == "STOPPED"
+
+
+@pytest.mark.release
 def test_rename_instance(ui: Ui, cluster: Cluster) -> None:
     create(cluster[1], "default", "old", target="m2")
     ui.go("/instances/old")

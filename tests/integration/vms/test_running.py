@@ -1,6 +1,7 @@
 """Power, consoles, devices and confinement of one virtual machine, through a member that does not host it."""
 
 import os
+import signal
 import socket
 import struct
 import subprocess
@@ -10,7 +11,9 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
+from lxdnode.drivers.linux import cgroup
 from lxdnode.drivers.qemu import host
+from lxdnode.drivers.qemu.confinement import MachineCgroup
 from tests.harness import vms
 from tests.harness.browser import Ui, chromium
 from tests.harness.console_client import Client
@@ -283,6 +286,30 @@ def test_reboot_applies_the_configuration_and_keeps_the_disk(api: Daemon) -> Non
     vms.wait_for_agent(api, "v1")
     assert run(api, "cat /note") == "kept"
     assert f"{320 << 20}B" in (qemu(api) / "cmdline").read_text()
+
+
+@pytest.mark.release
+def test_end_of_qemu_is_a_crash_unless_the_guest_has_powered_off(api: Daemon) -> None:
+    os.kill(int(qemu(api).name), signal.SIGTERM)  # QEMU then exits with status 0, as after a power-off.
+    assert within(60, "the crash", lambda: api.get(URL).get("failure"))["reason"] == "it was killed or has crashed"
+
+    api.lxc("start", "v1")
+    group = MachineCgroup(cgroup.detect(), (qemu(api) / "cgroup").read_text().split("/")[-1].strip())
+    is_v1 = group.layout.version("memory") == 1
+    usage = group.path("memory", "memory.usage_in_bytes" if is_v1 else "memory.current")
+    assert usage
+    limit = str(int(usage.read_text()) + (16 << 20))  # Too little for the boot.
+    files = {"memory.swappiness": "0", "memory.limit_in_bytes": limit}
+    if not is_v1:
+        files = {"memory.swap.max": "0", "memory.max": limit}
+    group.write(cgroup.Setting("memory", file, value) for file, value in files.items())
+    assert within(60, "the kill", lambda: api.get(URL).get("failure"))["reason"] == "it was killed for lack of memory"
+
+    api.lxc("start", "v1")
+    vms.wait_for_agent(api, "v1")
+    run(api, "setsid poweroff -d 1 > /dev/null 2>&1 < /dev/null &")
+    within(60, "it has stopped", lambda: api.get(URL)["status"] == "Stopped")
+    assert "failure" not in api.get(URL)
 
 
 def test_clean_stop_leaves_nothing_on_the_host(api: Daemon, vm_cluster: Cluster) -> None:
