@@ -102,15 +102,14 @@ def test_profile_edit_survives_a_conflict_and_is_reverted(ui: Ui, cluster: Clust
 
 
 @pytest.mark.release
-def test_crash_loop_is_shown_and_stopped(ui: Ui, cluster: Cluster) -> None:
+def test_crash_loop_is_shown_and_stopped(ui: Ui, cluster: Cluster, cluster_fingerprint: str) -> None:
     api = cluster[1]
-    create(api, "default", "crasher", target="m2")
-    api.lxc("config", "set", "crasher", "boot.autorestart=true")
+    api.lxc("init", cluster_fingerprint, "crasher", "--target=m2", "--config=boot.autorestart=true")
     api.lxc("file", "delete", "crasher/sbin/init")
     api.lxc("file", "push", "-", "crasher/sbin/init", "--mode=0755", stdin=b"#!/bin/sh\nsleep 1\nexit 3\n")
     api.lxc("start", "crasher")
     ui.go("/instances")
-    within(60, "it loops", lambda: api.get("/1.0/instances/crasher")["failure"]["restarts"] >= 4)
+    within(60, "it loops", lambda: api.get("/1.0/instances/crasher").get("failure", {}).get("restarts", 0) >= 4)
     ui.see("Restarting")
     ui.see("it has exited with status 3")
     ui.follow("crasher")
