@@ -11,7 +11,7 @@ import trio
 from lxdnode.drivers.config import is_false, is_true, parse_integer
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_exit import Exit
-from lxdnode.node.errors import error_message
+from lxdnode.node.errors import error_message, is_internal_error
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.config.instance_keys import START_PROTECTION
 from lxdnode.node.instances.driver.instance import RunningInstance
@@ -95,7 +95,10 @@ class Autostart:
             if is_due and not self._node.shutdown.is_set():  # `stop_all` would miss this instance.
                 await self._instances.start(instance.id, stateful=now.status.stateful)
         except Exception as error:  # No failure may prevent the other instances or the daemon from starting.
-            logger.error("failed to autostart instance", instance=instance.qualified_name, exc_info=error)
+            if self._instances.runner.live(instance.id) is None:  # Otherwise the end of a move has started it.
+                trace = error if is_internal_error(error) else None
+                name = instance.qualified_name
+                logger.error("failed to autostart instance", instance=name, error=error_message(error), exc_info=trace)
             if not isinstance(error, NoLease):  # It then starts once there is a lease.
                 await self._report_down(instance.id, f"it did not start with its daemon: {error_message(error)}")
         self._queued.discard(instance.id)
