@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.chaos.failover import TwoCopies, TwoHolders, failover_chaos
+from tests.harness.daemons import within
 
 pytestmark = pytest.mark.slow
 
@@ -27,3 +28,14 @@ def test_check_notices_two_holders_without_withdrawal(directory: Path, image: by
     (own := directory / "held").mkdir(mode=0o711)
     with failover_chaos(own, image, off="withdrawal") as chaos, pytest.raises(TwoHolders):
         chaos.run(1, "stop_daemon")
+
+
+@pytest.mark.release
+def test_outages_of_healthy_hosts_and_a_second_failure_are_noticed(directory: Path, image: bytes) -> None:
+    (own := directory / "service").mkdir(mode=0o711)
+    with failover_chaos(own, image) as chaos:
+        for seed, fault in enumerate(("lose_lan", "lose_backend", "power_off_twice", "crash_loop")):
+            print(chaos.run(seed, among=[fault]))
+        chaos.stop_web_server()
+        with chaos.observe_service() as observer:
+            within(30, "the check notices a hidden outage", lambda: observer.unnoticed > 1)
