@@ -308,14 +308,21 @@ class DivergedData:
 
     async def _is_unchanged(self, volumes: list[VolumeRef], divergence: Divergence) -> bool:
         """Return whether the replica had everything that is in the volumes. In doubt, it had not."""
+        if not divergence.states.keys() <= {volume.id for volume in volumes}:
+            return False
         try:
             for volume in volumes:
                 driver = self._storage.driver(volume.pool)
                 if volume.id not in divergence.copies or await driver.has_volume(copies.stored(volume, divergence)):
                     return False
-                if volume.kind.is_snapshot or not await driver.has_volume(host_volume(volume)):
+                if volume.kind.is_snapshot:
                     continue
-                if not await self._replication.is_unchanged(divergence.container, volume, divergence.copies[volume.id]):
+                if not await driver.has_volume(host_volume(volume)):
+                    if divergence.states:  # It has been lost, with whatever was written to it.
+                        return False
+                elif not await self._replication.is_unchanged(
+                    divergence.container, volume, divergence.copies[volume.id]
+                ):
                     return False
         except (DriverError, OSError) as error:
             logger.info("cannot compare with the replica", instance=divergence.name, error=error_message(error))

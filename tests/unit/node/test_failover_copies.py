@@ -1,0 +1,146 @@
+"""What becomes of the other copies of an instance's data in a failover, with real transactions but without volumes."""
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from typing import Any
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from lxdnode.drivers.linux.idmap import Range
+from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.node.diagnostics import failover_checks
+from lxdnode.node.failover import db, diverged
+from lxdnode.node.failover.records import (
+    DIVERGENCES,
+    FAILOVERS,
+    HANDOVERS,
+    LEASES,
+    REPLICAS,
+    Copy,
+    Handover,
+    Lease,
+    Replica,
+    VolumeRef,
+)
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.records import expand
+from lxdnode.node.locks import Locks
+from lxdnode.node.members.records import CLUSTERS, MEMBERS, Cluster, Member
+from lxdnode.node.profiles import db as profile_db
+from lxdnode.node.profiles.records import Profile
+from lxdnode.node.settings.keys import HEALING_THRESHOLD
+from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
+from lxdnode.node.storage.records import KIND, POOLS, Pool
+from lxdnode.node.store.tables import Tx, View
+from lxdnode.raft.fsm.state import State, apply
+
+ROOT = VolumeRef("one", "default", Kind.CONTAINER, "one")
+OLD = Replica((Copy(ROOT, "old"),), 100.0, "superseded")
+NEW = Replica((Copy(ROOT, "new"),), 200.0)
+
+
+def populate(tx: Tx) -> None:
+    tx.put(CLUSTERS, CLUSTER, Cluster(enabled=True))
+    for number in (1, 2, 3):
+        tx.put(MEMBERS, str(number), Member(number=number, name=f"m{number}"))
+    tx.put(SETTINGS, HEALING_THRESHOLD, Setting("10"), CLUSTER_EXTRA)
+    tx.put(POOLS, "p1", Pool(name="default", driver="btrfs"))
+    tx.register_name(KIND, "default", "p1")
+    profile_db.create(tx, Profile(name="default", devices={"root": {"type": "disk", "path": "/", "pool": "default"}}))
+    spec = instance_db.InstanceSpec(name="one", config={"cluster.failover": "true"}, is_new=False)
+    instance_db.reserve(tx, "one", spec, instance_db.Host(1, 7, Range(10**5, 65536)), "")
+    instance_db.mark_created(tx, "one")
+
+
+class Database:
+    """The database of a cluster in which the instance `one` is on member 1, and has the replica `NEW` on member 2."""
+
+    def __init__(self) -> None:
+        self.view = View(State())
+        self.commit(populate)
+        self.put(REPLICAS, "2", NEW, "one")
+
+    def commit(self, func: Callable[[Tx], object]) -> None:
+        tx = Tx(self.view.state)
+        func(tx)
+        self.view = View(apply(tx.state, tx.state.index + 1, [tx.transaction("test", "test", 1)]).state)
+
+    def put(self, *arguments: Any) -> None:
+        self.commit(lambda tx: tx.put(*arguments))
+
+    def fail_over(self, target: int, *, copy: str = "", is_final: bool = False, finishes: bool = True) -> None:
+        source = expand(self.view, "one").record.member
+        final = {"one": NEW.taken_at} if is_final else {}
+        self.put(LEASES, str(source), Lease("token", 10, 2, ("one",), "expired", 300.0, final_replicas=final))
+        self.put(HANDOVERS, "one", Handover("token", source, target, "a test", accepts_loss=True, copy=copy))
+        self.commit(lambda tx: db.take_over(tx, "one", instance_db.Host(target, 1, Range(10**5, 65536))))
+        if finishes:
+            self.commit(lambda tx: db.finish(tx, "one", target))
+
+    def lost_since(self) -> float:
+        past = self.view.get(FAILOVERS, "one")
+        assert past is not None
+        return past.lost_since
+
+
+class ReturningMember:
+    """Member 1, whose volume equals the replica `NEW` unless `replication.is_unchanged` says otherwise."""
+
+    def __init__(self, cluster: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(diverged.intents, "drop_taken_over_intents", AsyncMock())
+        monkeypatch.setattr(diverged.fsutil, "sync", AsyncMock())
+        monkeypatch.setattr(diverged, "keep_as_replica", AsyncMock())
+        self.cluster = cluster
+        self.volumes = {"one"}
+        self.online = {1, 2, 3}
+        self.node = MagicMock(member=1, locks=Locks(), log=AsyncMock(), peers=AsyncMock())
+        self.node.store = AsyncMock(view=lambda: cluster.view)
+        self.node.store.transact.side_effect = lambda func, **_about: cluster.commit(func)
+        self.node.members.online = lambda: [MagicMock(number=number) for number in self.online]
+        self.replication = AsyncMock(preempted=lambda _id: nullcontext())
+        self.replication.is_unchanged.return_value = True
+
+    async def set_aside(self) -> None:
+        def rename(volume: Volume, name: str) -> None:
+            self.volumes ^= {volume.name, name}
+
+        driver = AsyncMock()
+        driver.has_volume.side_effect = lambda volume: volume.name in self.volumes
+        driver.delete_volume.side_effect = lambda volume: self.volumes.discard(volume.name)
+        driver.rename_volume.side_effect = rename
+        storage = MagicMock(driver=lambda _pool: driver)
+        runner = MagicMock(kill_by_name=AsyncMock())
+        [(key, _record)] = self.cluster.view.all(DIVERGENCES, "1")
+        await diverged.DivergedData(self.node, storage, runner, self.replication).set_aside(key)
+
+    def findings(self) -> list[tuple[str, str]]:
+        """Return the impact and the message of each finding for this member's diverged data."""
+        context = MagicMock(view=self.cluster.view)
+        found = failover_checks._diverged_data(context)
+        return [(one.get_impact(), one.message) for one in found if " m1 " in one.message]
+
+
+@pytest.fixture
+def cluster() -> Database:
+    return Database()
+
+
+@pytest.fixture
+def first(cluster: Database, monkeypatch: pytest.MonkeyPatch) -> ReturningMember:
+    return ReturningMember(cluster, monkeypatch)
+
+
+async def test_unchanged_data_is_deleted_and_nothing_was_lost(cluster: Database, first: ReturningMember) -> None:
+    cluster.fail_over(2)
+    await first.set_aside()
+    assert (first.volumes, cluster.lost_since(), first.findings()) == (set(), 0, [])
+
+
+async def test_volume_that_is_gone_does_not_prove_that_nothing_was_lost(
+    cluster: Database, first: ReturningMember
+) -> None:
+    cluster.fail_over(2)
+    first.volumes.clear()
+    await first.set_aside()
+    assert cluster.lost_since() == NEW.taken_at
