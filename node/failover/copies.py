@@ -276,9 +276,15 @@ def pending(view: View, member: int, key: str) -> Divergence:
     return record
 
 
-def discard_unchanged(tx: Tx, member: int, key: str) -> None:
-    """Record that nothing has diverged in the volumes that a member is setting aside, so that nothing was lost."""
+def discard_unchanged(tx: Tx, member: int, key: str, compared: Divergence) -> None:
+    """Record that nothing has diverged in the volumes that a member is setting aside, so that nothing was lost.
+
+    Args:
+        compared: Their record before the comparison. A failover to an older copy since then voids the result.
+    """
     record = pending(tx, member, key)
+    if record != compared:
+        return
     tx.put(DIVERGENCES, key, msgspec.structs.replace(record, is_discarded=True), str(member))
     past = tx.get(FAILOVERS, record.container)
     if past and record.states and (past.source, past.lost_since, past.copy) == (member, record.since, ""):

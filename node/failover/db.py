@@ -46,7 +46,7 @@ from lxdnode.node.projects.records import project_id, split_qualified
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
 from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store.tables import Table, Tx, View
 
 MARKER = "-diverged-"
 """What follows the original name of a volume that a failover has left behind, and precedes the time."""
@@ -488,6 +488,8 @@ def _record_divergences(
     since = replica.taken_at if is_complete else past.lost_since
     if choice:
         _keep_replicas(tx, instance, common)
+    if not is_complete:
+        _keep_newer_data(tx, id, common.taken_at, choice)
     left = [volume for group in replicated_volumes(tx, instance, incomplete=True) for volume in group]
     backups = {key: backup.name for key, backup in tx.all(BACKUPS, id)}
     if not (left or backups):
@@ -524,6 +526,25 @@ def _keep_replicas(tx: Tx, instance: Expanded, common: Replica) -> None:
         )
         tx.put(DIVERGENCES, str(uuid.uuid4()), divergence, str(member))
         tx.delete(REPLICAS, str(member), instance.id)
+
+
+def _keep_newer_data(tx: Tx, id: str, common_at: float, choice: str) -> None:
+    """Keep what earlier failovers have left, if an instance goes back to the older state of the Unix time `common_at`.
+
+    Such data may equal the replica of its own failover, or have been fetched. The instance now lacks it all the same.
+    """
+    for table, member, key, left in _divergences_of(tx.peek, id):
+        is_fetched_later = left.transfer == "fetched" and left.common.taken_at == common_at
+        if key != choice and (left.common.taken_at > common_at or is_fetched_later):
+            newer = msgspec.structs.replace(left, copies={}, since=min(left.since, common_at), transfer="partial")
+            tx.put(table, key, newer, member)
+
+
+def _divergences_of(view: View, id: str) -> Iterator[tuple[Table[Divergence], str, str, Divergence]]:
+    """Yield (table, member ID, key, record) for the data that an instance's failovers have left."""
+    for table in (DIVERGENCES, DIVERGED):
+        for member in view.state.groups(table.name):
+            yield from ((table, member, key, left) for key, left in view.all(table, member) if left.container == id)
 
 
 def _new_divergence(tx: Tx, id: str, name: str, volumes: Collection[VolumeRef], at: float) -> Divergence:

@@ -206,7 +206,7 @@ class DivergedData:
         may_delete = is_taken_over and not divergence.is_discarded
         if may_delete and (divergence.transfer == "fetched" or await self._is_unchanged(volumes, divergence)):
             # Committed first, because the next steps take away what an attempt after a crash would compare.
-            verdict = partial(copies.discard_unchanged, member=node.member, key=key)
+            verdict = partial(copies.discard_unchanged, member=node.member, key=key, compared=divergence)
             await self._transact(verdict, f"find that no data of instance {divergence.name} has diverged")
         is_discarded = copies.pending(node.store.view(), node.member, key).is_discarded
         async with node.locks.hold_named(RECEIVED + id, "failover"):

@@ -156,7 +156,8 @@ class Divergence(Record, frozen=True):
         name: Its qualified name at the time.
         suffix: It ends with the UTC time of the failover.
         backups: Names of the instance's backups there, by ID. They have no other record any longer.
-        copies: Names of the replica's copies from which the instance was taken over, by volume ID.
+        copies: Names of the replica's copies from which the instance was taken over, by volume ID. It is empty if a
+            later failover has started an older copy.
         states: By volume ID, the keys that described the files on this member, as in `Copy.state`. It is empty if
             the files must not be fetched, because the member had not finished a takeover itself.
         project: ID of the instance's project.

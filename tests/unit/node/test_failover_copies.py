@@ -10,12 +10,13 @@ import pytest
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.diagnostics import failover_checks
-from lxdnode.node.failover import db, diverged
+from lxdnode.node.failover import copies, db, diverged
 from lxdnode.node.failover.records import (
     DIVERGENCES,
     FAILOVERS,
     HANDOVERS,
     LEASES,
+    OLD_REPLICA,
     REPLICAS,
     Copy,
     Handover,
@@ -144,3 +145,43 @@ async def test_volume_that_is_gone_does_not_prove_that_nothing_was_lost(
     first.volumes.clear()
     await first.set_aside()
     assert cluster.lost_since() == NEW.taken_at
+
+
+@pytest.mark.parametrize("is_final", [False, True])
+@pytest.mark.parametrize("copy", [OLD_REPLICA, ""])
+async def test_data_is_kept_if_a_later_failover_starts_an_older_copy(
+    cluster: Database, first: ReturningMember, copy: str, is_final: bool
+) -> None:
+    """Member 2 got all of it, but has died since. Without a choice, it had not finished its takeover."""
+    cluster.put(REPLICAS, "3", OLD, "one")
+    cluster.fail_over(2, is_final=is_final, finishes=bool(copy))
+    cluster.fail_over(3, copy=copy)
+    assert [entry.record.since for entry in copies.listed(cluster.view) if entry.member == 1] == [OLD.taken_at]
+    await first.set_aside()
+    assert len(first.volumes) == 1
+    assert [impact for impact, _message in first.findings()] == ["risk"]
+
+
+async def test_data_is_kept_if_an_older_copy_starts_during_the_comparison(
+    cluster: Database, first: ReturningMember
+) -> None:
+    def compare(*_arguments: object) -> bool:
+        cluster.fail_over(3, copy=OLD_REPLICA)
+        return True
+
+    cluster.put(REPLICAS, "3", OLD, "one")
+    cluster.fail_over(2)
+    first.replication.is_unchanged.side_effect = compare
+    await first.set_aside()
+    assert len(first.volumes) == 1
+
+
+@pytest.mark.parametrize(("replica", "copy"), [(NEW, OLD_REPLICA), (Replica((Copy(ROOT, "newer"),), 400.0), "")])
+async def test_unchanged_data_is_deleted_if_a_later_failover_has_it_too(
+    cluster: Database, first: ReturningMember, replica: Replica, copy: str
+) -> None:
+    cluster.fail_over(2)
+    cluster.put(REPLICAS, "3", replica, "one")
+    cluster.fail_over(3, copy=copy)
+    await first.set_aside()
+    assert first.volumes == set()
