@@ -76,13 +76,22 @@ def _diverged_data(context: Context) -> Iterator[Finding]:
         inspect = copies.command(f"diverged open {copy.name}", copy.project)
         discard = copies.command(f"diverged discard {copy.name}", copy.project)
         # The text does not follow the member's state, so that its return changes no warning.
+        name = qualify(copy.project, copy.instance)
+        place = f'on {copy.location} as "{copy.name}"'
+        message = f'Instance "{name}" lacks {copies.period(copy.since, copy.until)}, which a failover has left {place}'
+        remedy = (
+            f"While {copy.location} is online, {inspect} makes it a stopped instance, from which you can recover "
+            f"them. If you are sure that you need none, run {discard}"
+        )
+        is_spare = entry.record.transfer != "partial" and instance is not None  # Otherwise it may be the only copy.
+        if is_spare:
+            message = f'Instance "{name}" has failed over with all of its data. A spare copy of that is {place}'
+            remedy = f"It was kept because the new member was offline. Once the instance runs again, run {discard}"
         yield Finding(
             "Diverged data",
-            "moderate",
-            f'Instance "{qualify(copy.project, copy.instance)}" lacks {copies.period(copy.since, copy.until)}, which '
-            f'a failover has left on {copy.location} as "{copy.name}"',
-            f"While {copy.location} is online, {inspect} makes it a stopped instance, from which you can recover "
-            f"them. If you are sure that you need none, run {discard}",
+            "low" if is_spare else "moderate",
+            message,
+            remedy,
             qualify(copy.project, copy.name),
             url("diverged-data", copy.name, project=copy.project),
             cluster_wide=True,

@@ -291,12 +291,15 @@ def discard_unchanged(tx: Tx, member: int, key: str, compared: Divergence) -> No
         tx.put(FAILOVERS, record.container, msgspec.structs.replace(past, lost_since=0.0))
 
 
-def record_kept(tx: Tx, member: int, key: str, volumes: Collection[VolumeRef], replica: Replica | None) -> None:
+def record_kept(
+    tx: Tx, member: int, key: str, volumes: Collection[VolumeRef], replica: Replica | None, *, is_compared: bool
+) -> None:
     """Record that a member has set its old data aside.
 
     Args:
         volumes: Those that it keeps under their new names.
         replica: What it has made of the common copies, unless it had a replica already.
+        is_compared: They are kept because they have changed, and not merely because the new member is offline.
     """
     group = str(member)
     record = pending(tx, member, key)
@@ -306,7 +309,7 @@ def record_kept(tx: Tx, member: int, key: str, volumes: Collection[VolumeRef], r
         kept = msgspec.structs.replace(
             record, volumes=tuple(volumes), project=project, until=_until(record), backups={}, copies={}
         )
-        tx.put(DIVERGED, key, kept, group)
+        tx.put(DIVERGED, key, msgspec.structs.replace(kept, transfer="partial") if is_compared else kept, group)
     if replica and tx.get(REPLICAS, group, record.container) is None:
         is_wanted = db.is_wanted_as_standby(tx, record.container, member)
         tx.put(REPLICAS, group, replica if is_wanted else Replica(state="discarded"), record.container)

@@ -217,7 +217,7 @@ class DivergedData:
                 name = db.diverged_name(Kind.CONTAINER, divergence.name, id, divergence.suffix)
                 kept = backup_paths.set_aside(node.directory, divergence.backups, name)
                 logger.warning("keeping the backups of an instance that has failed over", path=str(kept))
-            await self._record_kept(key, divergence, replica)
+            await self._record_kept(key, divergence, replica, is_compared=may_delete)
 
     async def _keep_common(self, key: str, divergence: Divergence, volumes: list[VolumeRef]) -> Replica | None:
         """Make a replica from the last state that was replicated. Return None if this member has one already."""
@@ -247,9 +247,11 @@ class DivergedData:
                 if divergence.copies[volume.id] in await replicas.names(name):
                     await self._storage.driver(volume.pool).delete_volume(copies.stored(volume, divergence))
                     await replicas.promote(name, divergence.copies[volume.id], copies.stored(volume, divergence))
-            await self._record_kept(key, divergence, Replica(state="discarded"))
+            await self._record_kept(key, divergence, Replica(state="discarded"), is_compared=False)
 
-    async def _record_kept(self, key: str, divergence: Divergence, replica: Replica | None) -> None:
+    async def _record_kept(
+        self, key: str, divergence: Divergence, replica: Replica | None, *, is_compared: bool
+    ) -> None:
         kept = [
             volume
             for volume in filter(self._has_pool, divergence.volumes)
@@ -257,7 +259,14 @@ class DivergedData:
         ]
         for pool in {volume.pool for volume in kept}:  # A power cut must not undo a rename that is on record.
             await fsutil.sync(self._storage.driver(pool).mount_point)
-        write = partial(copies.record_kept, member=self._node.member, key=key, volumes=kept, replica=replica)
+        write = partial(
+            copies.record_kept,
+            member=self._node.member,
+            key=key,
+            volumes=kept,
+            replica=replica,
+            is_compared=is_compared,
+        )
         await self._transact(write, f"set aside the old data of instance {divergence.name}")
 
     async def delete(self, key: str) -> None:

@@ -185,3 +185,17 @@ async def test_unchanged_data_is_deleted_if_a_later_failover_has_it_too(
     cluster.fail_over(3, copy=copy)
     await first.set_aside()
     assert first.volumes == set()
+
+
+@pytest.mark.parametrize(("online", "impact", "words"), [({1, 3}, "notice", "spare copy"), ({1, 2}, "risk", "lacks")])
+async def test_data_that_was_handed_over_is_missing_only_if_it_has_changed(
+    cluster: Database, first: ReturningMember, online: set[int], impact: str, words: str
+) -> None:
+    """After a shutdown of the whole cluster, the old member may boot long before the new one."""
+    cluster.fail_over(2, is_final=True)
+    first.online = online
+    first.replication.is_unchanged.return_value = False
+    await first.set_aside()
+    [finding] = first.findings()
+    assert finding[0] == impact
+    assert words in finding[1]
