@@ -652,7 +652,7 @@ def finish(tx: Tx, id: str, member: int, fetched: Divergence | None = None) -> N
         for volume in fetched.volumes:
             if volume.id in fetched.states:
                 _set_file_state(tx, volume, fetched.states[volume.id])
-    for other, replica in list(replicas_of(tx, id)):
+    for other, replica in [*replicas_of(tx, id), *cached_replicas(tx, id)]:
         if other != member and replica.copies:
             tx.put(REPLICAS, str(other), msgspec.structs.replace(replica, is_outdated=True), id)
     if own := tx.get(REPLICAS, str(member), id):

@@ -5,6 +5,7 @@ from contextlib import nullcontext
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock
 
+import msgspec
 import pytest
 
 from lxdnode.drivers.linux.idmap import Range
@@ -199,3 +200,10 @@ async def test_data_that_was_handed_over_is_missing_only_if_it_has_changed(
     [finding] = first.findings()
     assert finding[0] == impact
     assert words in finding[1]
+
+
+def test_replica_that_was_cached_before_a_failover_protects_nothing(cluster: Database) -> None:
+    cluster.put(REPLICAS, "3", msgspec.structs.replace(OLD, state="cached"), "one")
+    cluster.fail_over(2)
+    cluster.commit(lambda tx: db.assign_standby(tx, "one", 2, 3))
+    assert not db.is_usable(cluster.view, expand(cluster.view, "one"), db.current_replica(cluster.view, "one", 2, 3))
