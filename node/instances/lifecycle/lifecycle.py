@@ -473,7 +473,7 @@ class Lifecycle:
             if force:
                 await live.running.kill()
             else:
-                await self.shut_down(id, live, timeout)
+                await self.shut_down(id, live, timeout, restarting=restarting)
             await live.ended.wait()
         if restarting:
             await self._reports.report(id, STOPPED, power="RUNNING")
@@ -516,13 +516,17 @@ class Lifecycle:
         await self._reports.report(id, STOPPED, "instance-stopped", power=power, stateful=True)
         await self.runner.checkpoint_store.clear_intent(id)
 
-    async def shut_down(self, id: str, live: InstanceHandle, timeout: int) -> None:
+    async def shut_down(self, id: str, live: InstanceHandle, timeout: int, *, restarting: bool = False) -> None:
         """Ask an instance to shut down cleanly, and wait until it has stopped.
+
+        Args:
+            restarting: It is meant to keep running. If it ignores the request, a later crash is still one.
 
         Raises:
             NodeError: It is still running after `timeout` seconds. A negative timeout means no limit.
         """
-        self.runner.transition(live, Event.REQUEST_STOP)
+        if not restarting:
+            self.runner.transition(live, Event.REQUEST_STOP)
         await self._thaw(id, live)
         with trio.move_on_after(timeout if timeout >= 0 else float("inf")):
             await live.running.shut_down()

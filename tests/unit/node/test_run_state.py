@@ -3,11 +3,16 @@
 import re
 from functools import reduce
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
+import trio
 
 from lxdnode.drivers.instance_exit import Exit
+from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver.run_state import Event, Phase, RunState
+from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
+from lxdnode.node.instances.running.runner import Runner
 
 
 def after(events: str) -> RunState:
@@ -40,6 +45,19 @@ def test_transitions(events: str, phase: Phase, flags: str) -> None:
     state = after(events)
     true = [name for name in ("claimed", "held", "paused", "rebooting") if getattr(state, f"is_{name}")]
     assert (state.phase, true) == (phase, flags.split())
+
+
+@pytest.mark.parametrize(("restarting", "phase"), [(False, Phase.STOP_REQUESTED), (True, Phase.RUNNING)])
+async def test_restart_that_times_out_is_no_request_to_stay_stopped(
+    restarting: bool, phase: Phase, autojump_clock: object
+) -> None:
+    lifecycle = object.__new__(Lifecycle)
+    lifecycle.runner = object.__new__(Runner)
+    live = MagicMock(run_state=RunState(), ended=trio.Event(), is_frozen=False)
+    live.running = MagicMock(frozen=False, shut_down=trio.sleep_forever)
+    with pytest.raises(NodeError, match="deadline exceeded"):
+        await lifecycle._stop_running("id", live, 30, force=False, restarting=restarting)
+    assert live.run_state.phase is phase
 
 
 def test_only_the_runner_changes_the_run_state() -> None:
