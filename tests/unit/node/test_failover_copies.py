@@ -90,8 +90,8 @@ class ReturningMember:
     """Member 1, whose volume equals the replica `NEW` unless `replication.is_unchanged` says otherwise."""
 
     def __init__(self, cluster: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(diverged.intents, "drop_taken_over_intents", AsyncMock())
-        monkeypatch.setattr(diverged.fsutil, "sync", AsyncMock())
+        monkeypatch.setattr("lxdnode.node.instances.intents.drop_taken_over_intents", AsyncMock())
+        monkeypatch.setattr("lxdnode.drivers.storage.fsutil.sync", AsyncMock())
         monkeypatch.setattr(diverged, "keep_as_replica", AsyncMock())
         self.cluster = cluster
         self.volumes = {"one"}
