@@ -41,6 +41,7 @@ class Members:
         """Names of the pools on which this member cannot run instances."""
         self.own_replication_report: Callable[[], bytes] = bytes
         """Returns this member's encoded `failover.freshness.Report`."""
+        self._sent_replication_report = b""
 
     async def send_reports(self, raft: RaftNode) -> None:
         """Keep the report that is sent with this member's heartbeats current, until cancelled."""
@@ -50,7 +51,8 @@ class Members:
             change = abs(memory.memory_available - reported.memory_available)
             if memory.memory_total != reported.memory_total or change > memory.memory_total * _MEMORY_TOLERANCE:
                 reported = memory
-            raft.report(local_report(reported, self._own_flags(), self.own_replication_report()))
+            self._sent_replication_report = self.own_replication_report()
+            raft.report(local_report(reported, self._own_flags(), self._sent_replication_report))
             await trio.sleep(_REPORT_INTERVAL)
 
     def announce_shutdown(self) -> None:
@@ -76,7 +78,7 @@ class Members:
     def replication_report(self, member: int) -> bytes:
         """Return what a member last reported about the replicas of its instances, or b""."""
         if member == self._store.member:
-            return self.own_replication_report()
+            return self._sent_replication_report
         report = self._store.log.reports().get(member)
         return _replication_decoder.decode(report).replication if report else b""
 
