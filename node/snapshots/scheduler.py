@@ -15,8 +15,9 @@ import structlog
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import snapshot_keys
-from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.errors import NodeError, Superseded, Unavailable
 from lxdnode.node.exports.manager import Backups
+from lxdnode.node.failover.records import pending_handover
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import (
     BACKUPS,
@@ -116,6 +117,8 @@ class Scheduler:
             instance = self._local_instance(id)
             if instance is None or _next_due(instance) > time.time():
                 return
+            if pending_handover(self._node.store.view(), id):  # The snapshot would miss its last replication.
+                raise Superseded("The instance is failing over")
             advance = partial(_advance_cursor, before=instance, now=time.time())
             await self._snapshots.create_locked(id, "", False, self._requestor, on_confirm=advance)
 

@@ -10,10 +10,13 @@ import trio
 import trio.testing
 
 from lxdnode.node.errors import NodeError, NotFound, Superseded
+from lxdnode.node.failover.records import HANDOVERS, Handover
+from lxdnode.node.instances.records import INSTANCES, Instance
 from lxdnode.node.instances.running import runner
 from lxdnode.node.locks import Locks
 from lxdnode.node.operations import turns
 from lxdnode.node.reconcile.schedules import Job, JobScheduler
+from lxdnode.node.snapshots import scheduler
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import Volume, VolumeSnapshot
 from lxdnode.node.storage.volume_scheduler import VolumeScheduler
@@ -83,3 +86,19 @@ async def test_job_whose_object_has_left_is_not_reported_as_failed(
     with trio.move_on_after(100):
         await node.jobs.run()
     assert bool(tasks.statuses["jobs"].failures) == is_reported
+
+
+async def test_scheduled_snapshot_waits_for_a_handover(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would make the handover fail, because the last replication lacks it."""
+    monkeypatch.setattr(scheduler, "expand", MagicMock())
+    monkeypatch.setattr(scheduler, "_next_due", lambda _instance: 0)
+    monkeypatch.setattr(turns, "is_tenant", lambda _view, _project: False)
+    node = MagicMock(member=1, locks=Locks())
+    records = {INSTANCES.name: Instance(name="c", member=1, pool="p"), HANDOVERS.name: Handover("token", 1, 2, "")}
+    node.store.view().get = lambda table, _id: records.get(table.name)
+    snapshots = AsyncMock()
+    with pytest.raises(Superseded):
+        await scheduler.Scheduler(node, snapshots, MagicMock())._take("id")
+    del records[HANDOVERS.name]
+    await scheduler.Scheduler(node, snapshots, MagicMock())._take("id")
+    snapshots.create_locked.assert_awaited_once()
