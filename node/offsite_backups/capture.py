@@ -21,7 +21,7 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.drivers.storage.snapshot_keys import is_never
-from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.errors import NodeError, Superseded
 from lxdnode.node.exports.format import to_backup_instance
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.config import volatile
@@ -103,7 +103,7 @@ class Capturer:
                 sessions.enter_context(locks.session(part.id, (Effect.REPLACES_FILES,)))
             copies = {part.tree: await _prepare(stack, part) for part in parts}
             return await self._capture_locked(stack, subject, parts, copies)
-        raise NodeError(f"The backup of {subject.label} was interrupted by a move, restore, rename or deletion")
+        raise Superseded(f"The backup of {subject.label} was interrupted by a move, restore, rename or deletion")
 
     async def _capture_locked(
         self, stack: AsyncExitStack, subject: Subject, parts: Sequence[_Part], copies: dict[str, _Copy | None]
@@ -119,7 +119,7 @@ class Capturer:
             await self._storage.volumes.snapshots.prepare_locked(volumes, Action.SCHEDULED)
             captured = Captured(self._describe(subject), was_running=live is not None)
             if [part.id for part in self._parts(captured.manifest, subject)] != [part.id for part in parts]:
-                raise NodeError(f"The backup of {subject.label} was interrupted by a change of its disks")
+                raise Superseded(f"The backup of {subject.label} was interrupted by a change of its disks")
             freezer = freezer_for(live)
             async with freezer() if freezer else nullcontext():
                 captured.at = time.time()
@@ -134,7 +134,7 @@ class Capturer:
         instance = expand(view, subject.id)
         check_created(instance.record)
         if instance.record.member != self._node.member:
-            raise NotFound(f'Instance "{instance.name}" has moved to another member. Repeat the command')
+            raise Superseded(f'Instance "{instance.name}" has moved to another member. Repeat the command')
         attached = disks.of_instance(view, instance)
         ids = dict.fromkeys(disk.volume for disk in attached if disk.member == self._node.member)
         included = [id for id in ids if id and not is_never(volumes_db.locate(view, id)[1].config.get(SCHEDULE, ""))]

@@ -11,7 +11,7 @@ import msgspec
 
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.restic.repository import Snapshot
-from lxdnode.node.errors import Forbidden, NotFound, Unavailable, error_message, first_exception
+from lxdnode.node.errors import Forbidden, NotFound, Superseded, Unavailable, error_message, first_exception
 from lxdnode.node.images.records import IMAGES, image_group
 from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.offsite_backups import manifest, retention
@@ -150,7 +150,9 @@ async def recording(node: Node, record: Callable[..., None] | None, request: str
     except OperationCancelled:  # It says nothing about the target, and must not become a warning.
         raise
     except Exception as error:
-        await commit(error_message(first_exception(error)))
+        cause = first_exception(error)
+        if not isinstance(cause, Superseded):  # Otherwise the work stays due, wherever its object is now.
+            await commit(error_message(cause))
         raise
     await commit("")
 

@@ -24,7 +24,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
-from lxdnode.node.errors import NodeError, NotFound, TooLarge
+from lxdnode.node.errors import NodeError, NotFound, Superseded, TooLarge
 from lxdnode.node.failover.records import is_volume_handed_over
 from lxdnode.node.local_state import LocalState, StateKind, log_recovery_errors
 from lxdnode.node.locks import Action
@@ -137,7 +137,7 @@ class VolumeSnapshots:
         for id in ids:
             volumes_db.check_not_reserved(self._find(id)[1])
             if action is not Action.REPLICATE and is_volume_handed_over(self._node.store.view(), id):
-                raise NodeError(f'Storage volume "{self._find(id)[1].name}" is failing over. Try again afterwards')
+                raise Superseded(f'Storage volume "{self._find(id)[1].name}" is failing over. Try again afterwards')
             if consistent:
                 await self._finish_restore(id, self._requestor)
                 check_no_pending_shift(self._node.local_state, id, self._find(id)[1])

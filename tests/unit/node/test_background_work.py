@@ -14,6 +14,7 @@ from lxdnode.node.failover.records import HANDOVERS, Handover
 from lxdnode.node.instances.records import INSTANCES, Instance
 from lxdnode.node.instances.running import runner
 from lxdnode.node.locks import Locks
+from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.operations import turns
 from lxdnode.node.reconcile.schedules import Job, JobScheduler
 from lxdnode.node.snapshots import scheduler
@@ -102,3 +103,12 @@ async def test_scheduled_snapshot_waits_for_a_handover(monkeypatch: pytest.Monke
     del records[HANDOVERS.name]
     await scheduler.Scheduler(node, snapshots, MagicMock())._take("id")
     snapshots.create_locked.assert_awaited_once()
+
+
+@pytest.mark.parametrize(("error", "is_recorded"), [(NodeError, True), (Superseded, False)])
+async def test_backup_that_meets_a_move_is_not_recorded_as_failed(error: type[NodeError], is_recorded: bool) -> None:
+    node = MagicMock(store=AsyncMock())
+    with pytest.raises(error):
+        async with catalog.recording(node, MagicMock(), "record"):
+            raise error("no")
+    assert node.store.transact.called == is_recorded
