@@ -1,6 +1,7 @@
 """Operations on custom volumes, and on the snapshots and trash entries of both volumes and instances."""
 
 import itertools
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -216,7 +217,7 @@ def trash_restore(model: Model, one: Item, name: str) -> Operation:
         try:
             return request("POST", path, {"name": name})(member)
         except ApiError as error:
-            if "would attach another volume" not in str(error):
+            if not re.search("would attach another volume|it fails over together with", str(error)):
                 raise
         return request("POST", path, {"name": name, "without_devices": [*one.disks]})(member)
 
