@@ -132,19 +132,14 @@ async def leave(node: Node, id: str) -> None:
         handover = plan(node, id, "its host was shut down", accepts_loss=False)
         await request(node, id, handover, f"member:{node.member}")
     with trio.move_on_after(scaled_timeout(_LEAVE_TIMEOUT)):
-        await node.log.wait_until(lambda: not pending_handover(view(), id) or _is_alone(node))
-    if pending_handover(view(), id) and not _is_alone(node):
+        await node.log.wait_until(lambda: not pending_handover(view(), id) or node.members.has_lost_quorum())
+    if pending_handover(view(), id) and not node.members.has_lost_quorum():
         await abort(node, id, handover, f"{name_of(view(), handover.target)} did not take over in time")
     unfinished = view().get(HANDOVERS, id)
     if unfinished:
         raise NodeError(unfinished.error or "The cluster has lost its quorum")
     with trio.move_on_after(scaled_timeout(_CLEANUP_TIMEOUT)):
-        await node.log.wait_until(lambda: not has_diverged(view(), node.member, id) or _is_alone(node))
-
-
-def _is_alone(node: Node) -> bool:
-    """Return whether too many voters are gone for a quorum. An election, which also has none, is worth waiting for."""
-    return bool(node.log.status().missing)
+        await node.log.wait_until(lambda: not has_diverged(view(), node.member, id) or node.members.has_lost_quorum())
 
 
 async def obtain_release(node: Node, id: str, handover: Handover) -> db.Release | None:

@@ -128,6 +128,10 @@ class Members:
         """Return whether this member is in touch with a quorum."""
         return self._store.log.status().has_quorum
 
+    def has_lost_quorum(self) -> bool:
+        """Return whether this member reaches too few voters for a quorum. During an election, that is not the case."""
+        return bool(self._store.log.status().missing)
+
     def memory(self) -> dict[int, "Memory"]:
         """Return the memory of the members that have reported it, by ID. It is a few seconds old at most."""
         reports = {

@@ -4,7 +4,6 @@ import dataclasses
 import math
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Protocol, TypeVar
 
@@ -17,7 +16,6 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.network.external.announcement import Links
 from lxdnode.drivers.network.external.probe import Endpoint
 from lxdnode.drivers.network.netlink_monitor import watch_links
-from lxdnode.node.errors import NodeError
 from lxdnode.node.failover.records import LEASES
 from lxdnode.node.instances.records import HEALTH
 from lxdnode.node.members.db import find_member
@@ -110,9 +108,8 @@ class ExternalAddresses:
         if moves.preview(node, node.member) and not db.why_not_automatic(node.store.view()):
             await moves.wait_for_members(node)
             holder.wake()
-            with trio.move_on_after(scaled_timeout(_SHUTDOWN_TIMEOUT)), suppress(NodeError):
-                if node.members.is_dispensable() and any(move.target for move in moves.preview(node, node.member)):
-                    await moves.wait_until_left(node, node.member)
+            if node.members.is_dispensable():
+                await moves.wait_for_handover(node, _SHUTDOWN_TIMEOUT)
         await holder.stop()
 
 

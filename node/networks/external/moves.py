@@ -61,15 +61,29 @@ async def wait_until_left(node: Node, member: int) -> None:
     Raises:
         NodeError: The member still has an address, for which it keeps answering.
     """
-
-    def has_left(view: View) -> bool:
-        holdings = (holding_of(view, service.address) for service in services(view))
-        return all(one.member != member and (one.applied or not (one.member or one.target)) for one in holdings)
-
-    await _wait(node, has_left)
+    await _wait(node, lambda view: _has_left(view, member))
     if left := preview(node, member):
         reasons = (f"{move.address} ({move.reason or f'{move.target} has not taken it yet'})" for move in left)
         raise NodeError(f"External addresses remain on {name_of(node.store.view(), member)}: {', '.join(reasons)}")
+
+
+async def wait_for_handover(node: Node, seconds: float) -> None:
+    """On a host that shuts down, wait until other members answer for its addresses, for as long as one still can.
+
+    If all hosts shut down at once, the lease runs out meanwhile. The instances need that time to stop cleanly.
+    """
+
+    def is_over(view: View) -> bool:
+        remaining = preview(node, node.member)
+        is_stuck = bool(remaining) and not any(move.target for move in remaining)
+        return is_stuck or node.members.has_lost_quorum() or _has_left(view, node.member)
+
+    await _wait(node, is_over, seconds)
+
+
+def _has_left(view: View, member: int) -> bool:
+    holdings = (holding_of(view, service.address) for service in services(view))
+    return all(one.member != member and (one.applied or not (one.member or one.target)) for one in holdings)
 
 
 async def wait_for_members(node: Node) -> None:
