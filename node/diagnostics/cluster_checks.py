@@ -11,7 +11,7 @@ from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import BLOCKED, OFFLINE, daemon_version, member_status
 from lxdnode.node.members.records import settings_of
-from lxdnode.node.notifications.records import NO_QUORUM, Severity
+from lxdnode.node.notifications.records import NO_QUORUM, NO_QUORUM_REMEDY, Severity
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.store.schema_version import UPGRADE_TOGETHER
 from lxdnode.node.store.tables import View
@@ -31,12 +31,11 @@ async def check_members(context: Context) -> list[Finding]:
     findings = []
     if missing := [member_db.name_of(view, number) for number in node.log.status().missing]:
         message = f"The cluster cannot commit changes without these voters: {', '.join(missing)}"
-        remedy = "Bring them back. If they are lost for good, run: lxd-node cluster recover"
         protected = [instance for instance in failover_status.requested(view) if failover_policy.should_run(instance)]
         is_fenced = bool(protected and failover_policy.threshold(view))
         if is_fenced:
             message += f". After {HEALING_THRESHOLD}, that stops the protected instances: {_names(protected)}"
-        findings.append(Finding(NO_QUORUM, "high", message, remedy, is_outage=is_fenced))
+        findings.append(Finding(NO_QUORUM, "high", message, NO_QUORUM_REMEDY, is_outage=is_fenced))
     ages, reports = node.log.liveness(), node.log.reports()
     threshold = node.settings.number("cluster.offline_threshold")
     for member in member_db.members(view):
@@ -50,10 +49,9 @@ async def check_members(context: Context) -> list[Finding]:
         if status.status == OFFLINE and member.number != context.member:
             instances = await instances_at_stake(view, member.number)
             type = "Offline cluster member"
-            remedy = (
-                f"Start lxd-node on {name}, and check that {member.address} is reachable. If it is lost for good, run: "
-                f"lxd-node cluster remove {name} --force"
-            )
+            remedy = f"Start lxd-node on {name}, and check that {member.address} is reachable"
+            if not missing:  # A removal needs a quorum.
+                remedy += f". If it is lost for good, run: lxd-node cluster remove {name} --force"
         elif status.status == BLOCKED:
             type, remedy = _OUTDATED, f"Upgrade lxd-node on {name} and restart it"
         else:

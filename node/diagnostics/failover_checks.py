@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 
-from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.failover import copies, status
 from lxdnode.node.failover.leftovers import Located
 from lxdnode.node.failover.manager import Failover
@@ -21,6 +21,9 @@ _RECENT = timedelta(days=1)
 async def check_failover(context: Context) -> list[Finding]:
     """Check that this member's instances with `cluster.failover=true` would fail over, and that failovers finish."""
     failover = context.require_daemon().failover
+    if context.require_daemon().node.members.has_lost_quorum():
+        # The check of the members names the instances. What is found here would be notified when it is no longer true.
+        raise Skip("the check requires a quorum")
     findings = [*_instances(context, failover), *_recent_failovers(context), *_diverged_data(context)]
     if failover.lease.error:
         message = f"This member's protected instances are at risk: {failover.lease.error}"

@@ -226,6 +226,8 @@ def _why_unprotected(view: View, instance: Expanded, standbys: list[int], member
         return reason
     if not failover_policy.threshold(view):
         return f"{HEALING_THRESHOLD} is not set"
+    if members.has_lost_quorum():  # The fence and a takeover leave no trace in this member's database.
+        return "this member has no quorum, so the instance may have been stopped or have failed over"
     if failover_policy.needs_replica(view, instance):
         if not standbys:
             return "it has no complete replica yet"

@@ -16,7 +16,7 @@ from lxdnode.node.members.db import members, name_of
 from lxdnode.node.notifications import channels
 from lxdnode.node.notifications.dispatcher import Dispatcher, Sender
 from lxdnode.node.notifications.ledger import Ledger
-from lxdnode.node.notifications.records import NO_QUORUM, Problem
+from lxdnode.node.notifications.records import NO_QUORUM, NO_QUORUM_REMEDY, Problem
 from lxdnode.node.state import Node
 
 logger = structlog.get_logger(__name__)
@@ -107,7 +107,7 @@ class QuorumReporter:
             type=NO_QUORUM,
             severity="high",
             message=f"There is no quorum on {side}, so nothing can be changed there. {cause}",
-            remedy="Bring the members or their network back. If they are lost for good, run: lxd-node cluster recover",
+            remedy=NO_QUORUM_REMEDY,
         )
 
     def _record(self, problems: list[Problem]) -> None:

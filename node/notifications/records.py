@@ -9,6 +9,10 @@ SEVERITIES: tuple[Severity, ...] = ("low", "moderate", "high")
 RESOLVED = "resolved"
 NO_QUORUM = "Cluster has no quorum"
 """The type of the problem that the members report without a leader."""
+NO_QUORUM_REMEDY = (
+    'Run "lxd-node status" on the missing members: they may have a quorum of their own. Bring them or their network '
+    "back. Only if they are lost for good, run: lxd-node cluster recover"
+)
 
 
 class Channel(Record, frozen=True):

@@ -1,0 +1,78 @@
+"""What the status and the findings say about protected instances, and whether their commands can be pasted."""
+
+from typing import Any
+from unittest.mock import MagicMock
+
+import pytest
+
+from lxdnode.drivers.linux.idmap import Range
+from lxdnode.node.diagnostics.cluster_checks import check_members
+from lxdnode.node.diagnostics.failover_checks import check_failover
+from lxdnode.node.diagnostics.findings import Skip
+from lxdnode.node.failover import status
+from lxdnode.node.failover.records import LEASES, Lease
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances.records import RUNNING, expand
+from lxdnode.node.members.records import CLUSTERS, MEMBERS, Cluster, Member
+from lxdnode.node.profiles import db as profile_db
+from lxdnode.node.profiles.records import Profile
+from lxdnode.node.projects import db as project_db
+from lxdnode.node.settings.keys import HEALING_THRESHOLD
+from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
+from lxdnode.node.storage.records import KIND, POOLS, Pool
+from lxdnode.node.store.tables import Tx
+from lxdnode.raft.fsm.state import State
+
+
+@pytest.fixture
+def tx(monkeypatch: pytest.MonkeyPatch) -> Tx:
+    """Three members, of which m1 runs the protected instance `db` of the project `shop` on shared storage."""
+    monkeypatch.setattr(failover_policy, "cluster_obstacle", lambda _view, _instance: "")
+    tx = Tx(State())
+    tx.put(CLUSTERS, CLUSTER, Cluster(enabled=True))
+    for number in (1, 2, 3):
+        tx.put(MEMBERS, str(number), Member(number=number, name=f"m{number}", address=f"192.0.2.{number}:8443"))
+    tx.put(SETTINGS, HEALING_THRESHOLD, Setting("30"), CLUSTER_EXTRA)
+    tx.put(POOLS, "p", Pool(name="default", driver="ceph"))
+    tx.register_name(KIND, "default", "p")
+    profile_db.create(tx, Profile(name="default", devices={"root": {"type": "disk", "path": "/", "pool": "default"}}))
+    project_db.create(tx, "shop", "", {"features.profiles": "false"})
+    spec = instance_db.InstanceSpec(name="db", project="shop", config={"cluster.failover": "true"})
+    instance_db.reserve(tx, "id", spec, instance_db.Host(1, 7, Range(65536, 65536)), "op")
+    instance_db.mark_created(tx, "id")
+    instance_db.transition(tx, "id", RUNNING, last_state__power="RUNNING")
+    tx.put(LEASES, "1", Lease("token", 30, 2, containers=("id",)))
+    return tx
+
+
+def context_of(tx: Tx, member: int, *silent: int) -> Any:
+    """Return the context of a member's checks while it has not heard from other members for a minute."""
+    missing = silent if len(silent) > 1 else ()
+    context = MagicMock(view=tx.preview(), member=member)
+    node = context.require_daemon().node
+    node.store = MagicMock(exclusion_reason="", unreleased_members=(), view=lambda: context.view)
+    node.settings.number.return_value = 20
+    node.log.status().missing = missing
+    node.log.liveness.return_value = {number: 60 * (number in silent) for number in (1, 2, 3)}
+    node.log.reports.return_value = {}
+    node.members.has_lost_quorum.return_value = bool(missing)
+    node.members.failed_pools.return_value = set()
+    node.members.reachable.return_value = {1, 2, 3} - set(silent)
+    return context
+
+
+@pytest.mark.parametrize(("silent", "expected"), [((), "Protected"), ((2, 3), "Unprotected")])
+def test_member_without_quorum_calls_nothing_protected(tx: Tx, silent: tuple[int, ...], expected: str) -> None:
+    context = context_of(tx, 1, *silent)
+    current = status.status_of(context.view, expand(context.view, "id"), context.require_daemon().node.members)
+    assert (current.status, "no quorum" in current.message) == (expected, bool(silent))
+
+
+async def test_member_without_quorum_reports_only_that_and_advises_no_removal(tx: Tx) -> None:
+    context = context_of(tx, 1, 2, 3)
+    with pytest.raises(Skip):
+        await check_failover(context)
+    quorum, *offline = await check_members(context)
+    assert "shop_db" in quorum.message and "quorum of their own" in quorum.remedy
+    assert [one.subject for one in offline if "remove" not in one.remedy] == ["m2", "m3"]
