@@ -10,14 +10,14 @@ from lxdnode.node.offsite_backups.records import is_paused
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced
 
-_MOVE = 'Fix that cause, or move the address with "lxd-node address move"'
+_MOVE = 'Fix that cause, or move the address with "lxd-node address move {address}"'
 _FINDINGS: dict[Problem, tuple[str, Severity, str]] = {
     Problem.DOWN: ("External address is down", "high", _MOVE),
     Problem.NO_FAILOVER: ("External address cannot fail over", "moderate", _MOVE),
     Problem.LOST_BACKENDS: (
         "External address does not reach some backends",
         "high",
-        'Repair the network between those members, or move the address with "lxd-node address move"',
+        'Repair the network between those members, or move the address with "lxd-node address move {address}"',
     ),
     Problem.SILENT_GATEWAY: (
         "Gateway of an external address does not answer",
@@ -44,12 +44,12 @@ async def check_external_addresses(context: Context) -> list[Finding]:
         state = candidates.state(service)
         network = service.network.name
         if state.problem and state.problem is daemon.address_problems.current.get(service.address):
-            type, severity, remedy = _FINDINGS[state.problem]
+            type, severity, _general = _FINDINGS[state.problem]
             finding = Finding(
                 type,
                 severity,
                 f'External address {service.address} of network "{network}": {state.message}',
-                remedy,
+                remedy_for(state.problem, service.address, candidates),
                 service.address,
                 db.url_of(service),
                 cluster_wide=True,
@@ -68,6 +68,16 @@ async def check_external_addresses(context: Context) -> list[Finding]:
             )
             findings.append(finding)
     return findings
+
+
+def remedy_for(problem: Problem, address: str, candidates: Candidates) -> str:
+    """Return the remedy for a problem of an address. No move helps against the failure of its backends' members."""
+    backends = candidates.paths(address).backends
+    silent = sorted(name for member, name in backends.items() if member not in candidates.reachable)
+    is_outage = problem is Problem.DOWN and len(silent) == len(backends)
+    if silent and (is_outage or problem is Problem.LOST_BACKENDS):
+        return f'Bring back {", ".join(silent)}. "lxd-node failover list" shows which backends fail over by themselves'
+    return _FINDINGS[problem][2].format(address=address)
 
 
 def _vacant_targets(view: View, service: Service) -> list[str]:

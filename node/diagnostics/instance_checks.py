@@ -19,6 +19,7 @@ from lxdnode.node.instances.records import (
     update_error,
 )
 from lxdnode.node.notifications.records import Severity
+from lxdnode.node.projects.records import project_flag
 from lxdnode.node.state import Node
 from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import View
@@ -31,11 +32,12 @@ _UNHEALTHY = "Instance is unhealthy"
 _NOT_UPDATED = "Instance update has failed"
 _OUT_OF_MEMORY = "Raise its limits.memory, or free memory on its member. "
 _REMEDIES = {
-    _RESTARTING: '"lxc console NAME --show-log" shows its output. Fix the cause, or run "lxc stop NAME"',
-    _DOWN: 'Fix the cause and run "lxc start NAME". If it is meant to stay stopped, run "lxc stop NAME"',
-    _UNHEALTHY: '"lxd-node health NAME" shows the last probe. Repair the service, or correct the healthcheck.* keys',
-    _NOT_UPDATED: 'Fix that cause, and run "lxd-node update NAME"',
+    _RESTARTING: '"lxc console {0} --show-log" shows its output. Fix the cause, or run "lxc stop {0}"',
+    _DOWN: 'Fix the cause and run "lxc start {0}". If it is meant to stay stopped, run "lxc stop {0}"',
+    _UNHEALTHY: '"lxd-node health {0}" shows the last probe. Repair the service, or correct the healthcheck.* keys',
+    _NOT_UPDATED: 'Fix that cause, and run "lxd-node update {0}"',
 }
+"""`{0}` stands for the arguments that select the instance."""
 _TABLES = (FAILURES.name, HEALTH.name, UPDATES.name)
 _MAX_NAMED = 10
 """Findings of one type for one project. The rest share one, so that a tenant cannot cause thousands of warnings."""
@@ -54,17 +56,18 @@ async def check_instances(context: Context) -> list[Finding]:
             name = instance.qualified_name
             if counts[type, instance.project] <= _MAX_NAMED:
                 source = url("instances", instance.name, project=instance.project)
-                findings.append(_finding(type, f'Instance "{name}": {reason}', name, source))
+                selector = instance.name + project_flag(instance.project)
+                findings.append(_finding(type, f'Instance "{name}": {reason}', name, selector, source))
     for (type, project), count in counts.items():
         if count > _MAX_NAMED:
             message = f'This also applies to {count - _MAX_NAMED} more instances of project "{project}"'
-            findings.append(_finding(type, message, f"project {project}"))
+            findings.append(_finding(type, message, f"project {project}", f"NAME{project_flag(project)}"))
     return findings
 
 
-def _finding(type: str, message: str, subject: str, source: str = "") -> Finding:
+def _finding(type: str, message: str, subject: str, selector: str, source: str = "") -> Finding:
     severity: Severity = "high" if type in (_RESTARTING, _DOWN) else "moderate"
-    remedy = (_OUT_OF_MEMORY if OUT_OF_MEMORY in message else "") + _REMEDIES[type]
+    remedy = (_OUT_OF_MEMORY if OUT_OF_MEMORY in message else "") + _REMEDIES[type].format(selector)
     return Finding(type, severity, message, remedy, subject, source, is_outage=type != _NOT_UPDATED)
 
 

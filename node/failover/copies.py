@@ -29,9 +29,9 @@ from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.records import INSTANCES, Expanded
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
-from lxdnode.node.projects.records import project_id, split_qualified
+from lxdnode.node.projects.records import project_flag, project_id, split_qualified
 from lxdnode.node.storage.records import volume_prefix
-from lxdnode.node.store.tables import DEFAULT_PROJECT, Table, Tx, View
+from lxdnode.node.store.tables import Table, Tx, View
 from lxdnode.node.timeutil import to_datetime
 
 
@@ -121,7 +121,7 @@ def find(view: View, project: str, name: str) -> Entry:
     for entry in listed(view):
         if (entry.project, entry.name) == (project, name):
             return entry
-    raise NotFound(f'Diverged data "{name}" not found. See "lxd-node failover diverged list"')
+    raise NotFound(f'Diverged data "{name}" not found. See {command("diverged list", project)}')
 
 
 def describe(view: View, entry: Entry, members: Members) -> DataCopy:
@@ -167,7 +167,7 @@ def period(since: datetime | None, until: datetime) -> str:
 
 def command(words: str, project: str) -> str:
     """Return an `lxd-node failover` command for a project, in quotes, for a message."""
-    return f'"lxd-node failover {words}{"" if project == DEFAULT_PROJECT else f" --project {project}"}"'
+    return f'"lxd-node failover {words}{project_flag(project)}"'
 
 
 _indexes: WeakKeyDictionary[View, dict[str, list[Entry]]] = WeakKeyDictionary()

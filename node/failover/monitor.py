@@ -147,7 +147,8 @@ def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease
                 problems[id] = f"{error}{copies.advice(view, instance)}"
                 continue
             if reason := _reason_to_wait(node, instance, lease, cold_start):
-                problems[id] = f'{reason}. Start that member, or run "lxd-node failover force"'
+                force = copies.command(f"force {instance.name}", instance.project)
+                problems[id] = f"{reason}. Start that member, or run {force}"
             else:
                 targets[id] = target
     return msgspec.structs.replace(lease, targets=targets, problems=problems)

@@ -126,6 +126,11 @@ def qualify(project: str, name: str) -> str:
     return name if project == DEFAULT_PROJECT else f"{project}_{name}"
 
 
+def project_flag(project: str) -> str:
+    """Return what a command in a message needs at its end to work in a project: " --project NAME", or ""."""
+    return "" if project == DEFAULT_PROJECT else f" --project {project}"
+
+
 def split_qualified(qualified: str) -> tuple[str, str]:
     """Return the (project, name) of a qualified instance name, which may be followed by `/SNAPSHOT`."""
     project, separator, name = qualified.partition("_")

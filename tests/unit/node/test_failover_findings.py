@@ -6,15 +6,19 @@ from unittest.mock import MagicMock
 import pytest
 
 from lxdnode.drivers.linux.idmap import Range
+from lxdnode.node.diagnostics.address_checks import remedy_for
 from lxdnode.node.diagnostics.cluster_checks import check_members
 from lxdnode.node.diagnostics.failover_checks import check_failover
 from lxdnode.node.diagnostics.findings import Skip
-from lxdnode.node.failover import status
+from lxdnode.node.diagnostics.instance_checks import check_instances
+from lxdnode.node.errors import Invalid
+from lxdnode.node.failover import handover, status
 from lxdnode.node.failover.records import LEASES, Lease
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy
-from lxdnode.node.instances.records import RUNNING, expand
+from lxdnode.node.instances.records import FAILURES, RUNNING, Failure, expand
 from lxdnode.node.members.records import CLUSTERS, MEMBERS, Cluster, Member
+from lxdnode.node.networks.external.status import Problem
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import Profile
 from lxdnode.node.projects import db as project_db
@@ -76,3 +80,29 @@ async def test_member_without_quorum_reports_only_that_and_advises_no_removal(tx
     quorum, *offline = await check_members(context)
     assert "shop_db" in quorum.message and "quorum of their own" in quorum.remedy
     assert [one.subject for one in offline if "remove" not in one.remedy] == ["m2", "m3"]
+
+
+async def test_commands_name_the_instance_and_its_project(tx: Tx) -> None:
+    tx.put(FAILURES, "id", Failure(reason="it has exited with status 7", restarts=3, restarted_by=1))
+    [finding] = await check_instances(context_of(tx, 1))
+    assert '"lxc console db --project shop --show-log"' in finding.remedy
+    assert '"lxc stop db --project shop"' in finding.remedy
+    with pytest.raises(Invalid, match='"lxd-node failover force db --project shop"'):
+        handover.plan(context_of(tx, 2, 1).require_daemon().node, "id", "", accepts_loss=False)
+
+
+@pytest.mark.parametrize(
+    ("problem", "reachable", "remedy"),
+    [
+        (Problem.DOWN, {1, 2, 3}, '"lxd-node address move 192.0.2.100"'),
+        (Problem.DOWN, {2, 3}, '"lxd-node address move 192.0.2.100"'),
+        (Problem.DOWN, {3}, "Bring back m1, m2."),
+        (Problem.LOST_BACKENDS, {1, 2, 3}, '"lxd-node address move 192.0.2.100"'),
+        (Problem.LOST_BACKENDS, {2, 3}, "Bring back m1."),
+        (Problem.SILENT_GATEWAY, {3}, "Check the router"),
+    ],
+)
+def test_address_is_moved_only_if_that_can_help(problem: Problem, reachable: set[int], remedy: str) -> None:
+    candidates = MagicMock(reachable=reachable)
+    candidates.paths().backends = {1: "m1", 2: "m2"}
+    assert remedy in remedy_for(problem, "192.0.2.100", candidates)
