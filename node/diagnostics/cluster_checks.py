@@ -9,7 +9,7 @@ from lxdnode.node.failover import status as failover_status
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.members import BLOCKED, OFFLINE, daemon_version, member_status
+from lxdnode.node.members.members import BLOCKED, OFFLINE, Members, daemon_version, member_status
 from lxdnode.node.members.records import settings_of
 from lxdnode.node.notifications.records import NO_QUORUM, NO_QUORUM_REMEDY, Severity
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
@@ -47,7 +47,7 @@ async def check_members(context: Context) -> list[Finding]:
             continue
         instances = ""
         if status.status == OFFLINE and member.number != context.member:
-            instances = await instances_at_stake(view, member.number)
+            instances = await instances_at_stake(view, member.number, node.members)
             type = "Offline cluster member"
             remedy = f"Start lxd-node on {name}, and check that {member.address} is reachable"
             if not missing:  # A removal needs a quorum.
@@ -64,17 +64,27 @@ async def check_members(context: Context) -> list[Finding]:
     return findings
 
 
-async def instances_at_stake(view: View, member: int) -> str:
-    """Return a sentence that names the instances that should run on a silent member, or "" if there are none."""
+async def instances_at_stake(view: View, member: int, members: Members) -> str:
+    """Return sentences that name the instances that should run on a silent member, and those that will fail over.
+
+    The result is "" if no instance should run there.
+    """
     own = [expand(view, id) async for id, instance in Sliced(view.all(INSTANCES)) if instance.member == member]
     wanted = [one for one in own if one.record.phase != "pending" and failover_policy.should_run(one)]
     if settings_of(view, member).evacuated:  # What an evacuation has stopped is down on purpose.
         wanted = [one for one in wanted if one.status.state != STOPPED]
     if not wanted:
         return ""
-    if all(one.status.state == STOPPED for one in wanted):
-        return f"These instances are down with it: {_names(wanted)}"
-    return f"These instances are down with it, unless only its daemon or its link has failed: {_names(wanted)}"
+    is_certain = all(one.status.state == STOPPED for one in wanted)
+    doubt = "" if is_certain else ", unless only its daemon or its link has failed"
+    protected = [
+        one
+        async for one in Sliced(wanted)
+        if failover_policy.is_protected(view, one.id)
+        and failover_status.status_of(view, one, members).status != "Unprotected"
+    ]
+    outlook = f". These fail over by themselves: {_names(protected)}" if protected else ""
+    return f"These instances are down with it{doubt}: {_names(wanted)}{outlook}"
 
 
 def _names(instances: Sequence[Expanded]) -> str:

@@ -95,7 +95,7 @@ async def cluster_status(warnings: Warnings) -> ClusterStatus:
     unchecked = {}
     for member, name in members.items():
         if member not in reports:
-            instances = "" if name in offline else await instances_at_stake(view, member)
+            instances = "" if name in offline else await instances_at_stake(view, member, node.members)
             unchecked[name] = f"{name} does not respond, and was not checked" + (instances and f". {instances}")
         elif pending := ", ".join(reports[member].pending):
             unchecked[name] = f'These checks have no result yet: {pending}. Run "lxd-node doctor --target {name}"'

@@ -46,7 +46,7 @@ def with_instance(state: str, power: str) -> Tx:
     ],
 )
 async def test_silent_member_names_what_should_run_on_it(member: int, state: str, power: str, sentence: str) -> None:
-    assert await instances_at_stake(with_instance(state, power).preview(), member) == sentence
+    assert await instances_at_stake(with_instance(state, power).preview(), member, MagicMock()) == sentence
 
 
 def test_findings_are_merged_and_the_worst_come_first() -> None:

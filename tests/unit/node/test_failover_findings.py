@@ -106,3 +106,10 @@ def test_address_is_moved_only_if_that_can_help(problem: Problem, reachable: set
     candidates = MagicMock(reachable=reachable)
     candidates.paths().backends = {1: "m1", 2: "m2"}
     assert remedy in remedy_for(problem, "192.0.2.100", candidates)
+
+
+@pytest.mark.parametrize(("problems", "is_promised"), [({}, True), ({"id": "no member can run it"}, False)])
+async def test_offline_member_names_what_fails_over(tx: Tx, problems: dict[str, str], is_promised: bool) -> None:
+    tx.put(LEASES, "1", Lease("token", 30, 2, containers=("id",), state="expired", problems=problems))
+    [finding] = await check_members(context_of(tx, 2, 1))
+    assert finding.message.endswith(". These fail over by themselves: shop_db") == is_promised
