@@ -130,13 +130,20 @@ def _quorum(node: Node) -> Protection:
 async def _failover(node: Node) -> Protection:
     view = node.store.view()
     states = Counter[str]()
+    lengthened = []
     async for instance in Sliced(failover_status.requested(view)):
-        states[failover_status.status_of(view, instance, node.members).status] += 1
+        current = failover_status.status_of(view, instance, node.members)
+        states[current.status] += 1
+        if current.replica_interval and current.replica_interval > failover_status.interval(instance):
+            lengthened.append(current.replica_interval)
     if not states:
         return Protection("Not set up", "No instance would fail over to another member.")
     if not node.log.status().has_quorum:
         return Protection("At risk", "No instance fails over without a quorum.")
     message = f"Protected: {states['Protected']} of {_count(states.total(), 'instance')} with failover."
+    if lengthened:
+        slow = _count(len(lengthened), "instance")
+        message += f" Slow transfers lengthen the replication interval of {slow} to at most {max(lengthened)} seconds."
     return Protection("OK" if states["Protected"] == states.total() else "Incomplete", message)
 
 

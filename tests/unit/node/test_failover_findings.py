@@ -11,6 +11,7 @@ from lxdnode.node.diagnostics.cluster_checks import check_members
 from lxdnode.node.diagnostics.failover_checks import check_failover
 from lxdnode.node.diagnostics.findings import Skip
 from lxdnode.node.diagnostics.instance_checks import check_instances
+from lxdnode.node.diagnostics.status import _failover
 from lxdnode.node.errors import Invalid
 from lxdnode.node.failover import handover, status
 from lxdnode.node.failover.records import LEASES, Lease
@@ -113,3 +114,11 @@ async def test_offline_member_names_what_fails_over(tx: Tx, problems: dict[str, 
     tx.put(LEASES, "1", Lease("token", 30, 2, containers=("id",), state="expired", problems=problems))
     [finding] = await check_members(context_of(tx, 2, 1))
     assert finding.message.endswith(". These fail over by themselves: shop_db") == is_promised
+
+
+@pytest.mark.parametrize("interval", [None, 10, 23])
+async def test_summary_mentions_a_slow_link(tx: Tx, monkeypatch: pytest.MonkeyPatch, interval: int | None) -> None:
+    current = status.FailoverStatus("db", "shop", "m1", replica_interval=interval)
+    monkeypatch.setattr(status, "status_of", lambda *_arguments: current)
+    summary = await _failover(context_of(tx, 1).require_daemon().node)
+    assert summary.message.endswith("interval of 1 instance to at most 23 seconds.") == (interval == 23)
