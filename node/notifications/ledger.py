@@ -73,11 +73,16 @@ class Ledger(msgspec.Struct):
         rules = _Rules(id, channel)
         times = [(rules.due_at(problem), problem) for problem in self.problems.values()]
         due = [problem for at, problem in times if at <= now]
-        # The end is recorded without a message, so that a recurrence is sent.
-        silent = [one for one in due if one.ended_at and id in one.sent and not rules.sends_resolved]
-        self.mark_sent(id, silent)
+        # An instance takes its problem along to another member, so the end on the old one is none.
+        going_on = {(one.type, one.subject) for one in self.problems.values() if _is_open_on_instance(one)}
+
+        def is_silent(one: Problem) -> bool:
+            is_told_end = bool(one.ended_at) and id in one.sent
+            return is_told_end and (not rules.sends_resolved or (one.type, one.subject) in going_on)
+
+        self.mark_sent(id, filter(is_silent, due))  # The end is recorded without a message, so a recurrence is sent.
         later = min((at for at, _problem in times if at > now), default=math.inf)
-        return [one for one in due if rules.sends_resolved or not (one.ended_at and id in one.sent)], later
+        return [one for one in due if not is_silent(one)], later
 
     def mark_sent(self, id: str, problems: Iterable[Problem]) -> None:
         """Record that a channel was told of problems, which may have changed since."""
@@ -85,6 +90,10 @@ class Ledger(msgspec.Struct):
             if (problem := self.problems.get(key := key_of(told))) is not None:
                 state = RESOLVED if told.ended_at else told.severity
                 self.problems[key] = replace(problem, sent=problem.sent | {id: state})
+
+
+def _is_open_on_instance(problem: Problem) -> bool:
+    return not problem.ended_at and problem.entity_url.startswith("/1.0/instances/")
 
 
 def _seen_again(old: Problem | None, new: Problem, now: float) -> Problem:

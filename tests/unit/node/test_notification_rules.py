@@ -36,6 +36,18 @@ def test_problem_is_sent_when_it_begins_worsens_and_has_stayed_away() -> None:
     assert [send(ledger, now) for now in (159, 160, 161)] == [[], ["ended"], []]
 
 
+@pytest.mark.parametrize(("url", "told"), [("/1.0/instances/web", []), ("/1.0/storage-pools/web", ["ended"])])
+def test_problem_of_an_instance_does_not_end_by_changing_its_member(url: str, told: list[str]) -> None:
+    ledger = Ledger()
+    for member in (1, 2):
+        ledger.update(member, [Problem(type="Broken", subject="web", entity_url=url, member=member)], member)
+    assert send(ledger, 3) == ["low", "low"]
+    ledger.update(1, [], 4)
+    assert send(ledger, 1000) == told
+    ledger.update(2, [], 1001)
+    assert send(ledger, 2000) == ["ended"]
+
+
 def test_skipped_check_and_another_member_end_nothing() -> None:
     ledger = Ledger()
     ledger.update(1, [FULL], 1)
