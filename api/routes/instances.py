@@ -343,7 +343,7 @@ async def show_instance(request: ApiRequest) -> Response:
     state = None
     if instance.record.member in live_state.members:
         state = await states.read(request.services.instances.runner, await find_local_instance(request))
-    full = msgspec.structs.asdict(rendered)
+    full = {key: value for key, value in msgspec.structs.asdict(rendered).items() if value is not msgspec.UNSET}
     full["state"] = config_secrets.visible_state(state, request.caller.grants, instance.project, instance.id)
     full["backups"] = _backups(request, view, instance.id, instance.name)
     return sync_with_list(_with_snapshots(request, view, instance.id, encoder.encode(full)), etag)
