@@ -456,7 +456,7 @@ def _move(request: ApiRequest, id: str, pool: str, project: str, name: str) -> O
     copies, requestor = request.services.storage.copies, request.caller.author
 
     async def run(_operation: Operation) -> None:
-        await copies.move(id, pool, project, name, requestor)
+        await copies.move(id, request.arguments["name"], pool, project, name, requestor)
 
     return request.node.operations.create(
         project=request.project,

@@ -17,7 +17,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.errors import Invalid, not_found
+from lxdnode.node.errors import Invalid, Superseded, not_found
 from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
 from lxdnode.node.state import Node
@@ -156,16 +156,21 @@ class VolumeCopies:
             target = self.configured(target, source)
             await (self.refresh(old, target, content) if old else self.create(target, content))
 
-    async def move(self, id: str, pool: str, project: str, name: str, requestor: str) -> None:
+    async def move(self, id: str, old_name: str, pool: str, project: str, name: str, requestor: str) -> None:
         """Move a custom volume to another pool or project.
 
         One transaction switches its users to the copy and marks the original for deletion, so a crash at any point
         leaves exactly one volume.
+
+        Raises:
+            Superseded: It no longer has `old_name`, by which it was requested.
         """
         view = self._node.store.view()
         # Also before the lock, which aborts a backup of the volume.
         volumes_db.check_movable(view, *volumes_db.locate(view, id), pool, project)
         async with self._snapshots.locked(id, Action.MOVE_TO_POOL) as (origin, old):
+            if old.name != old_name:
+                raise Superseded(f"Volume '{old_name}' has just been renamed to '{old.name}'. Repeat the command")
             volumes_db.check_movable(self._node.store.view(), origin.pool, old, pool, project)
             prefix = old.prefix if project == old.project else volume_prefix(project)
             new = msgspec.structs.replace(old, name=name, project=project, prefix=prefix)

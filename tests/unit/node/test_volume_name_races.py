@@ -291,7 +291,7 @@ async def test_move_fails_if_another_member_took_the_volume_meanwhile(
         if to_member:
             await copies.copy(CopySource(id), CopyTarget("p", new, "test", replaces=id, replaced_revision=revision))
         else:
-            await copies.move(id, "p", "default", "b", "test")
+            await copies.move(id, "a", "p", "default", "b", "test")
     assert place.images == {"default_a": "newer"}
 
 
@@ -312,3 +312,12 @@ async def test_moving_or_moved_volume_is_not_handed_to_another_member(
     async with node.locks.hold(id, Action.MOVE_TO_POOL):
         with pytest.raises(NodeError, match="is being moved"):
             await SharedPools(node, place.one._pools).release_custom_volume(id)
+
+
+async def test_move_is_refused_if_its_volume_was_renamed_while_it_waited(place: SharedPoolCluster) -> None:
+    id = await place.make(place.one, "a")
+    await place.one.rename("p", id, "renamed", "test")
+    copies = VolumeCopies(place.one._node, place.one._pools, place.one)
+    with pytest.raises(NodeError, match="has just been renamed to 'renamed'"):
+        await copies.move(id, "a", "p", "default", "b", "test")
+    assert place.images == {"default_renamed": "data of a"}
