@@ -15,6 +15,7 @@ import trio
 from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux.limits import Rates
 from lxdnode.drivers.linux.timeouts import scaled_timeout
+from lxdnode.drivers.qemu import undo_logs
 from lxdnode.drivers.qemu.machine import Machine
 from lxdnode.drivers.qemu.qmp import CommandFailed
 
@@ -94,8 +95,8 @@ async def limit_disk(machine: Machine, name: str, rates: Rates, bus: str) -> Non
 async def grow_disk(machine: Machine, name: str, size: int) -> None:
     """Grow a disk to at least `size` bytes, and tell the guest."""
     id = device_id(name)
-    nodes = await machine.monitor.execute("query-named-block-nodes", {"flat": True})
-    if any(node["node-name"] == id and node["image"]["virtual-size"] <= size for node in nodes):
+    if (await machine.monitor.node_sizes()).get(id, size + 1) <= size:
+        await undo_logs.abort(machine.monitor)
         await machine.monitor.execute("block_resize", {"node-name": id, "size": size})
 
 
@@ -125,8 +126,8 @@ async def remove(machine: Machine, name: str) -> None:
     """Unplug a disk, share or NIC, or what a failure has left of it. A PCIe device needs the guest's consent."""
     id = device_id(name)
     await _unplug(machine, id, f'device "{name}"')
-    nodes = await machine.monitor.execute("query-named-block-nodes", {"flat": True})
-    if any(node["node-name"] == id for node in nodes):
+    if id in await machine.monitor.node_sizes():
+        await undo_logs.abort(machine.monitor)
         await machine.monitor.execute("blockdev-del", {"node-name": id})
     with suppress(CommandFailed):  # It is no NIC.
         await machine.monitor.execute("netdev_del", {"id": id})

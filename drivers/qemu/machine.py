@@ -43,6 +43,7 @@ class Machine:
 
     Attributes:
         directory: Has the machine's sockets and state file, and exists only while it runs.
+        nbd_lock: Held to export the changes of a disk. QEMU has only one NBD server.
     """
 
     has_cgroups = True
@@ -56,6 +57,7 @@ class Machine:
         self.pid = process.pid
         self.layout = layout
         self.monitor = Monitor(directory / _MONITOR_SOCKET)
+        self.nbd_lock = trio.Lock()
         self.is_start_incomplete = False
 
     @property

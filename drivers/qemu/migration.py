@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.qemu import sockets
+from lxdnode.drivers.qemu import sockets, undo_logs
 from lxdnode.drivers.qemu.qmp import Monitor
 
 _MIRROR = "mirror-"
@@ -30,6 +30,7 @@ _FINALIZE_INTERVAL = 0.01
 
 async def save(monitor: Monitor, file: BinaryIO) -> None:
     """Write the memory and device state of a paused machine to a file. `reset` must follow before it resumes."""
+    await undo_logs.abort(monitor)
     ours, theirs = socket.socketpair()
     async with _as_stream(ours) as stream:
         await _start(monitor, "migrate", theirs)
@@ -47,12 +48,6 @@ async def load(monitor: Monitor, file: BinaryIO) -> None:
     await _wait_for(monitor, "completed")
 
 
-async def disk_sizes(monitor: Monitor) -> dict[str, int]:
-    """Return the size in bytes of each block node, by name."""
-    nodes = await monitor.execute("query-named-block-nodes", {"flat": True})
-    return {node["node-name"]: node["image"]["virtual-size"] for node in nodes}
-
-
 async def mirror_disks(monitor: Monitor, disks: Mapping[str, str], connect: Callable[[], socket.socket]) -> None:
     """Copy disks to the target's NBD exports. From then on, a write completes only when both sides have it.
 
@@ -60,10 +55,11 @@ async def mirror_disks(monitor: Monitor, disks: Mapping[str, str], connect: Call
         disks: Names of block nodes, by the name of their export.
         connect: Returns a new connection to the target's NBD server.
     """
-    sizes = await disk_sizes(monitor)
+    await undo_logs.abort(monitor)
+    sizes = await monitor.node_sizes()
     for index, (export, node) in enumerate(disks.items()):
         name = f"{_MIRROR}{index}"
-        await _pass(monitor, name, connect())
+        await monitor.pass_socket(name, connect())
         nbd = {"driver": "nbd", "export": export, "server": {"type": "fd", "str": name}}
         # The target's disk is larger if a new size has been waiting for the next start.
         target = {"driver": "raw", "node-name": name, "size": sizes[node], "file": nbd}
@@ -107,14 +103,14 @@ async def reset(monitor: Monitor) -> None:
     await _until(monitor, "JOB_STATUS_CHANGE", are_concluded)
     for job in await _mirrors(monitor):
         await monitor.execute("job-dismiss", {"id": job["id"]})
-    for node in await disk_sizes(monitor):
+    for node in await monitor.node_sizes():
         if node.startswith(_MIRROR):
             await monitor.execute("blockdev-del", {"node-name": node})
 
 
 async def export_disks(monitor: Monitor, disks: Mapping[str, str], directory: Path) -> None:
     """Serve the `disks` of `mirror_disks` in an incoming machine, on a socket in its runtime directory."""
-    await _pass(monitor, "nbd", sockets.listen(directory / _NBD_SOCKET))
+    await monitor.pass_socket("nbd", sockets.listen(directory / _NBD_SOCKET))
     await monitor.execute("nbd-server-start", {"addr": {"type": "fd", "data": {"str": "nbd"}}})
     for name, node in disks.items():
         export = {"type": "nbd", "id": node, "node-name": node, "name": name, "writable": True}
@@ -145,14 +141,8 @@ def _as_stream(connection: socket.socket) -> trio.SocketStream:
     return trio.SocketStream(trio.socket.from_stdlib_socket(connection))
 
 
-async def _pass(monitor: Monitor, name: str, connection: socket.socket) -> None:
-    """Hand a socket over to QEMU, and close it here."""
-    with connection:
-        await monitor.execute("getfd", {"fdname": name}, fd=connection.fileno())
-
-
 async def _start(monitor: Monitor, command: str, connection: socket.socket, *, is_live: bool = False) -> None:
-    await _pass(monitor, "state", connection)
+    await monitor.pass_socket("state", connection)
     states = {"events": True, "auto-converge": is_live, "pause-before-switchover": is_live}
     capabilities = [{"capability": name, "state": state} for name, state in states.items()]
     await monitor.execute("migrate-set-capabilities", {"capabilities": capabilities})

@@ -98,6 +98,16 @@ class Monitor:
             return reply.result
         raise DriverError(f"QEMU does not respond to {command}. Check the storage pool, or stop the VM with --force")
 
+    async def pass_socket(self, name: str, connection: socket.socket) -> None:
+        """Hand a socket over to QEMU under a name, and close it here. Raises like `execute`."""
+        with connection:
+            await self.execute("getfd", {"fdname": name}, fd=connection.fileno())
+
+    async def node_sizes(self) -> dict[str, int]:
+        """Return the size in bytes of each block node, by name. Raises like `execute`."""
+        nodes = await self.execute("query-named-block-nodes", {"flat": True})
+        return {node["node-name"]: node["image"]["virtual-size"] for node in nodes}
+
     @contextmanager
     def events(self, *names: str) -> Iterator[Events]:
         """Collect the named events during the block."""

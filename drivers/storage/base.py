@@ -109,8 +109,39 @@ def rootfs_of(volume: Path) -> Path:
     return root
 
 
+class UndoLog(Protocol):
+    """Records what a running guest overwrites in its disk, so that a slow copy can still show one moment."""
+
+    async def start(self) -> None:
+        """Make this the moment. The copy must begin afterwards."""
+
+    async def apply(self, copy: int) -> bool:
+        """Undo the writes since that moment in the copy with a descriptor. Return False if the log was lost."""
+
+
+class LiveDisk(Protocol):
+    """A disk to which a running virtual machine can write. Methods raise DriverError."""
+
+    def undo_log(self, directory: Path) -> AbstractAsyncContextManager[UndoLog]:
+        """Keep a log, which takes its space in `directory`, during the block."""
+
+    async def track(self, reader: str, mark: str, granularity: int, keep: str) -> None:
+        """Record the changes from now on under the name `mark`, and drop the other marks of `reader` except `keep`.
+
+        Args:
+            granularity: The bytes that count as changed together, a power of two.
+        """
+
+    async def changes(self, reader: str, mark: str) -> list[range] | None:
+        """Return the ranges of bytes that may have changed since `track` set a mark, or None if that is unknown."""
+
+
 class Freezer(Protocol):
-    """Freezes a running container while its files are copied."""
+    """Freezes a running instance while its files are copied."""
+
+    @property
+    def disk(self) -> LiveDisk | None:
+        """The root disk of a virtual machine, which can be copied without a freeze."""
 
     def __call__(self) -> AbstractAsyncContextManager[None]:
         """Keep the container frozen during the `async with` block."""

@@ -8,7 +8,7 @@ import errno
 import os
 import stat
 import struct
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
@@ -26,6 +26,7 @@ MAX_SIZE = 64 << 40
 """Bytes that a disk from an image, a backup or another server may have."""
 _CHUNK_SIZE = 128 << 10
 _MAX_EXTENT = 1 << 20
+_MAX_COPY = 32 << 20
 _EXTENT = struct.Struct("!QI")
 """Offset and length of the data that follows in a sparse stream. The last has the disk's size and the length 0."""
 _PUNCH_HOLE_KEEP_SIZE = 3
@@ -61,7 +62,7 @@ def is_plain(volume: Path) -> bool:
 
 async def current_size(volume: Path) -> int:
     """Return the current size of a block volume in bytes."""
-    async with _opened(volume, os.O_RDONLY) as file:
+    async with opened(volume, os.O_RDONLY) as file:
         return os.fstat(file).st_size
 
 
@@ -69,7 +70,7 @@ async def grow(volume: Path, size: int) -> None:
     """Create or extend a block volume's file to at least `size` bytes. It is never shrunk, which could lose data."""
     if size >= 1 << 63:
         raise DriverError(f"A block volume of {size} bytes is too large. Specify a smaller size")
-    async with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
+    async with opened(volume, os.O_RDWR | os.O_CREAT) as file:
         await trio.to_thread.run_sync(_grow, file, size)
         await trio.to_thread.run_sync(fsync.sync_directory, volume)
 
@@ -82,28 +83,28 @@ def _grow(file: int, size: int) -> None:
 
 async def read(volume: Path) -> AsyncGenerator[bytes, None]:
     """Stream the contents of a block volume."""
-    async with _opened(volume, os.O_RDONLY) as file:
+    async with opened(volume, os.O_RDONLY) as file:
         while piece := await trio.to_thread.run_sync(os.read, file, _CHUNK_SIZE):
             yield piece
 
 
 async def write(volume: Path, pieces: AsyncIterator[bytes], *, max_size: int) -> None:
     """Replace a block volume's contents with a stream of at most `max_size` bytes. The caller must sync it."""
-    async with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
+    async with opened(volume, os.O_RDWR | os.O_CREAT) as file:
         end = 0
         async for piece in pieces:
             if end + len(piece) > max_size:
                 raise DriverError(
                     f"The disk image is larger than the volume's size of {max_size} bytes. Increase the size first"
                 )
-            await trio.to_thread.run_sync(_update, file, end, piece)
+            await trio.to_thread.run_sync(update, file, end, piece)
             end += len(piece)
         await trio.to_thread.run_sync(os.ftruncate, file, end)
 
 
 async def read_sparse(volume: Path) -> AsyncGenerator[bytes, None]:
     """Stream a disk without its holes, for `write_sparse`."""
-    async with _opened(volume, os.O_RDONLY) as file:
+    async with opened(volume, os.O_RDONLY) as file:
         size = os.fstat(file).st_size
         offset = 0
         while True:
@@ -123,7 +124,7 @@ async def write_sparse(volume: Path, chunks: AsyncIterator[bytes]) -> None:
     """Replace a disk's contents with an untrusted stream from `read_sparse`. The caller must sync the volume."""
     reader = ChunkReader(chunks)
     end = 0
-    async with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
+    async with opened(volume, os.O_RDWR | os.O_CREAT) as file:
         while len(header := await reader.read(_EXTENT.size)) == _EXTENT.size:
             offset, length = _EXTENT.unpack(header)
             if not end <= offset <= MAX_SIZE or length > _MAX_EXTENT:
@@ -133,14 +134,14 @@ async def write_sparse(volume: Path, chunks: AsyncIterator[bytes]) -> None:
             if not length and not await reader.read(1):
                 await trio.to_thread.run_sync(os.ftruncate, file, offset)
                 return
-            await trio.to_thread.run_sync(_update, file, offset, await reader.read(length))
+            await trio.to_thread.run_sync(update, file, offset, await reader.read(length))
             end = offset + length
     raise DriverError("The received disk is incomplete or invalid")
 
 
 async def copy(volume: Path, disk: Path) -> None:
     """Replace a block volume's contents with those of another disk image. The caller must sync the volume."""
-    async with _opened(disk.parent, os.O_RDONLY, disk.name) as source, _opened(volume, os.O_RDWR | os.O_CREAT) as file:
+    async with opened(disk.parent, os.O_RDONLY, disk.name) as source, opened(volume, os.O_RDWR | os.O_CREAT) as file:
         await trio.to_thread.run_sync(_copy_changes, source, file)
 
 
@@ -152,9 +153,65 @@ def _copy_changes(source: int, file: int) -> None:
     offset = 0
     while (offset := min(_next_data(one, offset, size) for one in (source, file))) < size:
         trio.from_thread.check_cancelled()
-        _update(file, offset, os.pread(source, _CHUNK_SIZE, offset))
+        update(file, offset, os.pread(source, _CHUNK_SIZE, offset))
         offset += _CHUNK_SIZE
     os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+async def data_extents(volume: Path, granularity: int) -> list[range]:
+    """Return the ranges of a disk that may have data, which begin and end at multiples of `granularity` bytes."""
+
+    def find(file: int) -> list[range]:
+        size = os.fstat(file).st_size
+        extents = []
+        offset = _next_data(file, 0, size)
+        while offset < size:
+            trio.from_thread.check_cancelled()
+            start = offset - offset % granularity
+            extents.append(range(start, start + granularity))
+            offset = _next_data(file, start + granularity, size)
+        return extents
+
+    async with opened(volume, os.O_RDONLY) as file:
+        return await trio.to_thread.run_sync(find, file)
+
+
+async def copy_extents(source: Path, target: Path, size: int, extents: Iterable[range]) -> None:
+    """Give the volume `target` a new disk of `size` bytes, with some ranges of the disk of the volume `source`."""
+
+    def fill(disk: int, file: int) -> None:
+        os.ftruncate(file, 0)
+        os.ftruncate(file, size)
+        for extent in extents:
+            copy_extent(disk, file, extent)
+
+    async with opened(source, os.O_RDONLY) as disk, opened(target, os.O_RDWR | os.O_CREAT) as file:
+        await trio.to_thread.run_sync(fill, disk, file)
+
+
+def copy_extent(source: int, file: int, extent: range, *, shift: int = 0) -> None:
+    """Copy the data in a range of bytes to a hole that is `shift` bytes further. Call this in a worker thread."""
+    offset = _next_data(source, extent.start, extent.stop)
+    while offset < extent.stop:
+        end = min(os.lseek(source, offset, os.SEEK_HOLE), extent.stop)
+        while offset < end:
+            trio.from_thread.check_cancelled()
+            offset += _copy_some(source, file, offset, min(end - offset, _MAX_COPY), shift)
+        offset = _next_data(source, end, extent.stop)
+
+
+def _copy_some(source: int, file: int, offset: int, count: int, shift: int) -> int:
+    """Copy at least one of `count` bytes, as a reflink if possible, and return how many."""
+    try:
+        copied = os.copy_file_range(source, file, count, offset, offset + shift)
+    except OSError as error:
+        if error.errno not in (errno.EXDEV, errno.EINVAL, errno.EOPNOTSUPP, errno.EAGAIN):
+            raise
+        os.lseek(file, offset + shift, os.SEEK_SET)
+        copied = os.sendfile(file, source, offset, count)
+    if not copied:
+        raise OSError(errno.EIO, "it has shrunk while it was being copied")
+    return copied
 
 
 def _next_data(file: int, offset: int, size: int) -> int:
@@ -166,8 +223,8 @@ def _next_data(file: int, offset: int, size: int) -> int:
         return size
 
 
-def _update(file: int, offset: int, data: bytes) -> None:
-    """Write only the chunks that differ, which preserves extents shared with snapshots. Zeros become holes."""
+def update(file: int, offset: int, data: bytes) -> None:
+    """Write only the chunks that differ, which preserves extents shared with snapshots. Zeros become holes. Blocks."""
     for start in range(0, len(data), _CHUNK_SIZE):
         piece = data[start : start + _CHUNK_SIZE]
         position = offset + start
@@ -193,7 +250,8 @@ def _zero(file: int, start: int, end: int) -> None:
 
 
 @asynccontextmanager
-async def _opened(volume: Path, flags: int, name: str = FILE) -> AsyncIterator[int]:
+async def opened(volume: Path, flags: int, name: str = FILE) -> AsyncIterator[int]:
+    """Yield a descriptor of a volume's disk. An `OSError` in the block becomes a `DriverError`."""
     try:
         file = await trio.to_thread.run_sync(_open, volume / name, flags)
         try:

@@ -9,7 +9,7 @@ import re
 import subprocess
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from pathlib import Path, PurePath
 
@@ -20,7 +20,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import fsync, inode_flags, large_files, mountinfo
 from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.storage import block_volume_files
-from lxdnode.drivers.storage.base import Freezer, is_directory
+from lxdnode.drivers.storage.base import Freezer, LiveDisk, UndoLog, is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.rsync import EXACT_TIMES, IN_PLACE, VANISHED, Destination
 
@@ -45,6 +45,8 @@ _HOLLOW_FRACTION = 0.05
 _MAX_HOLLOW_FILES = 200
 _MAX_HOLLOW_PATH = 1000
 """These limits keep a command line, and each of rsync's patterns, within bounds."""
+_DISK = f"/{block_volume_files.FILE}"
+"""rsync's pattern for the disk of a volume."""
 _MERGE_STAGE = ".lxd-node-restore"
 _INITIAL_FREEZE = 0.2
 """Seconds to keep a container frozen initially, in case the entire copy finishes in that time."""
@@ -58,13 +60,49 @@ async def copy_into_empty(source: Path, target: Path, *, limit: str = "", freeze
         freezer: Freezes a running source container for consistency. A small one stays frozen throughout; a large
             one runs during the first pass and is frozen for the final one. The container can hang the first pass with a
             FIFO, so that pass is abandoned if the container stops.
+            A virtual machine is frozen only for its small files.
     """
     if freezer is None:
         await _fill(source, target, limit)
-    elif not await _first_pass(source, target, limit, freezer):
+        return
+    if freezer.disk:
+        is_complete = await _copy_machine(source, target, limit, freezer, freezer.disk)
+    else:
+        is_complete = await _first_pass(source, target, limit, freezer)
+    if not is_complete:
         await prepare_for_rsync(target)
         async with freezer():
             await copy(source, target, limit=limit)
+
+
+async def _copy_machine(source: Path, target: Path, limit: str, freezer: Freezer, disk: LiveDisk) -> bool:
+    """Copy the volume of a running virtual machine, and return False if it has stopped meanwhile."""
+    async with undo_log_of(source, disk) as log:
+        async with freezer():
+            await log.start()
+            await copy_without_disk(source, target)
+        if limit in ("", "0"):
+            size = await block_volume_files.current_size(source)
+            await block_volume_files.copy_extents(source, target, size, [range(size)])
+        else:
+            await _rsync(source, Destination(target), EXACT_TIMES, limit, f"--include={_DISK}", "--exclude=*")
+        return await apply_undo_log(log, target)
+
+
+def undo_log_of(volume: Path, disk: LiveDisk) -> AbstractAsyncContextManager[UndoLog]:
+    """Return a log for the disk of a volume. It is stored beside the volume, so that it counts towards no quota."""
+    return disk.undo_log(volume.parent)
+
+
+async def apply_undo_log(log: UndoLog, volume: Path) -> bool:
+    """Apply a log to the copied disk in a volume, and return whether that now shows the log's moment."""
+    async with block_volume_files.opened(volume, os.O_RDWR) as copy:
+        return await log.apply(copy)
+
+
+async def copy_without_disk(source: Path, target: Path) -> None:
+    """Copy the other files of a volume that has a disk, such as a virtual machine's firmware variables."""
+    await _run_rsync(source, Destination(target), EXACT_TIMES, "", f"--exclude={_DISK}")
 
 
 async def _first_pass(source: Path, target: Path, limit: str, freezer: Freezer) -> bool:
@@ -182,7 +220,11 @@ async def hollow_files(path: Path) -> list[str]:
 
 async def _rsync(source: Path, target: Destination, comparison: str, limit: str, *extra: str) -> None:
     if limit in ("", "0") and await _copy_disk(source, target.volume / target.directory):
-        extra = (f"--filter=-sr /{block_volume_files.FILE}", *extra)
+        extra = (f"--filter=-sr {_DISK}", *extra)
+    await _run_rsync(source, target, comparison, limit, *extra)
+
+
+async def _run_rsync(source: Path, target: Destination, comparison: str, limit: str, *extra: str) -> None:
     options = (*_OPTIONS, comparison, *extra, _LIST_FIRST, "--bwlimit", limit or "0", *await target.options())
     argv = ("rsync", *options, "/source/", target.argument)
     reads, writes = {"/source": source}, {"/volume": target.volume}

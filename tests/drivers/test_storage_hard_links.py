@@ -25,6 +25,7 @@ class Container:
     def __init__(self, folder: Path) -> None:
         self.source, self.target = folder / "source", folder / "target"
         self.source.mkdir()
+        self.disk = None
         self.target.mkdir()
         for name in ("template", "shared"):
             (self.source / name).write_text(name)

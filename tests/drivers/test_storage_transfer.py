@@ -173,6 +173,8 @@ async def test_copy_from_another_driver_has_the_files_of_the_frozen_source(pool:
         os.utime(files / "one", (1e9, 1e9))
 
     class Guest:
+        disk = None
+
         @asynccontextmanager
         async def __call__(self) -> AsyncIterator[None]:
             (files / "two").unlink()

@@ -108,6 +108,7 @@ class SlowToFreeze:
     """A container that still modifies a file one second after it was told to freeze."""
 
     file: Path
+    disk = None
 
     @asynccontextmanager
     async def __call__(self) -> AsyncIterator[None]:

@@ -19,11 +19,13 @@ import trio
 
 from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices import cleanup
+from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_exit import exit_status
 from lxdnode.drivers.linux.container_stats import Stats
 from lxdnode.drivers.linux.fsync import sync_directory
 from lxdnode.drivers.linux.usage import Usage
+from lxdnode.drivers.storage.base import LiveDisk
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice, save_attached_devices
 from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec, MainProcess, RunningInstance
 from lxdnode.node.instances.driver.run_state import Event, RunState
@@ -357,6 +359,16 @@ class InstanceHandle(ABC):
     @abstractmethod
     async def resize_console(self, width: int, height: int) -> None:
         """Set the size of the console."""
+
+    def live_disks(self) -> Mapping[str, LiveDisk]:
+        """Return the disks to which a virtual machine can write, by device name."""
+        return {}
+
+    @property
+    def root_disk(self) -> LiveDisk | None:
+        """The root disk of a virtual machine, unless it is read-only."""
+        roots = [name for name, device in self.attached_devices.items() if is_root(device.entry)]
+        return self.live_disks().get(roots[0]) if roots else None
 
     async def announce_disk_size(self, instance: Expanded) -> None:  # noqa: B027
         """Tell the guest that its root disk has grown to the configured size. An instance sees that by itself."""

@@ -16,7 +16,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError, format_os_error
 from lxdnode.drivers.linux.files import Root
-from lxdnode.drivers.qemu import migration
+from lxdnode.drivers.qemu import migration, undo_logs
 from lxdnode.drivers.qemu.layout import Layout
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE
@@ -96,7 +96,10 @@ class Checkpoints(CheckpointStore):
         await self.clear_intent(id)
 
     async def reattach(self, live: VmHandle) -> None:
-        """Undo what the previous daemon process left of a save or a migration. The runner resumes the guest."""
+        """Undo what the previous daemon process left of a save, copy or migration. The runner resumes the guest."""
+        await undo_logs.abort(live.machine.monitor)
+        for disk in live.live_disks().values():
+            await disk.reset()
         await migration.reset(live.machine.monitor)
         await self.discard(live.id)
         await live.guest.attach()
@@ -148,7 +151,7 @@ class Checkpoints(CheckpointStore):
     async def describe(self, live: VmHandle) -> MachineDescription:
         if reason := _hardware_obstacle(expand(self._node.store.view(), live.id), live):
             raise Invalid(f'Cannot live-migrate "{live.machine.name}". {reason}')
-        sizes = await migration.disk_sizes(live.machine.monitor)
+        sizes = await live.machine.monitor.node_sizes()
         disks = {device: sizes[node] for device, node in live.disks.items()}
         return MachineDescription(msgspec.json.encode(live.layout).decode(), disks)
 

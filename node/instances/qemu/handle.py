@@ -17,6 +17,7 @@ from lxdnode.drivers.linux.container_stats import Stats
 from lxdnode.drivers.linux.limits import parse_cpus
 from lxdnode.drivers.linux.usage import Usage
 from lxdnode.drivers.qemu import console, hardware
+from lxdnode.drivers.qemu.live_disk import QemuDisk
 from lxdnode.drivers.qemu.machine import Machine
 from lxdnode.drivers.qemu.usage import read_disks, read_stats, read_usage
 from lxdnode.node.errors import NodeError
@@ -65,6 +66,9 @@ class VmHandle(InstanceHandle):
     def disks(self) -> dict[str, str]:
         """The block nodes of the writable disks, by device name."""
         return {name: hardware.device_id(name) for name in self.layout.writable}
+
+    def live_disks(self) -> dict[str, QemuDisk]:
+        return {name: QemuDisk(self.machine, node) for name, node in self.disks.items()}
 
     def restrict_devices(self, devices: Devices) -> None:
         """Do nothing, because QEMU can open no device by itself."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import trio
 
-from lxdnode.drivers.storage.base import Freezer
+from lxdnode.drivers.storage.base import Freezer, LiveDisk
 from lxdnode.node.instances.driver.handle import InstanceHandle
 
 
@@ -25,6 +25,10 @@ def freezer_for(live: InstanceHandle | None) -> Freezer | None:
 @dataclass(frozen=True)
 class _Freezer:
     live: InstanceHandle
+
+    @property
+    def disk(self) -> LiveDisk | None:
+        return self.live.root_disk if self.live.running.alive else None
 
     @asynccontextmanager
     async def __call__(self) -> AsyncIterator[None]:
