@@ -2,7 +2,7 @@
 
 restic runs in the sandbox, because it reads and writes the files of containers. Commands that only read take no lock,
 so they also work on a full or read-only target. Every command has a deadline: newer versions retry for many minutes.
-`--ignore-inode` is not used: it misses a changed file whose size and modification time are the same.
+`--ignore-inode` is not used for the files of guests: it misses a change that keeps the size and the modification time.
 """
 
 import os
@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -46,6 +47,7 @@ _LOCK_ATTEMPTS = 20
 _LOCK_PAUSE = 0.5
 _MAX_ERROR_BYTES = 8192
 _FORGET_BATCH = 2000
+_INCOMPLETE_STATUS = 3
 _ANY_STATUS = range(-64, 256)
 _DAMAGED = "the repository is damaged"
 _REFUSED = "the server has refused the request. Check the credentials and their permissions"
@@ -91,6 +93,10 @@ class Damaged(RepositoryError):
     """Files of the repository are corrupt or missing."""
 
 
+class Incomplete(RepositoryError):
+    """A backup could not read a file, or found that the parent snapshot's data is missing."""
+
+
 class _LockVanished(Exception):
     """A lock was removed between restic's listing and its reading."""
 
@@ -111,6 +117,22 @@ class Summary(msgspec.Struct):
     files_done: int = 0
     total_bytes_processed: int = 0
     data_added: int = 0
+    snapshot_id: str = ""
+
+
+class File(msgspec.Struct):
+    """A line of the output of `restic ls --json`. The first line describes the snapshot, and has only its `id`."""
+
+    id: str = ""
+    type: str = ""
+    name: str = ""
+    size: int = 0
+    mtime: datetime = datetime.fromtimestamp(0, UTC)
+
+
+class _Change(msgspec.Struct):
+    path: str = ""
+    modifier: str = ""
 
 
 class _Lock(msgspec.Struct):
@@ -168,7 +190,14 @@ class Repository:
         return await compute(lambda: msgspec.json.decode(output, type=list[Snapshot] | None) or [])
 
     async def back_up(
-        self, trees: sandbox.Mounts, host: str, tags: Sequence[str], excluded: Sequence[str], progress: Progress
+        self,
+        trees: sandbox.Mounts,
+        host: str,
+        tags: Sequence[str],
+        excluded: Sequence[str],
+        progress: Progress,
+        *,
+        parent: str | None = None,
     ) -> Summary:
         """Save trees that do not change meanwhile. After an error, an incomplete snapshot may remain.
 
@@ -176,9 +205,13 @@ class Repository:
             trees: Paths on this host, by their names in the snapshot.
             host: Only the files that have changed since the last snapshot with this host and these trees are read.
             excluded: Absolute paths in the snapshot to leave out.
+            parent: Instead, read only the files whose size or modification time differs in the snapshot with this ID,
+                or all if it is "".
         """
         reads = {f"/{name}": path for name, path in trees.items()}
         options = [f"--exclude={literal(path)}" for path in excluded]
+        if parent is not None:
+            options += [f"--parent={parent}", "--ignore-inode"] if parent else ["--force"]
         return await self._back_up(host, tags, [*options, *reads], progress, reads=reads)
 
     async def back_up_stream(self, source: int, name: str, host: str, tags: Sequence[str]) -> Summary:
@@ -234,6 +267,23 @@ class Repository:
         output = bytearray()
         await self.stream(tags, path, partial(_append, output))
         return bytes(output)
+
+    async def list_files(self, tags: Sequence[str]) -> tuple[str, list[File]]:
+        """Return the ID of a snapshot and its regular files, or "" and none if there is no such snapshot."""
+        output = bytearray()
+        try:
+            await self._run_on_newest(tags, "ls", "--json", consume=partial(_append, output))
+        except RepositoryError as error:
+            if "no snapshot" not in str(error):  # Only newer versions fail.
+                raise
+        snapshot, *files = await compute(msgspec.json.Decoder(File).decode_lines, output) or [File()]
+        return snapshot.id, [file for file in files if file.type == "file"]
+
+    async def modified(self, old: str, new: str) -> set[str]:
+        """Compare the snapshots with two IDs, and return the absolute paths that were added, removed or modified."""
+        output = await self._output("--no-lock", "diff", "--json", old, new, strict=True)
+        changes = await compute(msgspec.json.Decoder(_Change).decode_lines, output)
+        return {change.path for change in changes if change.modifier}
 
     async def _run_on_newest(
         self,
@@ -413,7 +463,10 @@ class Repository:
             return NoRepository(_ABSENT)
         if not cause:
             cause = "the target does not respond. Check its server" if status is None else "restic has failed"
-        return (Refused if cause == _REFUSED else RepositoryError)(f"{cause} (restic: {detail})" if detail else cause)
+        message = f"{cause} (restic: {detail})" if detail else cause
+        if cause == _REFUSED:
+            return Refused(message)
+        return Incomplete(message) if status == _INCOMPLETE_STATUS else RepositoryError(message)
 
 
 async def _append(output: bytearray, block: bytes) -> None:

@@ -8,12 +8,17 @@ from pathlib import Path
 from urllib.parse import quote
 
 import msgspec
+import structlog
 import trio
 
 from lxdnode.drivers.config import format_size
-from lxdnode.drivers.restic import sparse_files
+from lxdnode.drivers.cpu_work import compute
+from lxdnode.drivers.restic import disk_segments, sparse_files
+from lxdnode.drivers.restic.disk_segments import ParentUnusable
 from lxdnode.drivers.restic.repository import Summary
-from lxdnode.drivers.storage.base import BACKUP_YAML, STATE
+from lxdnode.drivers.storage import block_volume_files
+from lxdnode.drivers.storage.base import BACKUP_YAML, STATE, Kind, Volume
+from lxdnode.drivers.storage.block_volume_files import FILE
 from lxdnode.drivers.storage.snapshot_keys import is_never
 from lxdnode.node.cluster.recovery import Recovery
 from lxdnode.node.cluster.restore_pools import is_in_state_directory
@@ -23,7 +28,7 @@ from lxdnode.node.images.images import Images
 from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.offsite_backups import catalog, manifest
-from lxdnode.node.offsite_backups.capture import Captured, Capturer
+from lxdnode.node.offsite_backups.capture import Captured, CaptureLost, Capturer, Chain
 from lxdnode.node.offsite_backups.coverage import Subject, all_subjects, volume_subject
 from lxdnode.node.offsite_backups.jobs import PROGRESS, Jobs, Session
 from lxdnode.node.offsite_backups.manifest import (
@@ -31,6 +36,7 @@ from lxdnode.node.offsite_backups.manifest import (
     FILES_PART,
     INSTANCE_TREE,
     MANIFEST_PART,
+    PARTIAL_PART,
     Entry,
     Manifest,
     SavedCluster,
@@ -46,9 +52,11 @@ from lxdnode.node.projects.limits import disk_limit_key
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import POOLS
+from lxdnode.node.storage.transfer import scratch_volume
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import Sliced
 
+logger = structlog.get_logger(__name__)
 _ARGUMENT_BYTES = 1 << 20
 """The room on restic's command line for the names of sparse files."""
 
@@ -79,7 +87,7 @@ class Backups:
             try:
                 async with catalog.recording(self._node, failed, "record failed backup"):
                     with cancellation.step():
-                        id = await self._back_up(subject, series, operation)
+                        id = await self._back_up_or_repeat(subject, series, operation)
             except OperationCancelled:
                 raise
             except Exception as error:
@@ -92,8 +100,18 @@ class Backups:
         if errors:
             raise errors[0]
 
-    async def _back_up(self, subject: Subject, series: Series, operation: Operation) -> str:
+    async def _back_up_or_repeat(self, subject: Subject, series: Series, operation: Operation) -> str:
+        """Make a backup. If a virtual machine's disks turn out to be in doubt, make another from all their data."""
+        try:
+            return await self._back_up(subject, series, operation, is_incremental=True)
+        except (CaptureLost, ParentUnusable) as error:
+            logger.info("repeating a backup with all data of its disks", subject=subject.label, reason=str(error))
+        return await self._back_up(subject, series, operation, is_incremental=False)
+
+    async def _back_up(self, subject: Subject, series: Series, operation: Operation, *, is_incremental: bool) -> str:
         async with self._jobs.session(series.target, "backup", operation, series.key) as session:
+            previous = catalog.newest(self._node.store.view(), series) if is_incremental else None
+            chain = Chain(series.target, session.id, previous.id if previous else "")
             allocate = partial(
                 self._node.store.transact,
                 partial(catalog.next_sequence, target=series.target, highest=await catalog.highest_sequence(session)),
@@ -104,10 +122,10 @@ class Backups:
                 session.progress("Capturing")
                 # A recovery takes what has a lower number than the configuration, and is not in it, for deleted.
                 early = await allocate() if subject.kind == "configuration" else 0
-                captured = await self._capture(stack, subject)
+                captured = await self._capture(stack, subject, chain)
                 captured.manifest.sequence = early or await allocate()
                 with interruptible():
-                    summaries = await self._upload(session, subject, captured)
+                    summaries = await self._upload(session, subject, captured, chain)
             backup = Backup(
                 id=session.id,
                 sequence=captured.manifest.sequence,
@@ -133,11 +151,11 @@ class Backups:
             )
             return backup.id
 
-    async def _capture(self, stack: AsyncExitStack, subject: Subject) -> Captured:
+    async def _capture(self, stack: AsyncExitStack, subject: Subject, chain: Chain) -> Captured:
         if subject.kind == "configuration":
             return await self._capture_configuration(stack)
         if subject.kind != "image":
-            return await self._capturer.capture(stack, subject)
+            return await self._capturer.capture(stack, subject, chain)
         with interruptible():
             files = await self._images.ensure_local(subject.id)
         view = self._node.store.view()
@@ -176,22 +194,23 @@ class Backups:
         captured.trees[DATABASE_TREE] = Path(file.name)
         return captured
 
-    async def _upload(self, session: Session, subject: Subject, captured: Captured) -> dict[str, Summary]:
+    async def _upload(self, session: Session, subject: Subject, captured: Captured, chain: Chain) -> dict[str, Summary]:
         """Save the trees, and return the summaries by part."""
         repository = session.repository
         host = _host(subject)
         sparse = {}
         if subject.kind in ("instance", "volume"):
             for tree, path in captured.trees.items():
-                if names := await sparse_files.find(path, _ARGUMENT_BYTES // len(captured.trees)):
+                names = await sparse_files.find(path, _ARGUMENT_BYTES // len(captured.trees))
+                names = [name for name in names if name != FILE or tree not in captured.disks]
+                if names:
                     sparse[tree] = names
         captured.manifest.sparse = {tree: manifest.encode_names(names) for tree, names in sparse.items()}
         excluded = [f"/{tree}/{name}" for tree, names in sparse.items() for name in names]
         excluded += [f"/{INSTANCE_TREE}/{STATE}", f"/{INSTANCE_TREE}/{BACKUP_YAML}"]
-
-        def show(done: int, total: int) -> None:
-            session.progress(f"{min(100 * done // (total or 1), 100)}% of {format_size(total)}")
-
+        excluded += [f"/{tree}/{FILE}" for tree in captured.disks]
+        captured.manifest.disks = {tree: disk.size for tree, disk in captured.disks.items()}
+        show = partial(_show_progress, session)
         files = partial(repository.back_up, captured.trees, host, self._tags(session, FILES_PART), excluded, show)
         summaries = {FILES_PART: await self._jobs.unlocking(session, files)}
         for tree, names in sparse.items():
@@ -199,7 +218,36 @@ class Backups:
             part = manifest.sparse_part(tree)
             tags = self._tags(session, part)
             summaries[part] = await sparse_files.back_up(repository, captured.trees[tree], names, host, tags)
+        for tree in captured.disks:
+            summaries[manifest.disk_part(tree)] = await self._upload_disk(session, subject, captured, tree, chain)
         return summaries
+
+    async def _upload_disk(
+        self, session: Session, subject: Subject, captured: Captured, tree: str, chain: Chain
+    ) -> Summary:
+        disk = captured.disks[tree]
+        volume = captured.trees[tree]
+        part = manifest.disk_part(tree)
+        parent = None
+        if disk.changed is not None:
+            parent = await disk_segments.read_parent(session.repository, manifest.tags(chain.previous, part))
+        data = await block_volume_files.data_extents(volume, disk_segments.segment_size(disk.size))
+        planned = await compute(disk_segments.plan, disk.size, data, int(captured.at), parent, disk.changed or ())
+        logger.info("backing up a disk", subject=subject.label, tree=tree, size=disk.size, read=planned.bytes_to_read)
+        like = Volume(Kind.IMAGE, "", {"size": str(planned.stage_size)})
+        async with scratch_volume(disk.driver, like) as scratch, disk.driver.mounted(scratch) as top:
+            stage = top / disk_segments.TREE  # The top may have lost+found.
+            await trio.Path(stage).mkdir(mode=0o700)
+            return await disk_segments.back_up(
+                session.repository,
+                volume,
+                planned,
+                stage=stage,
+                host=_host(subject),
+                tags=self._tags(session, part),
+                partial_tags=self._tags(session, PARTIAL_PART),
+                progress=partial(_show_progress, session),
+            )
 
     async def _complete(self, session: Session, subject: Subject, saved: Manifest, entry: Entry) -> None:
         """Save the manifest, which makes the backup count."""
@@ -213,6 +261,10 @@ class Backups:
 
     def _tags(self, session: Session, part: str) -> list[str]:
         return [*manifest.tags(session.id, part), f"cluster={self._jobs.cluster}"]
+
+
+def _show_progress(session: Session, done: int, total: int) -> None:
+    session.progress(f"{min(100 * done // (total or 1), 100)}% of {format_size(total)}")
 
 
 def _host(subject: Subject) -> str:

@@ -2,7 +2,7 @@
 
 The locks are held only for that moment, so the instance can be used, replicated and even deleted during the upload. A
 pool that cannot clone gets a copy while the instance runs, and only the files that changed meanwhile while it is
-frozen.
+frozen. A virtual machine's disk is instead copied afterwards, with an undo log, and only where it has changed.
 """
 
 import re
@@ -17,8 +17,10 @@ import trio
 
 from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import fsutil
-from lxdnode.drivers.storage.base import Driver, Kind, Volume
+from lxdnode.drivers.restic import disk_segments
+from lxdnode.drivers.storage import block_volume_files, fsutil
+from lxdnode.drivers.storage.base import Driver, Kind, LiveDisk, UndoLog, Volume
+from lxdnode.drivers.storage.block_volume_files import FILE
 from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.drivers.storage.snapshot_keys import is_never
 from lxdnode.node.errors import NodeError, Superseded
@@ -28,7 +30,7 @@ from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.records import Expanded, check_created, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.volumes.volume_layout import root_volume
+from lxdnode.node.instances.volumes.volume_layout import layout_of, root_volume
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.offsite_backups.coverage import Subject
 from lxdnode.node.offsite_backups.manifest import INSTANCE_TREE, Manifest, SavedInstance, SavedVolume
@@ -48,17 +50,50 @@ _CLOCK_TICK = 1.0
 """Seconds by which the time of a file may lag behind the clock."""
 
 
+class CaptureLost(NodeError):
+    """A virtual machine has stopped or changed its disks while they were being copied. Another attempt can succeed."""
+
+
+@dataclass(frozen=True)
+class Chain:
+    """The place of a backup among those to one target, as far as running virtual machines must remember it.
+
+    Attributes:
+        target: ID of the target.
+        previous: ID of the backup whose unchanged segments need not be read again, or "".
+    """
+
+    target: str
+    backup: str
+    previous: str
+
+
+@dataclass(frozen=True)
+class CapturedDisk:
+    """The disk in a captured tree, which has `size` bytes and comes from the pool `driver`.
+
+    Attributes:
+        changed: The offsets of the segments that may differ from the previous backup, or None for all. The disk may
+            lack the data of the others.
+    """
+
+    driver: Driver
+    size: int
+    changed: set[int] | None
+
+
 @dataclass
 class Captured:
     """The data of one backup.
 
     Attributes:
-        trees: Paths on this host, by the name of the tree.
+        trees: Paths on this host, by the name of the tree. Likewise `disks`.
         at: Unix time of the capture.
     """
 
     manifest: Manifest
     trees: dict[str, Path] = field(default_factory=dict)
+    disks: dict[str, CapturedDisk] = field(default_factory=dict)
     at: float = field(default_factory=time.time)
     was_running: bool = False
 
@@ -71,6 +106,11 @@ class _Part:
     tree: str
     driver: Driver
     volume: Volume
+    has_disk: bool
+
+    @property
+    def source(self) -> Path:
+        return self.driver.path(self.volume)
 
 
 class _Copy(NamedTuple):
@@ -88,8 +128,12 @@ class Capturer:
         self._storage = storage
         self._runner = runner
 
-    async def capture(self, stack: AsyncExitStack, subject: Subject) -> Captured:
-        """Capture an instance or a volume. The trees last as long as `stack`."""
+    async def capture(self, stack: AsyncExitStack, subject: Subject, chain: Chain) -> Captured:
+        """Capture an instance or a volume. The trees last as long as `stack`.
+
+        Raises:
+            CaptureLost: The capture must be repeated.
+        """
         locks = self._node.locks
         with interruptible():
             for id in {subject.id, *(part.id for part in self._parts(self._describe(subject), subject))}:
@@ -101,13 +145,25 @@ class Capturer:
         with interruptible(), ExitStack() as sessions:
             for part in parts:
                 sessions.enter_context(locks.session(part.id, (Effect.REPLACES_FILES,)))
-            copies = {part.tree: await _prepare(stack, part) for part in parts}
-            return await self._capture_locked(stack, subject, parts, copies)
+            copies = {part.tree: await _prepare(stack, part, self._live_disk(part) is not None) for part in parts}
+            async with AsyncExitStack() as opened:
+                captured, logs = await self._capture_locked(stack, opened, subject, parts, copies, chain)
+                for part in parts:
+                    if part.tree in logs:
+                        await _copy_live_disk(subject, part, captured, logs[part.tree])
+            return captured
         raise Superseded(f"The backup of {subject.label} was interrupted by a move, restore, rename or deletion")
 
     async def _capture_locked(
-        self, stack: AsyncExitStack, subject: Subject, parts: Sequence[_Part], copies: dict[str, _Copy | None]
-    ) -> Captured:
+        self,
+        stack: AsyncExitStack,
+        opened: AsyncExitStack,
+        subject: Subject,
+        parts: Sequence[_Part],
+        copies: dict[str, _Copy | None],
+        chain: Chain,
+    ) -> tuple[Captured, dict[str, UndoLog]]:
+        """Fix the moment. Also return, by tree, the logs in `opened` of the disks that are still to be copied."""
         instances = [part.id for part in parts if part.tree == INSTANCE_TREE]
         volumes = [part.id for part in parts if part.tree != INSTANCE_TREE]
         async with self._node.locks.hold_together(instances, volumes, Action.SCHEDULED):
@@ -120,12 +176,44 @@ class Capturer:
             captured = Captured(self._describe(subject), was_running=live is not None)
             if [part.id for part in self._parts(captured.manifest, subject)] != [part.id for part in parts]:
                 raise Superseded(f"The backup of {subject.label} was interrupted by a change of its disks")
+            live_disks = {part.tree: self._live_disk(part) for part in parts}
+            logs = {}
+            for part in parts:
+                disk = live_disks[part.tree]
+                copy = copies[part.tree]
+                if disk:
+                    await _track(disk, part, chain)
+                if disk and copy:
+                    logs[part.tree] = await opened.enter_async_context(fsutil.undo_log_of(part.source, disk))
+                elif copy and (part.volume.is_block or part.has_disk):
+                    await _update_idle_disk(part, copy)
             freezer = freezer_for(live)
             async with freezer() if freezer else nullcontext():
                 captured.at = time.time()
+                for log in logs.values():
+                    await log.start()
                 for part in parts:
                     captured.trees[part.tree] = await _finish(stack, part, copies[part.tree])
-            return captured
+            for part in (part for part in parts if part.has_disk):
+                volume = part.source if part.tree in logs else captured.trees[part.tree]
+                captured.disks[part.tree] = await _describe_disk(part, volume, live_disks[part.tree], chain)
+            return captured, logs
+
+    def _live_disk(self, part: _Part) -> LiveDisk | None:
+        """Return the disk of a part, if a running virtual machine can write to it."""
+        if not part.has_disk:
+            return None
+        if part.tree == INSTANCE_TREE:
+            live = self._runner.live(part.id)
+            return live.root_disk if live else None
+        view = self._node.store.view()
+        for user in disks.users(view, part.id):
+            live = self._runner.live(user.id)
+            attached = {name: device.entry for name, device in live.attached_devices.items()} if live else {}
+            for disk in disks.resolve(view, user.project, self._node.member, attached):
+                if live and disk.volume == part.id and disk.device in live.live_disks():
+                    return live.live_disks()[disk.device]
+        return None
 
     def _describe(self, subject: Subject) -> Manifest:
         view = self._node.store.view()
@@ -154,10 +242,14 @@ class Capturer:
 
     def _parts(self, manifest: Manifest, subject: Subject) -> list[_Part]:
         driver = self._storage.driver
-        parts = [_Part(one.id, one.tree, driver(one.pool), to_driver_volume(one.record)) for one in manifest.volumes]
+        parts = [
+            _Part(one.id, one.tree, driver(one.pool), to_driver_volume(one.record), one.record.content_type == "block")
+            for one in manifest.volumes
+        ]
         if manifest.instance:
             root = root_volume(expand(self._node.store.view(), subject.id).record)
-            parts.insert(0, _Part(subject.id, INSTANCE_TREE, driver(manifest.instance.pool), root))
+            has_disk = layout_of(manifest.instance.type).has_disk
+            parts.insert(0, _Part(subject.id, INSTANCE_TREE, driver(manifest.instance.pool), root, has_disk))
         return parts
 
 
@@ -175,12 +267,12 @@ def _saved_instance(view: View, instance: Expanded) -> SavedInstance:
     )
 
 
-async def _prepare(stack: AsyncExitStack, part: _Part) -> _Copy | None:
+async def _prepare(stack: AsyncExitStack, part: _Part, has_live_disk: bool) -> _Copy | None:
     """Do what needs no freeze, and return the first copy of a volume if its pool cannot clone."""
     driver = part.driver
     if not await driver.is_readable(part.volume):
         raise NodeError(f'The files of the {part.volume} are not available. Check storage pool "{driver.pool}"')
-    source = driver.path(part.volume)
+    source = part.source
     began = time.time() - _CLOCK_TICK
     await fsutil.sync(source)
     if driver.capabilities.optimized_images:
@@ -189,6 +281,8 @@ async def _prepare(stack: AsyncExitStack, part: _Part) -> _Copy | None:
     sized = await driver.sized_for_copy(Volume(Kind.IMAGE, "", config), part.volume, driver)
     scratch = await stack.enter_async_context(scratch_volume(driver, sized))
     copy = await stack.enter_async_context(driver.mounted(scratch))
+    if has_live_disk:
+        return _Copy(copy, [])
     with suppress(DriverError):  # The second pass finishes the copy or reports the error.
         await fsutil.copy_into_empty(source, copy)
     await fsutil.prepare_for_rsync(copy)
@@ -201,11 +295,51 @@ async def _prepare(stack: AsyncExitStack, part: _Part) -> _Copy | None:
 async def _finish(stack: AsyncExitStack, part: _Part, copy: _Copy | None) -> Path:
     if copy is None:
         return await stack.enter_async_context(temporary_clone(part.driver, part.volume, None))
-    source = part.driver.path(part.volume)
+    if part.volume.is_block or part.has_disk:
+        await fsutil.copy_without_disk(part.source, copy.path)
+        return copy.path
     with trio.move_on_after(_MAX_SECOND_PASS):
-        await fsutil.copy_changes(source, Destination(copy.path), is_repeated=True, hollow=copy.hollow)
+        await fsutil.copy_changes(part.source, Destination(copy.path), is_repeated=True, hollow=copy.hollow)
         return copy.path
     raise NodeError(
         f"Copying the files that changed in the {part.volume} takes more than {_MAX_SECOND_PASS // 60} minutes. "
         "Move it to a pool that can clone volumes, such as btrfs or ZFS"
     )
+
+
+async def _update_idle_disk(part: _Part, copy: _Copy) -> None:
+    """Complete the copy of a disk to which no guest can write now. An unfinished copy has another modification time."""
+    original = await trio.Path(part.source, FILE).stat()
+    with suppress(FileNotFoundError):
+        copied = await trio.Path(copy.path, FILE).stat()
+        if (copied.st_size, copied.st_mtime_ns) == (original.st_size, original.st_mtime_ns):
+            return
+    await block_volume_files.copy(copy.path, part.source / FILE)
+
+
+async def _track(disk: LiveDisk, part: _Part, chain: Chain) -> None:
+    """Have the changes recorded for the next backup. Beginning before the moment merely adds a few."""
+    granularity = disk_segments.segment_size(await block_volume_files.current_size(part.source))
+    await disk.track(chain.target, _mark(chain.backup, part), granularity, keep=_mark(chain.previous, part))
+
+
+def _mark(backup: str, part: _Part) -> str:
+    return f"{backup}/{part.tree}"  # The next backup may have another volume under this tree's name.
+
+
+async def _describe_disk(part: _Part, volume: Path, disk: LiveDisk | None, chain: Chain) -> CapturedDisk:
+    """Find what has changed since the previous backup. Asking after the moment merely adds a few segments."""
+    size = await block_volume_files.current_size(volume)
+    changes = await disk.changes(chain.target, _mark(chain.previous, part)) if disk else None
+    return CapturedDisk(part.driver, size, None if changes is None else disk_segments.touched(size, changes))
+
+
+async def _copy_live_disk(subject: Subject, part: _Part, captured: Captured, log: UndoLog) -> None:
+    disk = captured.disks[part.tree]
+    copy = captured.trees[part.tree]
+    extents = [range(disk.size)]
+    if disk.changed is not None:
+        extents = [disk_segments.extent(disk.size, offset) for offset in sorted(disk.changed)]
+    await block_volume_files.copy_extents(part.source, copy, disk.size, extents)
+    if not await fsutil.apply_undo_log(log, copy):
+        raise CaptureLost(f"The backup of {subject.label} was interrupted by a stop or a change of disks. Repeat it")

@@ -1,8 +1,9 @@
 """How a backup is stored in a repository. This format must stay readable, and doc/offsite-backups.md describes it.
 
 A backup consists of restic snapshots with the tag `backup=ID`: one of the files, one for each tree that has sparse
-files, and last one with the manifest. Only the manifest makes a backup complete, because restic can leave an incomplete
-snapshot, which an append-only target cannot delete. Its tag has the catalogue's entry, so one listing finds them all.
+files, one for each disk, and last one with the manifest. Only the manifest makes a backup complete, because restic can
+leave an incomplete snapshot, which an append-only target cannot delete. Its tag has the catalogue's entry, so one
+listing finds them all.
 """
 
 import base64
@@ -15,7 +16,7 @@ from urllib.parse import quote, unquote_to_bytes
 import msgspec
 
 from lxdnode.drivers.devices.disk import attaches_volume, volume_name
-from lxdnode.drivers.restic import sparse_files
+from lxdnode.drivers.restic import disk_segments, sparse_files
 from lxdnode.drivers.restic.repository import Repository, Snapshot
 from lxdnode.drivers.storage.base import ContentType
 from lxdnode.node.errors import NodeError
@@ -32,6 +33,8 @@ INSTANCE_TREE = "instance"
 DATABASE_TREE = "database"
 FILES_PART = "files"
 MANIFEST_PART = "manifest"
+PARTIAL_PART = "partial"
+"""Marks the first rounds of a disk's backup, which no restore needs."""
 _VERSION = 1
 
 
@@ -110,6 +113,7 @@ class Manifest(msgspec.Struct):
 
     Attributes:
         sparse: By tree, the percent-encoded relative paths of the files that are in its archive of sparse files.
+        disks: By tree, the size in bytes of its disk, which is stored in segments.
         sequence: That of the `Backup`, for those who restore without lxd-node.
         left_out: The instance's volumes that have opted out of backups. They have no tree.
     """
@@ -119,6 +123,7 @@ class Manifest(msgspec.Struct):
     image: SavedImage | None = None
     cluster: SavedCluster | None = None
     sparse: dict[str, list[str]] = {}
+    disks: dict[str, int] = {}
     sequence: int = 0
     left_out: list[SavedVolume] = []
     version: int = _VERSION
@@ -171,6 +176,11 @@ def tags(backup: str, part: str) -> list[str]:
 def sparse_part(tree: str) -> str:
     """Return the part that has the sparse files of a tree."""
     return f"sparse-{tree}"
+
+
+def disk_part(tree: str) -> str:
+    """Return the part that has the disk of a tree."""
+    return f"disk-{tree}"
 
 
 def entry_tag(entry: Entry) -> str:
@@ -226,4 +236,7 @@ class SavedBackup:
         names = [os.fsdecode(unquote_to_bytes(name)) for name in self.manifest.sparse.get(tree, ())]
         if names := [name for name in names if not path or f"{name}/".startswith(f"{path}/")]:
             await sparse_files.restore(self.repository, tags(self.id, sparse_part(tree)), target, names)
+        if tree in self.manifest.disks and not path:
+            size = self.manifest.disks[tree]
+            await disk_segments.restore(self.repository, tags(self.id, disk_part(tree)), target, size)
         await self.repository.restore(tags(self.id, FILES_PART), tree, target, path)

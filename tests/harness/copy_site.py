@@ -145,7 +145,7 @@ def create_pool(stack: ExitStack, members: list[Daemon], name: str, driver: str)
 
 
 @contextmanager
-def running_site(driver: str, directory: Path, image: bytes) -> Iterator[Site]:
+def running_site(driver: str, directory: Path, image: bytes, program: list[str] | None = None) -> Iterator[Site]:
     """Yield a site with the pool `main`, the image `busybox` and the restricted project `tenant`."""
     if driver in REQUIREMENTS:
         REQUIREMENTS[driver]()
@@ -153,6 +153,7 @@ def running_site(driver: str, directory: Path, image: bytes) -> Iterator[Site]:
     near, second, far = hosts.members
     ceph = Ceph(directory / "osd", hosts.switch.host(4)) if driver == "ceph" else None
     for host in hosts.members:
+        host.program = program or host.program
         host.extra |= without_programs("criu", directory) | (ceph.environment if ceph else {})
         if driver == "dir":  # Shift the owners on disk, as on ZFS 2.1, so that every host tests both methods.
             host.extra["LXD_IDMAPPED_MOUNTS_DISABLE"] = "true"

@@ -224,7 +224,15 @@ PARTS = {
     ),
     "vms": Part(
         "virtual machines, under emulation where KVM does not work",
-        (*_VMS, *_STORAGE, "node/instances/driver", "node/moves", "node/instances/running"),
+        (
+            *_VMS,
+            *_STORAGE,
+            "drivers/restic",
+            "node/offsite_backups",
+            "node/instances/driver",
+            "node/moves",
+            "node/instances/running",
+        ),
         _LONG,
         "integration/vms/",
     ),

@@ -8,7 +8,7 @@ import trio
 from lxdnode.drivers.storage.snapshot_keys import find_next_due
 from lxdnode.node.offsite_backups import coverage, manager
 from lxdnode.node.offsite_backups.backups import Backups
-from lxdnode.node.offsite_backups.capture import Captured
+from lxdnode.node.offsite_backups.capture import Captured, Chain
 
 
 def due_at_times_in(file: str) -> None:
@@ -31,8 +31,8 @@ def due_at_times_in(file: str) -> None:
 def _date_backups_ahead(file: str) -> None:
     capture = Backups._capture
 
-    async def shifted(self: Backups, stack: AsyncExitStack, subject: coverage.Subject) -> Captured:
-        captured = await capture(self, stack, subject)
+    async def shifted(self: Backups, stack: AsyncExitStack, subject: coverage.Subject, chain: Chain) -> Captured:
+        captured = await capture(self, stack, subject, chain)
         with suppress(FileNotFoundError):
             captured.at += float(await trio.Path(file).read_text())
         return captured

@@ -1,4 +1,4 @@
-"""Hold a daemon at a phase of saving, restoring or live-migrating a virtual machine."""
+"""Hold a daemon at a phase of saving, restoring, copying or live-migrating a virtual machine."""
 
 import subprocess
 from collections.abc import Iterator
@@ -10,6 +10,8 @@ from unittest.mock import patch
 from lxdnode.drivers.qemu import migration
 from lxdnode.drivers.qemu.machine import Machine
 from lxdnode.drivers.qemu.qmp import Monitor
+from lxdnode.drivers.restic import disk_segments
+from lxdnode.drivers.storage import block_volume_files
 from lxdnode.node.instances.qemu.checkpoints import Checkpoints
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
@@ -29,6 +31,8 @@ _STEPS = {
     "memory": (migration, "accept_memory"),
     "sent": (MoveSource, "_final_pass"),
     "commit": (MoveTarget, "_commit_move"),
+    "copy": (block_volume_files, "copy_extents"),
+    "upload": (disk_segments, "back_up"),
     "resume": (Runner, "resume_after_move"),
 }
 """The step before which each phase is held. The name of a QMP command is a phase too."""
