@@ -201,7 +201,7 @@ class Provider:
                     http_client.ConnectionOptions(proxies=self._proxies()),
                     limit=_RESPONSE_LIMIT,
                     method="POST" if body else "GET",
-                    headers={"accept": "application/json", "user-agent": "lxd-node", **headers},
+                    headers={"accept": "application/json", **headers},
                     body=body,
                 )
         except trio.TooSlowError:

@@ -20,7 +20,10 @@ from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.tls.fingerprint import fingerprint_of, fingerprint_of_pem
 from lxdnode.node.tls.stream import RecordLimitedStream
 from lxdnode.node.trio_util import StreamWrapper
+from lxdnode.node.version import VERSION
 
+_USER_AGENT = f"lxd-node/{VERSION}"
+"""The default of each request. Some content delivery networks refuse a request without one."""
 _CONNECT_TIMEOUT = 10.0
 _READ_TIMEOUT = 60.0
 """Seconds without data from a server after which a request fails."""
@@ -287,7 +290,7 @@ async def _exchange(
         more = {}
         if proxy and parts.scheme == "http":
             path, more = f"http://{host}{path}", _credentials(proxy)
-        sent = {"host": host, **headers, **more}
+        sent = {"host": host, "user-agent": _USER_AGENT, **headers, **more}
         async with httpcore_adapter.send(stream, method, path, sent, body, _READ_TIMEOUT) as response:
             yield response
     except trio.BrokenResourceError as error:
@@ -372,7 +375,7 @@ async def _tunnel(proxy: str, host: str, port: int) -> trio.abc.Stream:
     stream = await _connect_proxy(proxy)
     try:
         target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        headers = {"host": target, **_credentials(proxy)}
+        headers = {"host": target, "user-agent": _USER_AGENT, **_credentials(proxy)}
         async with httpcore_adapter.send(stream, "CONNECT", target, headers, b"", _READ_TIMEOUT) as response:
             status = response.status
         if status != 200:

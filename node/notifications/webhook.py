@@ -15,7 +15,6 @@ from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.notifications.channels import setting
 from lxdnode.node.notifications.messages import Message
 from lxdnode.node.notifications.records import Channel
-from lxdnode.node.version import VERSION
 
 _RESPONSE_LIMIT = 1 << 20
 
@@ -32,11 +31,7 @@ async def send(channel: Channel, message: Message, proxies: Proxies) -> None:
     text = html.escape(message.text, quote=False)
     is_full = setting(channel, "webhook.format") == "full"
     body = msgspec.json.encode(msgspec.structs.replace(message, text=text) if is_full else {"text": text})
-    headers = {
-        "content-type": "application/json",
-        "content-length": str(len(body)),
-        "user-agent": f"lxd-node/{VERSION}",
-    }
+    headers = {"content-type": "application/json", "content-length": str(len(body))}
     if authorization := setting(channel, "webhook.authorization") or _basic_authorization(url):
         headers["authorization"] = authorization
     options = client.ConnectionOptions(setting(channel, "certificate"), proxies)

@@ -65,6 +65,13 @@ async def test_redirect_is_followed_and_path_is_quoted() -> None:
         assert (await http_client.fetch(url, limit=10)).body == b"ok"
 
 
+async def test_request_names_lxd_node() -> None:
+    asked: list[bytes] = []
+    async with answering("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n", asked) as url:
+        await http_client.fetch(url, limit=10)
+    assert b"\r\nuser-agent: lxd-node/" in asked[0]
+
+
 async def test_authorization_is_not_sent_to_other_host_on_redirect() -> None:
     asked: list[bytes] = []
     async with answering("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", asked) as present:
