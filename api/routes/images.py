@@ -33,7 +33,7 @@ from lxdnode.node.images.images import UploadOptions
 from lxdnode.node.images.records import USES, ImageUse, Remote, image_group, secret_of
 from lxdnode.node.images.records import Image as Record
 from lxdnode.node.images.remotes import url as remote_url
-from lxdnode.node.images.remotes.base import is_fingerprint
+from lxdnode.node.images.remotes.offered import is_fingerprint
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.volumes.publish import PublishSource, publish

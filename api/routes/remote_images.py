@@ -11,7 +11,7 @@ from lxdnode.api.responses import sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.errors import Invalid
 from lxdnode.node.images.records import Remote
-from lxdnode.node.images.remotes.base import OfferedImage
+from lxdnode.node.images.remotes.offered import OfferedImage
 
 blueprint = ApiBlueprint("remote_images", __name__)
 

@@ -9,7 +9,6 @@ import msgspec
 import trio
 
 from lxdnode.drivers.config import format_size, is_true
-from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.oci.reference import Reference
@@ -23,8 +22,9 @@ from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.metadata import check_file_boundary, describe
 from lxdnode.node.images.records import IMAGES, OCI, Image, Remote, image_group
-from lxdnode.node.images.remotes.base import FoundImage, ImageServer, OfferedImage, is_fingerprint
+from lxdnode.node.images.remotes.base import FoundImage, ImageServer
 from lxdnode.node.images.remotes.lxd import LxdServer
+from lxdnode.node.images.remotes.offered import MAX_OFFERED, OfferedImage, is_fingerprint
 from lxdnode.node.images.remotes.simplestreams import ListingCache, SimplestreamsServer
 from lxdnode.node.images.remotes.url import DirectServer
 from lxdnode.node.projects.addresses import destination_filter
@@ -37,8 +37,8 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT
 ProgressCallback = Callable[[str], None]
 """Callback that receives the text for an operation's `download_progress` metadata."""
 _REPORT_INTERVAL = 1.0
-_MAX_OFFERED = 2000
-_LIST_TIMEOUT = 120.0
+_LIST_TIMEOUT = 600.0
+"""Seconds. 200 MB take that long at 3 Mbit/s."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,9 +122,8 @@ class Downloads:
             with trio.move_on_after(_LIST_TIMEOUT):
                 async with self._node.locks.hold_named(f"image-list:{requestor}", "download"):
                     if source.protocol == "lxd":
-                        return (await LxdServer(source, "", options).offered())[:_MAX_OFFERED]
-                    listing = await self._listings.get(source.server, options)
-                    return (await compute(listing.offered))[:_MAX_OFFERED]
+                        return (await LxdServer(source, "", options).offered())[:MAX_OFFERED]
+                    return (await self._listings.get(source.server, options)).offered
             raise NodeError("the server is too slow")
         except Forbidden:
             raise
@@ -279,9 +278,12 @@ class Downloads:
         image = await describe(files)
         await check_file_boundary(files, image)
         advertised = remote_image.image or image
+        # `incus-simplestreams` does not copy an image's requirements into its list.
+        required = {key: value for key, value in image.properties.items() if key.startswith("requirements.")}
         # Take the architecture from the files: this record also serves requests to other servers for the same image.
         return msgspec.structs.replace(
             advertised,
+            properties=required | advertised.properties,
             architecture=image.architecture,
             type=image.type,
             disk_size=image.disk_size,

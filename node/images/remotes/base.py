@@ -1,19 +1,15 @@
 """Common interface of the remote image server protocols, and downloading of files with hash verification."""
 
 import hashlib
-import re
 from dataclasses import dataclass
 from typing import Protocol
-
-import msgspec
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.images.http_bodies import Write
 from lxdnode.node.images.records import Image
-
-_FINGERPRINT = re.compile(r"[0-9a-f]{64}")
+from lxdnode.node.images.remotes.offered import is_fingerprint
 
 
 @dataclass(frozen=True)
@@ -41,16 +37,6 @@ class FoundImage:
     files: tuple[RemoteFile, ...] = ()
 
 
-class OfferedImage(msgspec.Struct):
-    """An entry in the list of a server's images. `type` is an instance type, and `size` is in bytes."""
-
-    fingerprint: str
-    type: str
-    aliases: list[str]
-    description: str
-    size: int
-
-
 class ImageServer(Protocol):
     """Client for one remote image server. Methods raise NodeError with LXD's messages."""
 
@@ -59,11 +45,6 @@ class ImageServer(Protocol):
 
     async def download(self, remote_image: FoundImage, write: Write) -> None:
         """Download an image and pass its parts to `write`, in the order in which its fingerprint hashes them."""
-
-
-def is_fingerprint(text: str) -> bool:
-    """Return whether a string is a full image fingerprint."""
-    return _FINGERPRINT.fullmatch(text) is not None
 
 
 def validate_fingerprint(fingerprint: str, server: str) -> str:

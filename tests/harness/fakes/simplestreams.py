@@ -2,10 +2,14 @@
 
 import hashlib
 import json
+from collections.abc import Iterator
 from typing import Any
 
 from scripts.lib import busybox
 from tests.harness.fakes import https_server
+
+INDEX = b'{"index": {"images": {"datatype": "image-downloads", "path": "images.json", "products": ["x"]}}}'
+"""The index of a server whose only list is images.json."""
 
 
 class SimplestreamsRemote:
@@ -45,3 +49,23 @@ class SimplestreamsRemote:
 def item(kind: str, path: str, content: bytes) -> dict[str, Any]:
     """Return the entry of an index for one file of an image."""
     return {"ftype": kind, "path": path, "size": len(content), "sha256": hashlib.sha256(content).hexdigest()}
+
+
+def ubuntu_list(releases: int) -> Iterator[bytes]:
+    """Yield a list in the format of Ubuntu's. Each release has the alias of its number, 100 builds and 0.4 MB."""
+    kinds = "disk1.img lxd.tar.xz manifest ova root.manifest root.tar.xz squashfs squashfs.manifest tar.gz vhd vmdk"
+    yield b'{"products": {"": {}'
+    for release in range(releases):
+        versions = {}
+        for serial in (f"{2000 + build // 4}010{1 + build % 4}" for build in range(100)):
+            items = {}
+            for kind in kinds.split():
+                path = f"server/releases/r{release}/release-{serial}/ubuntu-{release}.04-server-cloudimg-amd64.{kind}"
+                items[kind] = item(kind, path, path.encode()) | {"md5": "0" * 32}
+            for combined in ("disk1-img", "rootxz", "squashfs"):
+                fingerprint = hashlib.sha256(f"{release}{serial}{combined}".encode()).hexdigest()
+                items["lxd.tar.xz"][f"combined_{combined}_sha256"] = fingerprint
+            versions[serial] = {"items": items, "label": "release", "pubname": f"ubuntu-r{release}-amd64-{serial}"}
+        product = {"aliases": str(release), "arch": "amd64", "os": "ubuntu", "release": f"r{release}"}
+        yield f', "{release}": {json.dumps(product | {"versions": versions}, indent=2)}'.encode()
+    yield b"}}"

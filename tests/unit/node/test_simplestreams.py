@@ -1,14 +1,14 @@
-"""Interpretation of simplestreams indexes: version selection, aliases and resource limits."""
+"""Interpretation of simplestreams indexes: version selection, aliases and properties."""
 
-import time
+import io
+import json
 
-import msgspec
 import pytest
 
 from lxdnode.node.errors import NodeError
-from lxdnode.node.http import client as http_client
-from lxdnode.node.http.connection import HttpResponse
-from lxdnode.node.images.remotes.simplestreams import Listing, Products, _ListFetcher, listing
+from lxdnode.node.images.remotes.simplestreams_listing import Listing
+from lxdnode.node.images.remotes.simplestreams_reader import read_listing
+from tests.harness.fakes.simplestreams import INDEX
 
 A, B, C = ("a" * 64, "b" * 64, "c" * 64)
 SERVER = "https://images.example"
@@ -28,7 +28,8 @@ def version(**combined: str) -> dict[str, object]:
 
 def read(*products: dict[str, object], server: str = SERVER) -> Listing:
     named = {str(number): product for number, product in enumerate(products)}
-    return listing(server, [msgspec.convert({"products": named}, Products)])
+    files = {"streams/v1/index.json": INDEX, "images.json": json.dumps({"products": named}).encode()}
+    return read_listing(server, lambda path: io.BytesIO(files[path]))
 
 
 def product(aliases: str = "x", arch: str = "amd64", **more: object) -> dict[str, object]:
@@ -39,10 +40,7 @@ def test_squashfs_and_its_specific_hash_are_preferred() -> None:
     versions = {"20180720": version(combined_squashfs_sha256=A, combined_rootxz_sha256=B, combined_sha256=C)}
     result = read(product(versions=versions)).find("x")
     assert (result.fingerprint, result.size) == (A, 30)
-    assert [(file.part, file.url, file.sha256) for file in result.files] == [
-        ("metadata", f"{SERVER}/d/lxd.tar.xz", "m"),
-        ("rootfs", f"{SERVER}/d/root.squashfs", "s"),
-    ]
+    assert [(file.path, file.sha256) for file in result.files] == [("d/lxd.tar.xz", "m"), ("d/root.squashfs", "s")]
     common = {"20180720": version(combined_rootxz_sha256=B, combined_sha256=C)}
     assert read(product(versions=common)).find("x").fingerprint == C
     tarball = {"20180720": version(combined_rootxz_sha256=B)}
@@ -83,7 +81,7 @@ def test_invalid_versions_are_skipped() -> None:
         "20180104": {"items": {}},
     }
     result = read(product(versions=versions), product(arch="z80", versions={"20180101": version(combined_sha256=A)}))
-    assert (result.images, result.aliases) == ({}, {})
+    assert ([block.fingerprints for block in result.blocks], result.aliases) == ([""], {})
 
 
 def test_missing_or_ambiguous_image_gives_lxd_error() -> None:
@@ -103,32 +101,59 @@ def test_ubuntu_prefix_is_stripped_on_ubuntu_server() -> None:
     assert "ubuntu/18.04" in read(product(aliases="ubuntu/18.04", versions=versions)).aliases
 
 
-def test_long_product_name_is_not_copied_per_version() -> None:
-    versions = {f"20180101_{number}": version(combined_sha256=f"{number:064}") for number in range(50)}
-    result = read(product(os="x" * 2**20, release_title="y" * 2**20, versions=versions))
-    assert 0 < sum(len(one.image.properties["description"]) for one in result.images.values() if one.image) < 2**20
+@pytest.mark.parametrize(
+    ("older", "newer"),
+    [
+        ("20261230_05:24", "20261230_17:10"),
+        ("20261230_0524", "20261230_1710"),
+        ("202612300524", "202612301710"),
+        ("20261230", "20261230.1"),
+        ("20261230.9", "20261230.10"),
+        ("20261230_23:00", "20261231"),
+    ],
+)
+def test_alias_resolves_to_newest_build_of_a_day(older: str, newer: str) -> None:
+    builds = [(older, version(combined_sha256=A)), (newer, version(combined_sha256=B))]
+    for order in (builds, builds[::-1]):
+        assert read(product(versions=dict(order))).find("x").fingerprint == B
+        assert read(*(product(versions=dict([build])) for build in order)).find("x").fingerprint == B
 
 
-@pytest.mark.parametrize("key", ["os", "release", "support_eol"])
-def test_long_product_field_is_not_processed_per_version(key: str) -> None:
-    """A sort holds the GIL, so a slow one blocks every thread."""
-    count = 50 if key == "support_eol" else 3000
-    versions = {f"{2000 + number * 7919 % 3001}0101": version(combined_sha256=A) for number in range(count)}
-
-    def seconds(length: int) -> float:
-        products = [product(versions=versions) | {key: "x" * length + end} for end in ("x", "x")]
-        started = time.thread_time()
-        read(*products)
-        return time.thread_time() - started
-
-    # Under coverage, the versions alone can take a second.
-    assert seconds(12 << 20) < max(1, 2 * seconds(1))
+@pytest.mark.parametrize("key", ["requirements", "lxd_requirements"])
+def test_requirements_and_variant_become_properties(key: str) -> None:
+    listed = product(versions={"20180101": version(combined_sha256=A)}, variant="cloud", release_title="One")
+    properties = read(listed | {key: {"secureboot": "false"}}).find("x").properties
+    assert (properties["requirements.secureboot"], properties["variant"]) == ("false", "cloud")
+    assert properties["description"] == "X One amd64 (cloud) (20180101)"
 
 
-async def test_index_with_invalid_utf8_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def ask(*_arguments: object, limit: int) -> HttpResponse:
-        return HttpResponse(200, {}, b'{"products": {"\xff": {}}}')
+@pytest.mark.parametrize(
+    ("stated", "container", "vm", "offered"),
+    [
+        ("", True, True, "container"),
+        ("container", True, False, "container"),
+        ("virtual-machine", False, True, "virtual-machine"),
+    ],
+)
+def test_unified_image_has_the_stated_type(stated: str, container: bool, vm: bool, offered: str) -> None:
+    unified = {"ftype": "incus_combined.tar.gz", "path": "p", "size": 1, "sha256": A, "combined_type": stated}
+    result = read(product(versions={"20180101": {"items": {"1": unified}}}))
+    assert ("x/amd64" in result.aliases, "x/amd64" in result.vm_aliases) == (container, vm)
+    assert [image.type for image in result.offered] == [offered]
 
-    monkeypatch.setattr(http_client, "fetch", ask)
-    with pytest.raises(NodeError, match="is not a valid simplestreams image list"):
-        await _ListFetcher(SERVER, http_client.ConnectionOptions()).get("images.json", Products)
+
+def test_disk_is_preferred_to_newer_unified_image_of_unknown_type() -> None:
+    unified = {"items": {"1": {"ftype": "incus_combined.tar.gz", "path": "p", "size": 1, "sha256": A}}}
+    result = read(product(versions={"20180101": version(**{"combined_disk1-img_sha256": B}), "20190101": unified}))
+    assert (result.find("x").fingerprint, result.find("x", "virtual-machine").fingerprint) == (A, B)
+
+
+def test_every_build_is_found_by_its_fingerprint() -> None:
+    versions = {f"20180101.{number}": version(combined_sha256=f"{number:064}") for number in range(250)}
+    result = read(product(versions=versions))
+    assert [result.find(f"{number:064}").properties["serial"] for number in range(250)] == list(versions)
+
+
+@pytest.mark.parametrize("more", [{"os": "x" * 10_000}, {"requirements": {str(key): "1" for key in range(1000)}}])
+def test_build_that_is_too_large_for_a_record_is_skipped(more: dict[str, object]) -> None:
+    assert read(product(versions={"20180101": version(combined_sha256=A)}) | more).aliases == {}

@@ -15,8 +15,6 @@ from lxdnode.drivers.images import metadata
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.exports import importer
 from lxdnode.node.http import client as http_client
-from lxdnode.node.http.client import ConnectionOptions
-from lxdnode.node.images.remotes import simplestreams
 from lxdnode.node.migration_protocol.messages import MAX_MESSAGE_SIZE, Header, Snapshot, encode_header
 from lxdnode.node.migration_protocol.session import Sink
 from scripts.lib.busybox import Entry, archive
@@ -84,25 +82,6 @@ async def test_migration_header_with_invalid_utf8_is_rejected() -> None:
     message = encode_header(Header(snapshots=(Snapshot("one", {"user.key": "VALUE"}),)))
     with pytest.raises(NodeError, match="not valid UTF-8"):
         await Sink(cast(Any, Source(message.replace(b"VALUE", b"\xff" * 5))), print).receive_header()
-
-
-@pytest.mark.parametrize(
-    "listed",
-    [
-        ",".join(f'"{number}":{{}}' for number in range(500_000)),
-        f'"x":{{"products":["{"a,b," * 500_000}"]}}',
-        '"x":{"products":["' + r"a\u002cb\u002C" * 500_000 + '"]}',
-    ],
-    ids=["objects", "names", "escaped"],
-)
-async def test_oversized_simplestreams_index_is_rejected(listed: str) -> None:
-    body = f'{{"index":{{{listed}}}}}'
-    async with (
-        answering(f"HTTP/1.1 200 OK\r\nContent-Length: {len(body)}\r\n\r\n{body}") as url,
-        assert_loop_responsive(),
-    ):
-        with pytest.raises(NodeError, match="lists more than can be kept in memory"):
-            await simplestreams.ListingCache().get(url, ConnectionOptions())
 
 
 @pytest.mark.parametrize("crumb", ["HTTP/1.1 100 Continue\r\n\r\n", "1\r\nx\r\n"])
