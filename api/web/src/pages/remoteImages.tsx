@@ -21,7 +21,7 @@ export function remoteSource(text: (name: string) => string) {
 
 export function RemoteImageFields({ isVm, setVm }: { isVm: boolean; setVm: (isVm: boolean) => void }) {
   const { api } = useScope();
-  const [server, setServer] = useState("https://images.linuxcontainers.org");
+  const [server, setServer] = useState("https://images.lxd.canonical.com");
   const [protocol, setProtocol] = useState("simplestreams");
   const [name, setName] = useState("");
   // The daemon contacts a server only when the user asks for it.
