@@ -474,13 +474,20 @@ DEVICE_RULES = {
 
 
 def check_devices(view: View, project: Project, subject: str, devices: Mapping[str, Device]) -> None:
-    """Raise Forbidden if a restricted project may not use one of the devices of `subject`, or so many NICs."""
+    """Raise Forbidden if a restricted project may not use one of the devices of `subject`, or so many of a kind."""
     nics = sum(device.get("type") == "nic" for device in devices.values())
     if nics > _MAX_NICS and _setting(project, _NIC) == "managed":
         raise Forbidden(
             f'Too many network devices on {subject} of project "{project.name}": it has {nics}, and at most '
             f"{_MAX_NICS} are allowed {_cite(project, _NIC)}"
         )
+    for source in GENERATED_SOURCES:  # Each is a file in the state directory, outside `limits.disk`.
+        names = sorted(name for name, device in devices.items() if device.get("source") == source)
+        if len(names) > 1:
+            raise Forbidden(
+                f'Too many disks with source={source} on {subject} of project "{project.name}": a restricted project '
+                f'allows one. Remove "{names[0]}" or "{names[1]}"'
+            )
     for name, device in sorted(devices.items()):
         prefix = f'Invalid device "{name}" on {subject} of project "{project.name}"'
         if device.get("type") not in DEVICE_RULES:

@@ -309,6 +309,19 @@ def test_restricted_container_cannot_take_all_ports_of_a_bridge() -> None:
         database.transact(creation("b", devices=nics | {"more": MANAGED_NIC}))
 
 
+@pytest.mark.parametrize("source", ["agent:config", "cloud-init:config"])
+def test_restricted_vm_has_one_generated_drive_of_each_kind(source: str) -> None:
+    drives = {kind: {"type": "disk", "source": f"{kind}:config"} for kind in ("agent", "cloud-init")}
+    more = {"more": {"type": "disk", "source": source}}
+    database = Database(RESTRICTED | {"restricted.devices.disk": "allow"})
+    database.transact(creation("a", type="virtual-machine", devices=drives))
+    with pytest.raises(Forbidden, match=f"Too many disks with source={source}"):
+        database.transact(creation("b", type="virtual-machine", devices=drives | more))
+    with pytest.raises(Forbidden, match='Too many disks .* on virtual machine "a"'):
+        database.transact(lambda tx: profile_db.replace(tx, "p", "default", "", {}, ROOT | more))
+    Database({}).transact(creation("b", type="virtual-machine", devices=drives | more))
+
+
 def test_concurrent_uploads_share_the_disk_limit(tmp_path: Path) -> None:
     view = Database({"limits.disk": "100"}).view
     with closing(Upload(view, "p", tmp_path)) as first, closing(Upload(view, "p", tmp_path)) as second:
