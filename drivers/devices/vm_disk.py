@@ -57,6 +57,7 @@ def open_disk(context: DeviceContext, is_cdrom: bool) -> Disk:
                 raise
             is_direct = False
             descriptor = os.open(f"/proc/self/fd/{pinned}", flags)
+    has_agent = context.entry.get("source") == "agent:config"
     return Disk(
         descriptor=descriptor,
         is_block_device=stat.S_ISBLK(mode),
@@ -65,7 +66,9 @@ def open_disk(context: DeviceContext, is_cdrom: bool) -> Disk:
         is_cdrom=is_cdrom,
         ignores_flushes=cache == "unsafe",
         bus=bus_of(context.entry),
-        serial="incus_agent" if context.entry.get("source") == "agent:config" else "",  # Incus's loader looks for this.
+        # The loaders in Incus's and LXD's images each look for their own link in /dev/disk/by-id, and a drive has one.
+        serial="incus_agent" if has_agent else "",
+        second_serial="lxd_agent" if has_agent else "",
     )
 
 

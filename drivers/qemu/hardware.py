@@ -30,6 +30,7 @@ class Disk:
     Attributes:
         is_direct: Whether `descriptor` has O_DIRECT.
         bus: The value of `io.bus`.
+        second_serial: The serial number of a second drive with the same CD-ROM, or "" for none.
     """
 
     descriptor: int
@@ -40,6 +41,7 @@ class Disk:
     ignores_flushes: bool
     bus: str
     serial: str = ""
+    second_serial: str = ""
 
 
 def device_id(name: str) -> str:
@@ -74,6 +76,10 @@ async def add_disk(machine: Machine, name: str, disk: Disk, boot_index: int) -> 
         if '" lock' in str(error):
             raise InvalidSetting(f'Disk "{name}" is in use by another virtual machine. Detach it there first') from None
         raise
+    if disk.second_serial:
+        address = {"bus": "scsi.0", "scsi-id": machine.layout.target_of(name), "lun": 1}
+        names = {"id": f"{id}-2", "serial": disk.second_serial, "device_id": disk.second_serial}
+        await machine.monitor.execute("device_add", {"driver": "scsi-cd", "drive": id, **address, **names})
 
 
 async def _plug_disk(machine: Machine, name: str, disk: Disk, device: dict[str, Any], serial: str) -> None:
@@ -125,6 +131,7 @@ async def _plug(machine: Machine, name: str, driver: str, properties: Mapping[st
 async def remove(machine: Machine, name: str) -> None:
     """Unplug a disk, share or NIC, or what a failure has left of it. A PCIe device needs the guest's consent."""
     id = device_id(name)
+    await _unplug(machine, f"{id}-2", f'device "{name}"')
     await _unplug(machine, id, f'device "{name}"')
     if id in await machine.monitor.node_sizes():
         await undo_logs.abort(machine.monitor)
