@@ -26,7 +26,14 @@ from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, err
 from lxdnode.node.failover.records import FAILOVERS, HANDOVERS, REPLICAS, replicas_of
 from lxdnode.node.instances import failover_policy, name_reservations, snapshot_db
 from lxdnode.node.instances.addresses import ip_allocations, ports
-from lxdnode.node.instances.config import applicability, cloud_init, unsupported_keys, validation, volatile
+from lxdnode.node.instances.config import (
+    applicability,
+    cloud_init,
+    image_requirements,
+    unsupported_keys,
+    validation,
+    volatile,
+)
 from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
 from lxdnode.node.instances.records import (
     FAILURES,
@@ -40,6 +47,8 @@ from lxdnode.node.instances.records import (
     STATUS,
     STOPPED,
     UPDATES,
+    Config,
+    Devices,
     Expanded,
     Failure,
     Instance,
@@ -53,7 +62,7 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import nic_acls
 from lxdnode.node.networks.records import NETWORKS, find_network_id, ports_of
 from lxdnode.node.profiles import bounds
-from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects import limits, trash
 from lxdnode.node.projects.records import HELD_ALLOCATIONS, HeldAllocation, get_project, qualify, with_project
 from lxdnode.node.storage import backup_db, disks
@@ -97,7 +106,8 @@ class InstanceSpec:
         created_at: Unix timestamp, or None for now.
         source_config: Configuration and devices of the source instance. Unsupported keys in it, such as those of a
             newer server, are preserved.
-        is_new: It has no other instance as its source, so it is refused if it asks for a failover that cannot work.
+        is_new: It has no other instance as its source, so it gets the settings that its image needs, and is refused
+            if it asks for a failover that cannot work.
         is_adopted: The instance's volume is already here, so its configuration may exceed the bounds.
         is_restored: It comes from a backup or an orphaned volume, so it may break its placement group.
         overlay_addresses: The IP addresses that its NICs on overlays get if they are free, by device.
@@ -168,6 +178,8 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
         raise NodeError("Requested architecture isn't supported by this host")
     own, volatile_keys = volatile.split(without_empty(wanted.config))
     local = {name: without_empty(entry) for name, entry in wanted.devices.items()}
+    if wanted.is_new:
+        own, local = _suit_image(wanted.type, own, local, [profile for _, profile in profiles])
     size = bounds.measure(own | volatile_keys, local, (profile for _, profile in profiles))
     bounds.check(f'Instance "{wanted.name}" with its profiles', size, size if wanted.is_adopted else None)
     with error_context(_CREATING):
@@ -218,6 +230,14 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
     if wanted.is_new:  # A backup or a replica must be restorable anywhere.
         failover_policy.check(tx, id)
     return instance
+
+
+def _suit_image(
+    instance_type: str, config: Config, devices: Devices, profiles: list[Profile]
+) -> tuple[Config, Devices]:
+    """Return an instance's own configuration and devices, with the settings that its image needs."""
+    keys, drives = image_requirements.missing_settings(instance_type, *apply_profiles(profiles, config, devices))
+    return config | keys, devices | drives
 
 
 def mark_created(
@@ -348,7 +368,10 @@ def record_rebuild(tx: Tx, id: str, image_keys: Mapping[str, str], architecture:
     config = {key: value for key, value in old.config.items() if not key.startswith("image.")}
     config |= without_empty(volatile.split(image_keys)[0])
     tx.is_mandatory = True
-    put(tx, id, old, msgspec.structs.replace(old, config=config, architecture=architecture or old.architecture))
+    profiles = [profile for key in old.profiles if (profile := tx.get(PROFILES, key))]
+    config, devices = _suit_image(old.type, config, old.devices, profiles)
+    architecture = architecture or old.architecture
+    put(tx, id, old, msgspec.structs.replace(old, config=config, devices=devices, architecture=architecture))
     transition(tx, id, STOPPED, apply_template="create", base_image=image_keys.get("volatile.base_image"))
     status = tx.get(STATUS, id) or Status()
     volatile_keys = volatile.with_kind(status.volatile, config) | cloud_init.new_id()

@@ -29,6 +29,7 @@ from lxdnode.drivers.storage.base import POOLS, rootfs_of
 from lxdnode.node.errors import (
     Invalid,
 )
+from lxdnode.node.instances.config import image_requirements
 from lxdnode.node.instances.driver.attached_devices import load_attached_devices, save_attached_devices
 from lxdnode.node.instances.driver.handle import DevlxdHandler
 from lxdnode.node.instances.driver.idmap_shift import RootfsShifter, VolumeShifter, rootfs_idmap
@@ -115,7 +116,7 @@ class LxcDriver:
         await self.validate(instance.config)
 
     def check_host(self, instance: Expanded) -> None:
-        start_settings.check_image_requirements(instance.config)
+        image_requirements.check_container(instance.config, cgroup.detect())
 
     async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> ContainerHandle:
         id = instance.id

@@ -7,9 +7,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.linux import idmap, nvidia
 from lxdnode.drivers.linux.apparmor import Confinement
-from lxdnode.drivers.linux.cgroup import detect
 from lxdnode.drivers.linux.files import Root
-from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.config import templates
 from lxdnode.node.instances.records import Expanded
 
@@ -62,14 +60,3 @@ def cgroup_name(name: str, id: str, member: int) -> str:
 def keys_with_prefix(config: Mapping[str, str], prefix: str) -> dict[str, str]:
     """Return the keys that start with `prefix`, with the prefix removed."""
     return {key.removeprefix(prefix): value for key, value in config.items() if key.startswith(prefix)}
-
-
-def check_image_requirements(config: Mapping[str, str]) -> None:
-    """Raise NodeError if a container's image needs nesting or, as systemd before 231 does, cgroup v1, but lacks it."""
-    if is_true(config.get("image.requirements.nesting")) and not is_true(config.get("security.nesting")):
-        raise NodeError("The image used by this instance requires nesting. Set security.nesting=true on the instance")
-    if config.get("image.requirements.cgroup") == "v1" and not detect().hierarchies:
-        raise NodeError(
-            "The image used by this instance requires a CGroupV1 host system. Use a newer image, or boot the host with "
-            "systemd.unified_cgroup_hierarchy=0"
-        )

@@ -23,7 +23,7 @@ from lxdnode.drivers.qemu.confinement import MachineCgroup, user_of
 from lxdnode.drivers.qemu.machine import Launcher, Machine
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.config import applicability, volatile
+from lxdnode.node.instances.config import applicability, image_requirements, volatile
 from lxdnode.node.instances.driver.attached_devices import load_attached_devices
 from lxdnode.node.instances.driver.device_setup import remove_from_host
 from lxdnode.node.instances.driver.handle import DevlxdHandler
@@ -102,12 +102,7 @@ class QemuDriver:
         if reason := self._obstacle(host.hypervisor()):
             raise Invalid(f'Instance type "virtual-machine" is not supported on this server: it {reason}')
         applicability.check_expanded(instance.type, instance.config, instance.devices)
-        has_drive = any(device.get("source") == "agent:config" for device in instance.devices.values())
-        if is_true(instance.config.get("image.requirements.cdrom_agent")) and not has_drive:
-            raise Invalid(
-                "This virtual machine image requires an agent:config disk be added. "
-                f"Run: lxc config device add {instance.name} agent disk source=agent:config"
-            )
+        image_requirements.check_drives(instance.name, instance.config, instance.devices)
 
     async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> VmHandle:
         name = instance.qualified_name

@@ -24,6 +24,7 @@ from lxdnode.node.images import db as image_db
 from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.images.images import Images, UploadOptions
 from lxdnode.node.instances import db, snapshot_db
+from lxdnode.node.instances.config.image_requirements import PREFIX
 from lxdnode.node.instances.intents import readable
 from lxdnode.node.instances.records import STOPPED, Expanded, expand
 from lxdnode.node.locks import Action
@@ -129,11 +130,14 @@ def _metadata(volume: Path, instance: Expanded, properties: Mapping[str, str] | 
     if is_application(instance.config):
         # It needs its defaults to start. It is no longer the registry's image, so it gets no reference for updates.
         properties = {"type": "oci", "oci.config": instance.config.get("image.oci.config", "{}"), **(properties or {})}
-    if text is not None and properties is None:
+    # An image server lists them outside the image's files.
+    required = {key.removeprefix("image."): value for key, value in instance.config.items() if key.startswith(PREFIX)}
+    if text is not None and properties is None and not required:
         return text
     if text is None:
         architecture = instance.record.architecture or canonical(platform.machine())
         known = Metadata(architecture=architecture, creation_date=int(time.time()))
     else:
         known = metadata.decode(text)
-    return metadata.encode(msgspec.structs.replace(known, properties=dict(properties or {})))
+    chosen = known.properties if properties is None else properties
+    return metadata.encode(msgspec.structs.replace(known, properties={**required, **chosen}))

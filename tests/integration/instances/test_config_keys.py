@@ -361,6 +361,12 @@ def test_image_can_require_nesting(boxes: Any, cluster: Cluster) -> None:
     with pytest.raises(ApiError, match="requires nesting"):
         box.start()
     box.api.patch(box.url, {"config": {"security.nesting": "true"}})
+    published = box.api.post(
+        "/1.0/images", {"source": {"type": "container", "name": box.name}, "properties": {"a": "b"}}
+    )
+    url = f"/1.0/images/{published['metadata']['fingerprint']}"
+    assert box.api.get(url)["properties"] == {"a": "b", "requirements.nesting": "true"}
+    box.api.delete(url)
     box.start()
 
 

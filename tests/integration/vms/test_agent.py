@@ -30,9 +30,9 @@ def members(request: pytest.FixtureRequest, directory: Path) -> Iterator[Cluster
         (directory / "bin/incus-agent").symlink_to(str(shutil.which("lxd-agent")))
         cluster[1].extra["PATH"] = f"{directory}/bin:{os.environ['PATH']}"
     config = {"agent.nic_config": "true", "environment.COLOR": "red", "cloud-init.user-data": "#seed"}
+    config["image.requirements.cdrom_agent"] = "true"
     devices = {
         "eth0": PROFILE["devices"]["eth0"] | {"name": "lan", "mtu": "1400"},
-        "agent": {"type": "disk", "source": "agent:config"},
         "seed": {"type": "disk", "source": "cloud-init:config"},
     }
     try:
@@ -161,6 +161,9 @@ def test_drives_have_the_agent_and_the_cloud_init_seed(api: Daemon) -> None:
         grep hostname /opt/meta-data && cat /opt/user-data
     """
     assert vms.run(api, "v1", script) == "local-hostname: v1\n#seed"
+    # From these IDs, udev makes the links that the loaders of Incus's and LXD's images look for.
+    ids = vms.run(api, "v1", "cat /sys/block/sr*/device/vpd_pg83 | tr -c a-z_ ' '")
+    assert {"incus_agent", "lxd_agent"} <= set(ids.split())
 
 
 @pytest.mark.extension("vsock_api")

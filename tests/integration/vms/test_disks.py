@@ -275,6 +275,7 @@ def test_simplestreams_alias_is_resolved_and_refreshed_by_type(
         items = listed["products"]["bb:3.8:amd64:default"]["versions"]["20180720_13:00"]["items"]
         items["meta"] |= {"ftype": metadata_type, f"combined_{disk_type.replace('.', '-')}_sha256": fingerprint}
         items["disk"] = item(disk_type, "disk", disk)
+        listed["products"]["bb:3.8:amd64:default"]["requirements"] = {"secureboot": "false"}
         site.files |= {path: json.dumps(listed).encode(), f"/{disk_type}/disk": disk}
         source = remote.source(alias="bb", certificate=(raw.with_name("site") / "web.crt").read_text())
         for kind, expected in (("container", remote.fingerprint), (VM, fingerprint)):
@@ -282,6 +283,8 @@ def test_simplestreams_alias_is_resolved_and_refreshed_by_type(
             assert api.get(f"/1.0/instances/{kind}")["config"]["volatile.base_image"] == expected
         assert api.post(f"/1.0/images/{fingerprint}/refresh", None)["metadata"] == {"refreshed": False}
     check_disk(root_image(api, VM), raw, DEFAULT_SIZE)
+    configs = [api.get(f"/1.0/instances/{kind}")["config"] for kind in ("container", VM)]
+    assert [config.get("security.secureboot") for config in configs] == [None, "false"]
 
 
 @pytest.mark.release

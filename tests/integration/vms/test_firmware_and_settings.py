@@ -213,7 +213,7 @@ def test_both_types_share_a_profile(api: Daemon, fingerprint: str) -> None:
 @pytest.mark.parametrize(
     ("fields", "error"),
     [
-        ({"config": {"image.requirements.cdrom_agent": "true"}}, "requires an agent:config disk"),
+        ({"config": {"image.requirements.secureboot": "false", "security.secureboot": "true"}}, "incompatible"),
         ({"config": BIOS | {"raw.qemu": "-nonsense"}}, "-nonsense: invalid option"),
         ({"devices": {"d": {"type": "disk", "source": "/missing"}}}, "Missing source path"),
         ({"devices": {"d": {"type": "disk", "source": "/dev/zero"}}}, "no disk image"),
