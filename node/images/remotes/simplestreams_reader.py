@@ -39,6 +39,8 @@ from lxdnode.node.images.remotes.simplestreams_listing import (
 _LIMITS = {resource.RLIMIT_DATA: 256 << 20, resource.RLIMIT_CPU: 120, resource.RLIMIT_CORE: 0}
 """Bytes and seconds. Lists of 200 MB need a quarter of this memory, and a few seconds."""
 _NOBODY = 65534
+_READ_SIZE = 4 << 20
+"""The parser scans an unfinished string again after each read, so small reads would make a long one take minutes."""
 _MAX_LISTS = 100
 _MAX_ENTRY_SIZE = 8 << 10
 """Maximum bytes of a build, which becomes a database record, and of an alias. Larger ones are skipped."""
@@ -52,7 +54,7 @@ class Readable(Protocol):
     """A file of the server."""
 
     def read(self, size: int, /) -> bytes:
-        """Return some of the next bytes, or b"" at the end. A size of 0 also returns b""."""
+        """Return the next `size` bytes, or fewer at the end."""
 
 
 class _Entry(msgspec.Struct):
@@ -122,7 +124,7 @@ def read_listing(server: str, open_file: Callable[[str], Readable]) -> Listing:
 
 def _values(file: Readable, key: str) -> Iterator[Any]:
     """Yield the values of the object that a JSON document has under `key`."""
-    return (value for _name, value in ijson.kvitems(file, key))
+    return (value for _name, value in ijson.kvitems(file, key, buf_size=_READ_SIZE))
 
 
 class _Collector:
@@ -283,12 +285,15 @@ class _RemoteFile:
         self._has_ended = False
 
     def read(self, size: int, /) -> bytes:
-        if size and not self._left and not self._has_ended:
-            (self._left,) = LENGTH.unpack(sys.stdin.buffer.read(LENGTH.size))
-            self._has_ended = not self._left
-        data = sys.stdin.buffer.read(min(size, self._left))
-        self._left -= len(data)
-        return data
+        data = bytearray()
+        while len(data) < size and not self._has_ended:
+            if not self._left:
+                (self._left,) = LENGTH.unpack(sys.stdin.buffer.read(LENGTH.size))
+            piece = sys.stdin.buffer.read(min(size - len(data), self._left))
+            self._has_ended = not piece
+            self._left -= len(piece)
+            data += piece
+        return bytes(data)
 
 
 def _send(message: Message) -> None:
