@@ -9,6 +9,7 @@ import sys
 from collections.abc import Hashable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from urllib.parse import quote
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -103,7 +104,8 @@ class ListingCache:
 
 async def _fetch_listing(server: str, options: ConnectionOptions) -> Listing:
     """Run the reader of lists, and give it the files that it asks for. Raises NodeError."""
-    argv = (sys.executable, "-P", "-m", _READER, server)
+    # An argument cannot have every text that a client can send, and the reader looks only at the URL's start.
+    argv = (sys.executable, "-P", "-m", _READER, quote(server[:100], safe=":/"))
     url = server
     allowance = _MAX_DOWNLOAD
     try:

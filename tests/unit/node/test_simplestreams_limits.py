@@ -117,6 +117,11 @@ async def test_concurrent_requests_share_one_download_and_its_failure(body: byte
         assert len(sent) == later
 
 
+async def test_malformed_server_is_refused() -> None:
+    with pytest.raises(NodeError, match="no valid host"):
+        await ListingCache().get("https://\0" + "x" * 200_000, OPTIONS)
+
+
 async def test_cancelled_request_ends_the_reader() -> None:
     before = psutil.Process().children()
 

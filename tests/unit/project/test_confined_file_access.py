@@ -154,6 +154,9 @@ ALLOWED_CALLS = {
     "drivers/storage/fsutil.py: open_directory": "the top of a volume",
     "node/storage/recovery_files.py: path.open": "a regular file outside the root file system, which no container sees",
     "node/images/http_bodies.py: trio.open_file": _TARBALL,
+    "node/images/remotes/simplestreams.py: command.running": "our parser, which gets the lists through a pipe",
+    "node/images/remotes/simplestreams_reader.py: Path('/proc/self/oom_score_adj').write_text": "the kernel's",
+    "node/images/remotes/simplestreams_reader.py: open_file": "a file of the image server, which the daemon fetches",
     "node/images/files.py: os.open": _TARBALL,
     "node/images/files.py: shutil.disk_usage": "how much room there is",
 }
