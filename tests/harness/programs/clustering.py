@@ -26,7 +26,7 @@ from lxdnode.node.cluster.raft_supervisor import RaftSession
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.cluster_resources import reconciler
 from lxdnode.node.errors import Unavailable
-from lxdnode.node.instances.lxc import start_settings
+from lxdnode.node.instances.config import image_requirements
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.networks.records import Network
@@ -156,9 +156,9 @@ def remove_liblxc() -> None:
 def imitate_other_host() -> None:
     """Behave like an s390x host without cgroup controllers."""
     patch.object(platform, "uname", return_value=platform.uname()._replace(machine="s390x")).start()
-    patch.object(
-        start_settings, cgroup.detect.__name__, lambda: cgroup.Layout({}, Path("/sys/fs/cgroup"), frozenset())
-    ).start()
+    check = image_requirements.check_container
+    only_v2 = cgroup.Layout({}, Path("/sys/fs/cgroup"), frozenset())
+    patch.object(image_requirements, check.__name__, lambda config, _cgroups: check(config, only_v2)).start()
 
 
 def mount_pools_late(seconds: float) -> None:

@@ -161,9 +161,8 @@ def test_drives_have_the_agent_and_the_cloud_init_seed(api: Daemon) -> None:
         grep hostname /opt/meta-data && cat /opt/user-data
     """
     assert vms.run(api, "v1", script) == "local-hostname: v1\n#seed"
-    # From these IDs, udev makes the links that the loaders of Incus's and LXD's images look for.
-    ids = vms.run(api, "v1", "cat /sys/block/sr*/device/vpd_pg83 | tr -c a-z_ ' '")
-    assert {"incus_agent", "lxd_agent"} <= set(ids.split())
+    # The agent is in two, for Incus's loader and LXD's. test_debian_guest.py has udev, and checks their names.
+    assert vms.run(api, "v1", "echo /dev/sr*").split() == ["/dev/sr0", "/dev/sr1", "/dev/sr2"]
 
 
 @pytest.mark.extension("vsock_api")

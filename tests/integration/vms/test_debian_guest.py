@@ -24,10 +24,8 @@ def test_debian_boots_through_uefi_and_runs_cloud_init(server: Daemon) -> None:
     script = "until [ -s /seeded ]; do sleep 3; done; hostname; cat /seeded"
     assert server.lxc("exec", "deb", "--", "sh", "-c", script, timeout=600).stdout == b"deb\nby cloud-init"
     for serial in ("incus_agent", "lxd_agent"):  # As the loaders of published images do without 9p and virtiofs.
-        mount = f"mount /dev/disk/by-id/scsi-0QEMU_QEMU_CD-ROM_{serial} /mnt"
-        vms.run(
-            server, "deb", f"{mount} && cmp /mnt/{serial.replace('_', '-')} /run/lxd_agent/lxd-agent && umount /mnt"
-        )
+        vms.run(server, "deb", f"mount /dev/disk/by-id/scsi-0QEMU_QEMU_CD-ROM_{serial} /mnt")
+        vms.run(server, "deb", f"cmp /mnt/{serial.replace('_', '-')} /run/lxd_agent/lxd-agent && umount /mnt")
     server.lxc("config", "device", "remove", "deb", "agent")
     within(120, "both drives are gone", lambda: "_agent" not in vms.run(server, "deb", "ls /dev/disk/by-id"))
     within(300, "an address", lambda: b"(enp5s0)" in server.lxc("list", "-c4", "-fcsv").stdout)
