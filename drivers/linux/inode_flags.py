@@ -1,10 +1,11 @@
-"""Read and clear the immutable and append-only inode flags (ioctl_iflags(2)).
+"""Read and change the inode flags immutable, append-only and no copy-on-write (ioctl_iflags(2)).
 
-Even root cannot delete, rename, overwrite or chown a file that has either flag. They are set with `chattr`, on the host
-or in a privileged container. All functions block, never follow symlinks, and may raise `OSError`.
+Even root cannot delete, rename, overwrite or chown a file that has one of the first two. They are set with `chattr`, on
+the host or in a privileged container. All functions block, never follow symlinks, and may raise `OSError`.
 """
 
 import ctypes
+import errno
 import fcntl
 import os
 import stat
@@ -17,6 +18,7 @@ from lxdnode.drivers.linux.walk import walk_bottom_up
 
 _PROTECTED = 0x10 | 0x20
 """FS_IMMUTABLE_FL and FS_APPEND_FL. statx(2) uses the same bits for its attributes."""
+_NO_COW = 0x800000
 _FS_IOC_GETFLAGS, _FS_IOC_SETFLAGS = 0x80086601, 0x40086602
 _FLAGS = struct.Struct("I")
 _STATX_ATTRIBUTES = struct.Struct("8xQ240x")
@@ -47,6 +49,23 @@ def clear_tree(root: Path) -> None:
     clear(root)
 
 
+def is_no_cow(path: Path) -> bool:
+    """Return whether a file exists and has the flag that turns off copy-on-write."""
+    try:
+        with _opened(path, _AT_FDCWD) as descriptor:
+            return bool(_get(descriptor) & _NO_COW)
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTTY, errno.EOPNOTSUPP):
+            raise
+        return False
+
+
+def set_no_cow(path: Path, is_set: bool) -> None:
+    """Set or clear the flag that turns off copy-on-write. btrfs ignores this for a file that has data."""
+    with _opened(path, _AT_FDCWD) as descriptor:
+        _set(descriptor, _get(descriptor) & ~_NO_COW | (_NO_COW if is_set else 0))
+
+
 @contextmanager
 def suspended(name: str | Path, directory: int = _AT_FDCWD) -> Iterator[None]:
     """Clear a file's immutable and append-only flags during the `with` block, and restore them even after a rename."""
@@ -66,7 +85,7 @@ def _opened(name: str | Path, directory: int) -> Iterator[int]:
         reference = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
         stack.callback(os.close, reference)
         if stat.S_IFMT(os.fstat(reference).st_mode) not in (stat.S_IFREG, stat.S_IFDIR):
-            raise FileNotFoundError(name)
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
         descriptor = os.open(f"/proc/self/fd/{reference}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         stack.callback(os.close, descriptor)
         yield descriptor

@@ -13,7 +13,10 @@ _ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
 class MountEntry(NamedTuple):
-    """One line of mountinfo: mount ID, device number, root within the file system, mount point, source and type."""
+    """One line of mountinfo: mount ID, device number, root within the file system, mount point, source and type.
+
+    `options` are those of the file system, separated by commas.
+    """
 
     number: str
     device: str
@@ -21,6 +24,7 @@ class MountEntry(NamedTuple):
     point: Path
     source: Path
     kind: str
+    options: str
 
 
 def table(process: int | str = "self") -> Iterator[MountEntry]:
@@ -28,8 +32,8 @@ def table(process: int | str = "self") -> Iterator[MountEntry]:
     for line in os.fsdecode(Path(f"/proc/{process}/mountinfo").read_bytes()).split("\n")[:-1]:
         before, _, after = line.partition(" - ")
         number, _, device, root, point = before.split(" ")[:5]
-        kind, source = after.split(" ")[:2]
-        yield MountEntry(number, device, str(_unescape(root)), _unescape(point), _unescape(source), kind)
+        kind, source, options = after.split(" ")[:3]
+        yield MountEntry(number, device, str(_unescape(root)), _unescape(point), _unescape(source), kind, options)
 
 
 def mounts(process: int | str = "self") -> Iterator[tuple[Path, Path]]:

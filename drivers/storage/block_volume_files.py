@@ -8,8 +8,9 @@ import errno
 import os
 import stat
 import struct
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
-from contextlib import asynccontextmanager, suppress
+import uuid
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import trio
@@ -17,7 +18,8 @@ import trio
 from lxdnode.drivers.chunk_reader import ChunkReader
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux import fsync
+from lxdnode.drivers.linux import fsync, inode_flags
+from lxdnode.drivers.storage import disk_attributes
 
 FILE = "root.img"
 _DEFAULT_SIZE, _BOUNDARY = "10GiB", 8192
@@ -64,6 +66,56 @@ async def current_size(volume: Path) -> int:
     """Return the current size of a block volume in bytes."""
     async with opened(volume, os.O_RDONLY) as file:
         return os.fstat(file).st_size
+
+
+async def create(volume: Path, *, in_place: bool = True, name: str = FILE) -> None:
+    """Create an empty disk with the `disk_attributes`, unless the volume has one.
+
+    The functions of this module do that themselves. Call it before another program writes a disk into the file.
+    """
+    with _wrapped_errors(volume / name), suppress(FileExistsError):
+        await trio.to_thread.run_sync(os.mknod, volume / name, stat.S_IFREG | 0o600)
+        await disk_attributes.apply(volume / name, in_place=in_place)
+
+
+async def is_in_place(volume: Path) -> bool:
+    """Return whether a volume has a disk that btrfs overwrites in place."""
+    with _wrapped_errors(volume / FILE):
+        return await trio.to_thread.run_sync(inode_flags.is_no_cow, volume / FILE)
+
+
+async def set_in_place(volume: Path, in_place: bool) -> None:
+    """Choose whether btrfs overwrites a new disk in place. Other file systems ignore this.
+
+    A change moves the data to another file, and needs no room for two versions. A failure or a crash therefore destroys
+    the disk, and the caller must discard the volume.
+    """
+    before = await is_in_place(volume)
+    if before == in_place:
+        return
+    new = trio.Path(volume, f"{FILE}.{uuid.uuid4().hex}")
+    await create(volume, in_place=in_place, name=new.name)
+    with _wrapped_errors(volume / FILE):
+        if await trio.to_thread.run_sync(inode_flags.is_no_cow, Path(new)) == before:
+            await new.unlink()
+            return
+        async with opened(volume, os.O_RDWR) as source, opened(volume, os.O_RDWR, new.name) as file:
+            await trio.to_thread.run_sync(_move_data, source, file)
+        await new.replace(volume / FILE)
+        await trio.to_thread.run_sync(fsync.sync_directory, volume)
+
+
+def _move_data(source: int, file: int) -> None:
+    size = os.fstat(source).st_size
+    os.ftruncate(file, size)
+    offset = _next_data(source, 0, size)
+    while offset < size:
+        trio.from_thread.check_cancelled()
+        data = os.pread(source, _MAX_EXTENT, offset)
+        update(file, offset, data)
+        _zero(source, offset, offset + len(data))
+        offset = _next_data(source, offset + len(data), size)
+    os.fsync(file)
 
 
 async def grow(volume: Path, size: int) -> None:
@@ -252,21 +304,26 @@ def _zero(file: int, start: int, end: int) -> None:
 @asynccontextmanager
 async def opened(volume: Path, flags: int, name: str = FILE) -> AsyncIterator[int]:
     """Yield a descriptor of a volume's disk. An `OSError` in the block becomes a `DriverError`."""
-    try:
+    if flags & os.O_CREAT:
+        await create(volume)
+    with _wrapped_errors(volume / name):
         file = await trio.to_thread.run_sync(_open, volume / name, flags)
         try:
             yield file
         finally:
             os.close(file)
+
+
+@contextmanager
+def _wrapped_errors(image: Path) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
-        raise DriverError(f"Failed to access disk image {volume / name}: {error.strerror}") from None
+        raise DriverError(f"Failed to access disk image {image}: {error.strerror}") from None
 
 
 def _open(image: Path, flags: int) -> int:
     """Open a disk image. A device node from a backup would give access to that device of the host."""
-    if flags & os.O_CREAT:
-        with suppress(FileExistsError):
-            return os.open(image, flags | os.O_EXCL | os.O_CLOEXEC, 0o600)
     pinned = os.open(image, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         if not stat.S_ISREG(os.fstat(pinned).st_mode):

@@ -65,6 +65,7 @@ async def unpack(plain: Path, snapshot: str, volume: Path) -> None:
     await archive.unpack(plain, _member(snapshot), volume)
     await fsutil.remove(volume / block_volume_files.FILE)
     if size > (await trio.Path(plain).stat()).st_size:  # The tarball records the holes, so tar skips them.
+        await block_volume_files.create(volume)
         with archive.open_private(volume / block_volume_files.FILE) as file:
             await _run_tar(plain, snapshot, "-xOf", file, size)
         await block_volume_files.grow(volume, size)

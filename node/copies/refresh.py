@@ -35,7 +35,7 @@ from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, STATUS, STOPPED
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.source import CopySource, ImageSource, InstanceSource, SnapshotSource
-from lxdnode.node.instances.volumes.volume_layout import root_quota, root_size, root_volume
+from lxdnode.node.instances.volumes.volume_layout import layout_of, root_quota, root_size, root_volume
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
@@ -212,7 +212,11 @@ class Refreshes:
                 async with driver.mounted(staged) as path:
                     await self._instances.root_volumes.initialize(instance, path)
 
-        await self._replace_files(id, intent, unpack, requestor)
+        async def fill() -> None:
+            await unpack()
+            await layout_of(instance.type).adapt(instance, driver, staged)
+
+        await self._replace_files(id, intent, fill, requestor)
 
     async def _replace_files(
         self, id: str, intent: RefreshIntent, stage: Callable[[], Awaitable[None]], requestor: str

@@ -13,7 +13,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import archive
 from lxdnode.drivers.storage.base import Freezer, Kind
-from lxdnode.drivers.storage.block_volume_files import size_of
+from lxdnode.drivers.storage.block_volume_files import set_in_place, size_of
 from lxdnode.drivers.storage.registry import STREAM_FORMATS, needs_trust
 from lxdnode.drivers.storage.stream_format import Consumer, History, Stream, StreamFormat, Subvolume, member_name
 from lxdnode.node.local_state import log_recovery_errors
@@ -143,6 +143,9 @@ class OptimizedTransfer:
         if volumes[""].is_block:
             if await driver.disk_size(volume) > (size := size_of(volume.config)):
                 raise DriverError(f"The disk image is larger than the volume's size of {size} bytes")
+            if len(volumes) == 1:  # Otherwise it would no longer share its data with its snapshots.
+                async with driver.mounted(volume) as files:
+                    await set_in_place(files, True)  # LXD's streams lack this attribute.
         elif volumes[""].kind is Kind.CONTAINER:
             async with driver.mounted(volume) as files:
                 await validate_volume(files, checkpoint_validators.get(snapshot))

@@ -11,7 +11,7 @@ import pytest
 from lxdnode.drivers.command import run
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.directories import open_directory
-from lxdnode.drivers.storage import rsync
+from lxdnode.drivers.storage import block_volume_files, rsync
 from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.registry import find, replicas_of
@@ -19,6 +19,7 @@ from lxdnode.drivers.storage.replicas import Captured, Replicas
 from tests.harness.fs_compare import sample_acl
 from tests.harness.requirements import require_zfs
 from tests.harness.sample_volumes import C1, C2, SNAPSHOT
+from tests.harness.vm_disks import write_at
 
 LARGE = 4 << 20
 
@@ -96,6 +97,34 @@ async def test_replica_is_updated_incrementally_and_survives_a_broken_transfer(p
     async with there.mounted(SNAPSHOT) as snapshot:
         assert (snapshot / "note").read_text() == "snapshot"
     assert set(await there.list_local_volumes()) == {C1, SNAPSHOT}
+
+
+async def test_disk_keeps_its_attributes_and_each_small_write_is_replicated(pools: list[Driver]) -> None:
+    here, there = pools
+    image = Volume(Kind.IMAGE, "disk")
+    await here.create_volume(image)
+    async with here.mounted(image) as path:
+        await block_volume_files.grow(path, LARGE)
+        write_at(path / "root.img", 0, os.urandom(LARGE))
+    disk = await here.copy_volume(image, C1) / "root.img"
+    await transfer(pools, C1, "a", "")
+    for parent, name in ("ab", "bc"):  # On btrfs, only the first write after a snapshot is copied.
+        assert await replicas(here).unchanged([Captured("out", parent, C1)])
+        for offset in [*range(0, LARGE, LARGE // 8)] * 2:
+            write_at(disk, offset, os.urandom(4096))
+            await replicas(here).flush()
+        assert not await replicas(here).unchanged([Captured("out", parent, C1)])
+        assert await transfer(pools, C1, name, parent) < 8 * (32 << 10)
+        await replicas(here).prune("out", {name})
+    await replicas(there).promote("in", "c", C1)
+    await there.copy_volumes([C1], [C2], origin=here)
+    await there.configure_volume(C2)
+    for path in (here.path(C1), there.path(C1), there.path(C2)):
+        assert (path / "root.img").read_bytes() == disk.read_bytes()
+        if here.name == "zfs":
+            assert (path / "root.img").stat().st_blksize == os.statvfs(path).f_bsize == 16 << 10
+        else:
+            assert await block_volume_files.is_in_place(path)
 
 
 async def test_data_that_a_copy_shares_with_its_snapshots_is_sent_once(pools: list[Driver]) -> None:

@@ -80,7 +80,7 @@ class BtrfsReplicas(Replicas):
         copy, base = area.path / name / _TOP, area.path / parent / _TOP if parent else None
         layout = await area.split([copy], lambda _layout: True)
         await trio.Path(area.path, name, _LAYOUT).write_text(json.dumps(layout[0]))
-        yield streams.encode_layout(layout)
+        yield await streams.encode_attributes(copy) + streams.encode_layout(layout)
         for path, parent_path in await trio.to_thread.run_sync(staging.prepare_for_send, [copy], [base], layout):
             async with aclosing(streams.send(path, parent_path)) as blocks:
                 async for block in blocks:

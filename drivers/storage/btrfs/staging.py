@@ -85,6 +85,8 @@ class StagingArea:
         """Yield the `btrfs send` streams of volumes, each incremental to the previous one if possible."""
         copies = await self.copy(volumes)
         layout = await self.split(copies, lambda _layout: True)
+        if attributes := await streams.encode_attributes(copies[0]):
+            yield attributes
         if any(layout):
             yield streams.encode_layout(layout)
         for path, base in await trio.to_thread.run_sync(prepare_for_send, copies, (), layout):

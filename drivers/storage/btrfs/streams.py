@@ -7,14 +7,15 @@ import json
 import struct
 import subprocess
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from pathlib import Path
 
 import trio
 
 from lxdnode.drivers import command, sandbox
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import tar_transfer
+from lxdnode.drivers.linux.inotify import DirectoryWatch
+from lxdnode.drivers.storage import block_volume_files, disk_attributes, tar_transfer
 from lxdnode.drivers.storage.base import is_directory
 from lxdnode.drivers.storage.btrfs import default_acl, subvolumes
 from lxdnode.drivers.storage.btrfs.nesting import Layout, NestedSubvolume
@@ -23,6 +24,10 @@ _RECEIVE = 'ulimit -v "$0" && exec btrfs receive --quiet "/place/$1"'
 _UNPACK = 'ulimit -v "$2" && tar --no-unquote -xOf /archive "$0" | btrfs receive --quiet "/place/$1"'
 _LAYOUT_HEADER, _LAYOUT_MARKER = struct.Struct("<13sI"), b"inner-volumes"
 """Header of the nested subvolume layout: a marker and its length. It has the same size as a btrfs stream header."""
+_IN_PLACE_HEADER = _LAYOUT_HEADER.pack(b"disk-in-place", 0)
+"""Says that the disk in the first stream is written in place, which btrfs leaves out of a stream."""
+_FIRST_COMMAND = struct.Struct("<17xI6x")
+"""The header of a stream and that of its first command, with the length of the command's data."""
 _IOCTLS = (0x5000940E, 0x50009417, 0x80089419, 0x4008941A, 0xC0C89425, 0xD0009411, 0xD0009412)
 """ioctls that `btrfs receive` needs: SUBVOL_CREATE, SNAP_CREATE_V2, SUBVOL_GETFLAGS, SUBVOL_SETFLAGS,
 SET_RECEIVED_SUBVOL, and TREE_SEARCH and INO_LOOKUP to find a parent.
@@ -73,6 +78,12 @@ def encode_layout(layout: Layout) -> bytes:
     return _LAYOUT_HEADER.pack(_LAYOUT_MARKER, len(text)) + text
 
 
+async def encode_attributes(first: Path) -> bytes:
+    """Return what precedes the layout and the streams, so that `receive` keeps the attributes of a volume's disk."""
+    is_plain = await trio.to_thread.run_sync(block_volume_files.is_plain, first)
+    return _IN_PLACE_HEADER if is_plain and await block_volume_files.is_in_place(first) else b""
+
+
 async def receive(chunks: AsyncIterator[bytes], staging: Path, directory: str, count: int) -> tuple[list[Path], Layout]:
     """Receive the concatenated streams of `count` volumes from a trusted host.
 
@@ -80,6 +91,8 @@ async def receive(chunks: AsyncIterator[bytes], staging: Path, directory: str, c
         The subvolumes' paths relative to `staging`, numbered from 0, and the announced layout of nested subvolumes.
     """
     first, layout = await _read(chunks, b"", _LAYOUT_HEADER.size), []
+    in_place = first.startswith(_IN_PLACE_HEADER)
+    first = await _read(chunks, first.removeprefix(_IN_PLACE_HEADER), _LAYOUT_HEADER.size)
     if first.startswith(_LAYOUT_MARKER):
         end = _LAYOUT_HEADER.size + int.from_bytes(first[len(_LAYOUT_MARKER) : _LAYOUT_HEADER.size], "little")
         first = await _read(chunks, first, end)
@@ -91,7 +104,7 @@ async def receive(chunks: AsyncIterator[bytes], staging: Path, directory: str, c
         ]
         first = first[end:]
     async with aclosing(tar_transfer.prepend(first, chunks)) as stream:
-        await receive_one(stream, staging, directory)
+        await receive_one(stream, staging, directory, in_place=in_place)
     paths = [Path(directory, str(number)) for number in range(count)]
     if not await trio.to_thread.run_sync(lambda: all(_is_leaf_subvolume(staging / path) for path in paths)):
         raise DriverError("The received stream does not contain the requested volumes")
@@ -105,10 +118,13 @@ async def _read(chunks: AsyncIterator[bytes], read: bytes, size: int) -> bytes:
     return read
 
 
-async def receive_one(chunks: AsyncIterator[bytes], staging: Path, directory: str) -> None:
+async def receive_one(chunks: AsyncIterator[bytes], staging: Path, directory: str, *, in_place: bool = False) -> None:
     """Receive one stream into a new directory of the staging subvolume `staging`.
 
     The stream may be incremental to ones received earlier. Call `find` after the last stream.
+
+    Args:
+        in_place: The stream is trusted and creates the subvolume "0", whose new files are to be written in place.
     """
     await trio.Path(staging / directory).mkdir()
     command.require("btrfs")
@@ -116,7 +132,42 @@ async def receive_one(chunks: AsyncIterator[bytes], staging: Path, directory: st
     async with sandbox.running(
         *argv, name=f"receiving {staging}", writes={"/place": staging}, stdin=subprocess.PIPE, ioctls=_IOCTLS
     ) as process:
-        await tar_transfer.feed(process, chunks)
+        rest = await _begin_in_place(process, chunks, staging / directory / "0") if in_place else b""
+        async with aclosing(tar_transfer.prepend(rest, chunks)) as stream:
+            await tar_transfer.feed(process, stream)
+
+
+async def _begin_in_place(process: trio.Process, chunks: AsyncIterator[bytes], subvolume: Path) -> bytes:
+    """Have `btrfs receive` create its subvolume, and make the files inherit the attribute. Returns the unused bytes.
+
+    A file cannot get the attribute later, and a subvolume does not inherit it.
+    """
+    assert process.stdin is not None
+    data = await _read(chunks, b"", _FIRST_COMMAND.size)
+    if len(data) < _FIRST_COMMAND.size:
+        return data
+    end = _FIRST_COMMAND.size + _FIRST_COMMAND.unpack_from(data)[0]
+    data = await _read(chunks, data, end)
+    if len(data) < end:
+        return data
+
+    async def cancel_at_exit() -> None:  # The exit status then reports the error.
+        await process.wait()
+        nursery.cancel_scope.cancel()
+
+    with DirectoryWatch() as watch:
+        watch.add([subvolume])
+        with suppress(trio.BrokenResourceError):
+            await process.stdin.send_all(data[:end])
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cancel_at_exit)
+            while not await trio.Path(subvolume).exists():
+                await watch.wait()
+            nursery.cancel_scope.cancel()
+    if process.returncode is None:
+        with subvolumes.wrap_errors(f"Failed to set the attributes of {subvolume}"):
+            await trio.to_thread.run_sync(disk_attributes.set_in_place, subvolume, True)
+    return data[end:]
 
 
 async def unpack(archive: Path, members: Sequence[str], staging: Path) -> list[Path]:

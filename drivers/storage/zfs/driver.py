@@ -13,7 +13,7 @@ from lxdnode.drivers.config import is_false, is_true, parse_size, without_empty
 from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.hardware import sysfs
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage import block_volume_files, disk_attributes, fsutil
 from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Kind, Resources, StreamingDriver, Volume
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
 from lxdnode.drivers.storage.zfs import lxd_layout, quotas, streams
@@ -166,6 +166,18 @@ class Zfs(RecoverableDriver, StreamingDriver):
             options = f"{options or 'defaults'},noatime"
         args = ("-i", "-t", "zfs", "-o", f"{options or 'defaults'},{_NO_SNAPSHOT_AUTOMOUNT}")
         await run("mount", *args, self.datasets.path(dataset_name(volume)), path)
+        if volume.kind in (Kind.CONTAINER, Kind.CUSTOM):
+            await self._match_disk(volume)
+
+    async def _match_disk(self, volume: Volume) -> None:
+        """Give a mounted volume the record size of its disk, which clones and streams keep only for the file.
+
+        ZFS 2.1 locks the whole file for each write if its records are smaller than those of its dataset.
+        """
+        path = self.path(volume)
+        if await trio.to_thread.run_sync(_has_small_records, path):
+            dataset = self.datasets.path(dataset_name(volume))
+            await disk_attributes.limit_record_size(dataset, path, disk_attributes.RECORD_SIZE)
 
     async def _clone(self, source: Volume, target: Volume) -> None:
         is_copy = source.kind is target.kind and not target.kind.is_snapshot
@@ -248,6 +260,7 @@ class Zfs(RecoverableDriver, StreamingDriver):
     async def configure_volume(self, volume: Volume) -> None:
         await self.set_quota(volume, 0 if volume.is_block else parse_size(volume.config.get("size", "")))
         await self._apply_record_size(volume, is_new=False)
+        await self._match_disk(volume)
 
     async def set_quota(self, volume: Volume, size: int, *, force: bool = False) -> None:
         """Limit a volume to `size` bytes. With `force`, one that uses more is accepted, and cannot grow."""
@@ -279,6 +292,11 @@ class Zfs(RecoverableDriver, StreamingDriver):
 
     def _volume_setting(self, config: Mapping[str, str], key: str) -> str:
         return config.get(key) or self.config.get(f"volume.{key}", "")
+
+
+def _has_small_records(volume: Path) -> bool:
+    disk = volume / block_volume_files.FILE
+    return block_volume_files.is_plain(volume) and disk.stat().st_blksize <= disk_attributes.RECORD_SIZE
 
 
 def dataset_name(volume: Volume) -> str:

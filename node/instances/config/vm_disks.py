@@ -3,10 +3,11 @@
 The `size` in the volume's configuration is that of the disk when it was created. The root disk device overrides it.
 """
 
-from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.config import is_true, parse_size
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.storage import block_volume_files
 from lxdnode.node.errors import Invalid
+from lxdnode.node.instances.config.instance_keys import FAILOVER
 from lxdnode.node.instances.records import Expanded
 
 
@@ -43,3 +44,11 @@ def check_source_fits(instance: Expanded, size: int) -> None:
             f"Source image size ({size}) exceeds specified volume size ({disk_size(instance)}). "
             'Increase the "size" of the root disk device'
         )
+
+
+def is_written_in_place(instance: Expanded) -> bool:
+    """Return whether btrfs overwrites an instance's new disks.
+
+    With failover, each replication takes a snapshot, after which a write is copied anyway. So the checksums stay.
+    """
+    return not is_true(instance.config.get(FAILOVER))

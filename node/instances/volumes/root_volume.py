@@ -93,6 +93,7 @@ class RootVolumes:
             # instances.
             with nullcontext() if is_image else interruptible():
                 await self._fill(instance, origin)
+                await layout_of(instance.type).adapt(instance, driver, volume)
             if root_size(instance) or record.volume.get("size"):  # A new volume has no quota to clear.
                 await self.apply_quota(instance)
                 await self.check_fits(instance)
@@ -277,6 +278,7 @@ class RootVolumes:
         limit = self._storage.disk_limit(pool, record.project)
         limit.check_pool()
         await self._storage.copy_instance(pool, instance.qualified_name, record, list(snapshots), size)
+        await layout_of(instance.type).adapt(instance, self._storage.driver(pool), root_volume(record))
         await self.set_quota(msgspec.structs.replace(record, pool=pool), size or "0")
         await limit.check_fits(root_volume(record), parse_size(size), record.name)
 

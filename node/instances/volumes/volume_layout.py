@@ -10,7 +10,7 @@ from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.storage import archive, block_volume_files, vm_archive
-from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances.config import vm_disks
@@ -42,6 +42,9 @@ class RootfsLayout:
     async def initialize(self, instance: Expanded, path: Path) -> None:
         """Fill the new volume of an instance without an image."""
         await trio.Path(path / "rootfs").mkdir(mode=0o755)
+
+    async def adapt(self, instance: Expanded, driver: Driver, files: Volume) -> None:
+        """Store the files of a new volume in the way that suits the instance. After a failure, discard the volume."""
 
     def volume_size(self, instance: Expanded) -> str:
         """Return the size that the volume needs for the root disk device, or "" for no limit."""
@@ -89,6 +92,10 @@ class DiskLayout:
 
     async def initialize(self, instance: Expanded, path: Path) -> None:
         await block_volume_files.grow(path, vm_disks.disk_size(instance))
+
+    async def adapt(self, instance: Expanded, driver: Driver, files: Volume) -> None:
+        async with driver.mounted(files) as path:
+            await block_volume_files.set_in_place(path, vm_disks.is_written_in_place(instance))
 
     def volume_size(self, instance: Expanded) -> str:
         return str(vm_disks.volume_size(instance))
