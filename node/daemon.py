@@ -243,6 +243,7 @@ class _Daemon:
                 notifier,
                 offsite.coverages,
                 external_addresses.problems,
+                instances.runner,
             )
         )
         return Services(

@@ -70,6 +70,8 @@ async def add_disk(machine: Machine, name: str, disk: Disk, boot_index: int) -> 
     # As in LXD, for the links in /dev/disk/by-id.
     serial = disk.serial or f"lxd_{name.replace('-', '--').replace('/', '-')}"
     device = {"drive": id, "bootindex": boot_index, "serial": serial[:20]}
+    if not (disk.is_read_only or disk.is_block_device or disk.bus == "nvme"):  # QEMU's NVMe device reports all errors.
+        device["werror"] = "stop"  # By default, only ENOSPC pauses the guest, but a full quota is EDQUOT.
     try:
         await _plug_disk(machine, name, disk, device, serial)
     except CommandFailed as error:
@@ -89,6 +91,13 @@ async def _plug_disk(machine: Machine, name: str, disk: Disk, device: dict[str, 
         await _plug(machine, name, "scsi-cd" if disk.is_cdrom else "scsi-hd", device)
     else:
         await add_pci_device(machine, name, "nvme" if disk.bus == "nvme" else "virtio-blk-pci", device)
+
+
+async def failed_disks(machine: Machine) -> list[str]:
+    """Return the sorted names of the disks on which a failed write has paused the guest."""
+    blocks = await machine.monitor.execute("query-block")
+    paths = [block.get("qdev", "") for block in blocks if block.get("io-status", "ok") != "ok"]
+    return sorted(name for name in machine.layout.writable if any(device_id(name) in path for path in paths))
 
 
 async def limit_disk(machine: Machine, name: str, rates: Rates, bus: str) -> None:

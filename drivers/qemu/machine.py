@@ -23,6 +23,8 @@ from lxdnode.drivers.qemu.qmp import Monitor
 
 _MONITOR_SOCKET = "monitor"
 _STATE_FILE = "machine.json"
+_PAUSED_FILE = "paused"
+"""Exists while a pause is wanted. QEMU does not record one that comes just after a failed write."""
 _POWER_BUTTON_INTERVAL = 3.0
 """Seconds between presses of the power button, which a booting guest misses."""
 _KILL_TIMEOUT = 60.0
@@ -109,7 +111,17 @@ class Machine:
         raise DriverError(f"The QEMU process {self.pid} of {self.name} was killed, but still waits for its storage")
 
     async def freeze(self, frozen: bool) -> None:
+        with suppress(OSError):  # A full disk must not prevent the pause.
+            if frozen:
+                (self.directory / _PAUSED_FILE).touch()
+            else:
+                (self.directory / _PAUSED_FILE).unlink()
         await self.monitor.execute("stop" if frozen else "cont")
+
+    async def is_stalled(self) -> bool:
+        """Return whether the guest is paused only because a write has failed. Resuming it repeats the write."""
+        status = (await self.monitor.execute("query-status"))["status"]
+        return status == "io-error" and not (self.directory / _PAUSED_FILE).exists()
 
 
 @dataclass(frozen=True)

@@ -64,6 +64,7 @@ CHECKS: dict[str, Check] = {
     "access": _in_thread(access_checks.check_access),
     "failover": failover_checks.check_failover,
     "instances": instance_checks.check_instances,
+    "disk-writes": vm_checks.check_disk_writes,
     "backups": backup_checks.check_backups,
     "external-addresses": address_checks.check_external_addresses,
     "disk-space": resource_checks.check_disk_space,

@@ -8,6 +8,7 @@ import msgspec
 
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.failover.manager import Failover
+from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.networks.external.problems import LastingProblems
 from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.notifications.notifier import Notifier
@@ -84,6 +85,7 @@ class RunningDaemon:
     notifier: Notifier
     backups: Coverages
     address_problems: LastingProblems
+    runner: Runner
 
 
 @dataclass(frozen=True)

@@ -1,24 +1,30 @@
-"""Diagnostic checks of what virtual machines need from this host. They block."""
+"""Diagnostic checks of what virtual machines need from this host and its storage."""
 
+import errno
+import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.qemu import firmware, host
 from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.instances.driver.handle import FailedWrite
 from lxdnode.node.instances.placement.placement import lacks_hypervisor
-from lxdnode.node.instances.records import INSTANCES
+from lxdnode.node.instances.records import INSTANCES, Instance
+from lxdnode.node.projects.records import project_flag
 from lxdnode.node.settings.keys import VM_VSOCK_BACKEND
 from lxdnode.node.settings.settings import value_of
+from lxdnode.node.store.lifecycle_events import url
 
 _UNAVAILABLE = "Instance type not operational"
 """LXD's name of the warning."""
 
 
 def check_virtual_machines(context: Context) -> Iterator[Finding]:
-    """Check that a member which has virtual machines can start them, at full speed."""
+    """Check that a member which has virtual machines can start them, at full speed. Blocks."""
     instances = (instance for _id, instance in context.view.all(INSTANCES))
     if not any(one.type == VIRTUAL_MACHINE and one.member == context.member for one in instances):
         return
@@ -43,3 +49,43 @@ def check_virtual_machines(context: Context) -> Iterator[Finding]:
     except DriverError:
         message = "The UEFI firmware is not installed, so virtual machines start only with security.csm"
         yield Finding(_UNAVAILABLE, "high", message, "Run: apt install ovmf", "ovmf")
+
+
+async def check_disk_writes(context: Context) -> list[Finding]:
+    """Check that no virtual machine is paused because it cannot write to a disk."""
+    findings = []
+    for id, live in context.require_daemon().runner.all().items():
+        if (failure := live.failed_write) and (instance := context.view.get(INSTANCES, id)):
+            findings.append(describe_failed_write(instance, live.desired_devices.get(failure.device, {}), failure))
+    return findings
+
+
+def describe_failed_write(instance: Instance, disk: Mapping[str, str], failure: FailedWrite) -> Finding:
+    """Return the finding for an instance that is paused for a write to the device `disk`."""
+    pool = instance.pool if is_root(disk) else disk.get("pool")
+    if not pool:
+        storage = f"the file system that contains {disk.get('source', 'it')}"
+        volume = storage
+    else:
+        storage = f'storage pool "{pool}"'
+        volume = f"its root volume in {storage}" if is_root(disk) else f'volume "{disk.get("source")}" in {storage}'
+    if failure.error == os.strerror(errno.ENOSPC):
+        cause = f"there is no space left for {volume}"
+        remedy = f"Free up space in {storage}, for example by deleting snapshots, or enlarge it"
+    elif failure.error == os.strerror(errno.EDQUOT):
+        cause = f"a quota of {volume} is full"
+        remedy = "Raise the size of its root disk" if is_root(disk) else "Raise the quota"
+        remedy += ", or delete snapshots or other data that count towards the quota"
+    else:
+        cause = f"a write to {volume} has failed: {failure.error or 'the cause is not known yet'}"
+        remedy = f"Check {storage}, its disks and the kernel's log"
+    selector = instance.name + project_flag(instance.project)
+    return Finding(
+        "Virtual machine cannot write to its disk",
+        "high",
+        f'Instance "{instance.qualified_name}" is paused by its disk "{failure.device}": {cause}',
+        f'{remedy}. It then resumes by itself. If it does not, run "lxc restart --force {selector}"',
+        instance.qualified_name,
+        url("instances", instance.name, project=instance.project),
+        is_outage=True,
+    )

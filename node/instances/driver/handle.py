@@ -204,6 +204,13 @@ class HealthState(msgspec.Struct, frozen=True):
     output: str = ""
 
 
+class FailedWrite(msgspec.Struct, frozen=True):
+    """A write to the disk `device` for which the guest is paused. `error` is from strerror(3), or "" if unknown."""
+
+    device: str
+    error: str
+
+
 ProbeAddresses = dict[str, Callable[[], Awaitable[socket.socket]]]
 """IP addresses of a guest, each with a function that opens a TCP socket from which it can be reached."""
 
@@ -221,6 +228,7 @@ class InstanceHandle(ABC):
         attached_devices: The devices that are actually attached.
         lock: Held while the applied configuration or the devices change.
         health: None without a health check.
+        failed_write: None unless the storage has paused the instance. Its driver then tries to resume it.
         report_state: Records the instance's state after its runtime has frozen it. The runner sets this.
         report_event: `Runner.transition`, for the drivers, which cannot import it. The runner sets this.
     """
@@ -242,6 +250,7 @@ class InstanceHandle(ABC):
         self.report_event: Callable[[InstanceHandle, Event], None]
         self.report_state: Callable[[], Awaitable[None]]
         self.health: HealthState | None = None
+        self.failed_write: FailedWrite | None = None
         self.ended = trio.Event()
 
     async def abort(self) -> None:

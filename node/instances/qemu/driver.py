@@ -31,13 +31,12 @@ from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import StartSpec, Supervise
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.qemu import settings
+from lxdnode.node.instances.qemu import failed_writes, settings
 from lxdnode.node.instances.qemu.checkpoints import Checkpoints
 from lxdnode.node.instances.qemu.devices import VmDevices
 from lxdnode.node.instances.qemu.guest.guest import Guest
 from lxdnode.node.instances.qemu.handle import VmHandle, VmPaths
 from lxdnode.node.instances.records import INSTANCES, Expanded
-from lxdnode.node.locks import Action
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.work_queue import JobKind
@@ -201,19 +200,7 @@ class QemuDriver:
             async with trio.open_nursery() as nursery:
                 run = partial(self._node.tasks.run_once, "instances")
                 nursery.start_soon(run, _SERVE.on(live.id), live.guest.run, live, self._devlxd)
-                nursery.start_soon(run, _WATCH_DISKS.on(live.id), self._report_full_disks, live)
-
-    async def _report_full_disks(self, live: VmHandle) -> None:
-        """Record that the guest is frozen whenever QEMU pauses it instead of failing a write for lack of space."""
-        monitor = live.machine.monitor
-        with suppress(DriverError), monitor.events("STOP") as stops:  # Until QEMU exits.
-            while await stops.next():
-                if (await monitor.execute("query-status"))["status"] != "io-error":
-                    continue
-                logger.warning("virtual machine is paused, because its storage is full", instance=live.machine.name)
-                async with self._node.locks.hold(live.id, Action.FREEZE):  # After the report of a start or resume.
-                    if live.machine.alive:
-                        await live.report_state()
+                nursery.start_soon(run, _WATCH_DISKS.on(live.id), failed_writes.watch, self._node, live)
 
     async def reattach(self, instance: Expanded, running: RunningInstance, supervise: Supervise) -> VmHandle:
         assert isinstance(running, Machine)  # This driver returned it.

@@ -47,6 +47,7 @@ class VmHandle(InstanceHandle):
         tasks: Cancels the tasks that serve the guest.
         own_keys: The keys of the applied configuration that do not come from a profile.
         refused: The limits from profiles that the guest did not accept, by key. They wait for the next start.
+        write_error: Why the last write that paused the guest has failed, or "" if this daemon process has seen none.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class VmHandle(InstanceHandle):
         self.tasks = trio.CancelScope()
         self.own_keys = set(instance.local)
         self.refused: dict[str, str] = {}
+        self.write_error = ""
 
     @property
     def disks(self) -> dict[str, str]:

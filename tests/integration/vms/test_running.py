@@ -172,8 +172,10 @@ def test_full_storage_pauses_the_guest_without_losing_a_write(api: Daemon, vm_cl
             within(30, "lxc has attached", lambda: client.has_shown(b"To detach"))
             client.type(b"\nyes | head -c 131072 | dd of=/dev/vda bs=4k conv=fsync && touch /written\n")
             within(60, "it is shown as frozen", lambda: api.get("/1.0/instances?recursion=1")[0]["status"] == "Frozen")
+        cause = f"no space left for the file system that contains {tmp_path}/disk"
+        within(60, "a warning names the disk", lambda: cause in str(api.get("/1.0/warnings?recursion=1")))
         on_host("mount -o remount,size=1m $0")
-        api.lxc("start", "v1")
+        within(60, "it resumes", lambda: api.get("/1.0/instances?recursion=1")[0]["status"] == "Running")
         until(api, "test -e /written")
         assert on_host("cat $0/disk").count("y\n") == 65536
         api.lxc("config", "device", "remove", "v1", "small")
