@@ -35,7 +35,7 @@ from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.evacuation.manager import Job
-from lxdnode.node.evacuation.policy import LIVE_MIGRATE, live_obstacle, moves_saved_state, needs_restart
+from lxdnode.node.evacuation.policy import LIVE_MIGRATE, announce_pause, live_obstacle, moves_saved_state, needs_restart
 from lxdnode.node.exports import importer
 from lxdnode.node.images.records import is_remote
 from lxdnode.node.instances import db as instance_db
@@ -618,6 +618,8 @@ def _plan_member_move(
 
     async def move(operation: Operation) -> None:
         if is_running and (not live or moves_saved_state(view, instance)):
+            if live:
+                operation.progress("move_progress")(announce_pause(view, instance))
             job = Job(requestor, lambda _text: None)
             await own.evacuations.move_with_restart(job, instance.id, target, name, stateful=live)
         else:

@@ -29,7 +29,7 @@ class Decision:
     Attributes:
         mode: One of `policy.MODES`, or `FAIL` if the instance should move but cannot.
         target: ID of the member that it moves to, or 0.
-        reason: Why it does not move, or why a virtual machine does not move live.
+        reason: Why it does not move, or why a virtual machine does not move live or is paused for long.
     """
 
     mode: str
@@ -45,7 +45,7 @@ class PlannedInstance(msgspec.Struct):
             that stays, and `fail` for one that should move but cannot.
         target: The member that it moves to, or "".
         volumes: The custom volumes that move with it, as POOL/NAME.
-        reason: Why it does not move, or why a virtual machine does not move live, or "".
+        reason: Why it does not move, or why a virtual machine does not move live or is paused for long, or "".
     """
 
     name: str
@@ -104,9 +104,10 @@ def decide(
         return Decision(FAIL, reason=volumes.LIVE_ERROR)
     if reason := policy.backup_obstacle(view, instance.id):
         return Decision(FAIL, reason=reason)
-    return Decision(
-        policy.move_mode(view, instance, override), target, live_obstacle if requested == policy.AUTO else ""
-    )
+    mode = policy.move_mode(view, instance, override)
+    if mode == policy.LIVE_MIGRATE and instance.status.state != STOPPED:
+        return Decision(mode, target, policy.announce_pause(view, instance))
+    return Decision(mode, target, live_obstacle if requested == policy.AUTO else "")
 
 
 async def preview(view: View, node: Node, member: int, override: str) -> list[PlannedInstance]:

@@ -11,6 +11,7 @@ from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.storage import registry
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.config import vm_state_policy
+from lxdnode.node.instances.config.instance_keys import DEFAULT_VM_MEMORY
 from lxdnode.node.instances.records import FROZEN, Expanded
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.records import find_bridge
@@ -84,6 +85,13 @@ def moves_saved_state(view: View, instance: Expanded) -> bool:
     """Return whether a virtual machine's live move is a stateful stop and start: only one host can mount its volume."""
     drivers = (failover_policy.pool_driver(view, pool) for pool in failover_policy.pools_of(instance))
     return instance.type == VIRTUAL_MACHINE and any(driver and registry.find(driver).is_shared for driver in drivers)
+
+
+def announce_pause(view: View, instance: Expanded) -> str:
+    """Return a sentence about how long a live move pauses an instance, or "" if that is only brief."""
+    if not moves_saved_state(view, instance):
+        return ""
+    return vm_state_policy.describe_pause(instance.config.get("limits.memory") or DEFAULT_VM_MEMORY)
 
 
 def move_mode(view: View, instance: Expanded, override: str) -> str:

@@ -2,11 +2,15 @@
 
 from collections.abc import Mapping
 
-from lxdnode.drivers.config import is_true
+from lxdnode.drivers.config import is_true, parse_size
 from lxdnode.drivers.devices.disk import is_share
 from lxdnode.node.instances.records import Devices
 
 STATEFUL = "migration.stateful"
+_ASSUMED_RATE = 100 << 20
+"""Bytes per second to and from a shared pool, as over Gigabit Ethernet."""
+_HANDOVER_SECONDS = 10
+"""For mapping the volumes on the target, and starting QEMU there."""
 
 
 def save_obstacle(config: Mapping[str, str], devices: Devices) -> str:
@@ -30,3 +34,12 @@ def move_obstacle(config: Mapping[str, str], devices: Devices) -> str:
         if is_host_disk and not (is_true(device.get("readonly")) or device["source"].endswith(".iso")):
             return f'Its device "{name}" is a writable disk of the host'
     return ""
+
+
+def describe_pause(memory: str) -> str:
+    """Return a sentence about the pause of a move that saves and loads a `limits.memory` of this value."""
+    cause = "It is paused while its memory is written to shared storage and read back"
+    if memory.endswith("%"):  # Only its member knows how much that is.
+        return f"{cause}: up to about {2 * (1 << 30) // _ASSUMED_RATE} seconds per GiB at {_ASSUMED_RATE >> 20} MiB/s"
+    seconds = _HANDOVER_SECONDS + 2 * parse_size(memory) // _ASSUMED_RATE
+    return f"{cause}: up to about {seconds} seconds for {memory} at {_ASSUMED_RATE >> 20} MiB/s"

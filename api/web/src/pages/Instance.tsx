@@ -283,7 +283,7 @@ function Move({ instance, url }: Props) {
           name="live"
           defaultChecked={instance.ephemeral}
           required={instance.ephemeral}
-          label={`Keep its processes running. This needs ${isVm(instance) ? "migration.stateful" : "CRIU"}; otherwise it is stopped and started again`}
+          label={`Keep its processes running. This needs ${isVm(instance) ? "migration.stateful" : "CRIU"}; otherwise it is stopped and started again${isVm(instance) ? ". On Ceph, it is paused for about 20 seconds per GiB of memory" : ""}`}
         />
       )}
     </DialogAction>
