@@ -12,6 +12,7 @@ import msgspec
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.doctor_vm import Trial
 from lxdnode.node.cli.output import escape_unprintable
 
 _EXIT_FINDINGS, _EXIT_HIGH_SEVERITY = 3, 4
@@ -26,7 +27,9 @@ _RESPONSE_TIMEOUT = 10.0
 @click.option(
     "--format", "style", type=click.Choice(["text", "json"]), default="text", show_default=True, help="Output format."
 )
-def doctor(directory: str | None, target: str | None, style: str) -> int:
+@click.option("--vm", "boots_vm", is_flag=True, help="Instead, boot a temporary virtual machine and report each step.")
+@click.option("--vm-image", metavar="IMAGE", help="Like --vm, but with this local image instead of a download.")
+def doctor(directory: str | None, target: str | None, style: str, boots_vm: bool, vm_image: str | None) -> int:
     """Check this host and its cluster for problems, and say how to fix them.
 
     Nothing is repaired. If the daemon is down, the checks that do not need it are still run, which requires root.
@@ -34,7 +37,11 @@ def doctor(directory: str | None, target: str | None, style: str) -> int:
     The exit code is 0 without findings, 4 if a finding has high severity, 3 for other findings, and 1 if the checks
     could not be run.
     """
-    report = _collect(state_directory(directory), target)
+    if boots_vm or vm_image:
+        show = _print_step if style == "text" else lambda _step, _result: None
+        report = Trial(Client(state_directory(directory)), target or "", vm_image or "", show).run()
+    else:
+        report = _collect(state_directory(directory), target)
     if style == "json":
         click.echo(json.dumps(report, indent=2))
     else:
@@ -57,6 +64,10 @@ def _collect(directory: Path, target: str | None) -> Any:
         cause = f"Cannot reach the daemon at {directory}/unix.socket: {error.__cause__}"
         return msgspec.to_builtins(check_without_daemon(directory, cause))
     return Client(directory).request("GET", f"/internal/doctor?target={quote(target or '', safe='')}")
+
+
+def _print_step(step: str, result: str) -> None:
+    click.echo(f"{click.style('OK', fg='green', bold=True)} {step}: {escape_unprintable(result)}")
 
 
 def _print(report: dict[str, Any]) -> None:

@@ -1,6 +1,9 @@
 """Firmware, boot order, refused settings and failed starts. Most guests here are a single boot sector."""
 
+import json
 import os
+import signal
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -9,7 +12,7 @@ import pytest
 
 from lxdnode.drivers.qemu import firmware, host
 from tests.harness import vms
-from tests.harness.daemons import ApiError, Daemon, within
+from tests.harness.daemons import LXD_NODE, ApiError, Daemon, scaled_timeout, within
 from tests.harness.projects import delete_containers, temporary_project
 from tests.harness.restricted import Client
 
@@ -264,6 +267,40 @@ def test_restricted_client_runs_a_machine_but_gets_no_host_disk(api: Daemon, tmp
         with pytest.raises(ApiError, match="only containers can use"):
             client.call(api, "PATCH", f"{URL}?project=tenant", {"devices": {"d": boot_disk(tmp_path, "secret")}})
         client.close()
+
+
+def doctor(api: Daemon, *options: str) -> subprocess.Popen[str]:
+    argv = [str(LXD_NODE), "doctor", *options]
+    return subprocess.Popen(argv, env=api.environment, stdout=subprocess.PIPE, text=True)
+
+
+def test_doctor_deletes_its_machine_when_it_is_interrupted(api: Daemon) -> None:
+    with doctor(api, "--vm-image", vms.IMAGE) as process:
+        assert process.stdout is not None
+        assert any(line.startswith("OK start") for line in process.stdout)
+        process.send_signal(signal.SIGINT)
+        assert process.wait(scaled_timeout(60)) == 130
+    assert not api.get("/1.0/instances")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("failed", ["", "image", "boot"])
+def test_doctor_reports_each_step_of_a_boot(api: Daemon, failed: str) -> None:
+    """The host cannot reach the default image server, and Secure Boot rejects the image's boot loader."""
+    api.lxc("image", "set-property", vms.IMAGE, "requirements.secureboot", str(failed == "boot").lower())
+    try:
+        with doctor(api, "--format=json", "--vm" if failed == "image" else f"--vm-image={vms.IMAGE}") as process:
+            report = json.loads(process.communicate()[0])
+    finally:
+        api.lxc("image", "unset-property", vms.IMAGE, "requirements.secureboot")
+    steps = "create host image start firmware boot agent disk network shutdown".split()
+    kvm = [one for one in report["findings"] if one["check"] == "kvm"]
+    assert bool(kvm) == (host.hypervisor() != "kvm")
+    steps[1:1] = [] if kvm else ["kvm"]
+    assert report["passed"] == steps[: steps.index(failed) if failed else None], report
+    assert [one["check"] for one in report["findings"] if one["severity"] == "high"] == [failed] * bool(failed)
+    assert (process.returncode == 4) == bool(failed)
+    assert not api.get("/1.0/instances") and len(api.get("/1.0/images")) == 1
 
 
 def test_emulation_is_never_a_silent_fallback(api: Daemon) -> None:
