@@ -6,18 +6,22 @@ import socket
 import subprocess
 import uuid
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from lxdnode.drivers.linux.inode_flags import is_no_cow
+from lxdnode.drivers.storage.btrfs import subvolumes
 from tests.harness import failover, overlay_guests, vms
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
+from tests.harness.namespaces import run
 from tests.harness.programs import patched_daemon
 from tests.harness.programs.vm_phases import held_at, hold_phases
 from tests.harness.servers import PREFIX
+from tests.harness.vm_disks import check_disk, converted, raw_disk, root_image, unified_image
 from tests.harness.vm_writer import ROOT_DISK, STATEFUL, Writer, volume_of
 
 NAME = f"moving{os.getpid()}"
@@ -113,6 +117,7 @@ def test_live_move_keeps_writes_and_connections(cluster: Cluster, writer: Writer
     assert len(list(target.mounted.glob(f"storage-pools/default/*snapshots/{NAME}/kept/root.img"))) == 1
     for disk in (volume_of(target, NAME) / "root.img", *data_volume(target)):
         assert disk.stat().st_blocks * 512 < 120 << 20
+        assert is_no_cow(disk)
 
 
 @pytest.mark.slow
@@ -125,6 +130,123 @@ def test_stateful_stop_resumes_on_another_member(cluster: Cluster, writer: Write
     api.lxc("move", NAME, "--target", target.name)
     api.lxc("start", NAME)
     expect_only_copy(cluster, writer, target)
+    assert all(map(is_no_cow, (volume_of(target, NAME) / "root.img", *data_volume(target))))
+
+
+@contextmanager
+def full_quota(volume: Path) -> Iterator[None]:
+    """Give a volume a quota that it exceeds."""
+    limit = ("btrfs", "qgroup", "limit")
+    group = f"0/{subvolumes.identify(volume).number}"
+    run("btrfs", "quota", "enable", str(volume.parent))
+    run("btrfs", "quota", "rescan", "-w", str(volume.parent))
+    run(*limit, "4096", group, str(volume.parent))
+    directory = os.open(volume.parent, os.O_RDONLY)  # The path leads through a daemon, which the test may restart.
+    try:
+        yield
+    finally:
+        run(*limit, "none", group, f"/proc/{os.getpid()}/fd/{directory}/")
+        os.close(directory)
+
+
+def paused_because(member: Daemon) -> str:
+    """Return the warning about the virtual machine's writes, or ""."""
+    findings = member.get("/internal/doctor")["findings"]
+    return next((finding["message"] for finding in findings if finding["check"] == "disk-writes"), "")
+
+
+def expect_pause(cluster: Cluster, cause: str) -> None:
+    within(60, "the cause is reported", lambda: cause in paused_because(sides(cluster)[0]))
+    listing = partial(cluster[3].get, "/1.0/instances?recursion=1")
+    within(60, "it is shown as frozen", lambda: [one["status"] for one in listing()] == ["Frozen"])
+
+
+def expect_resumption(cluster: Cluster, writer: Writer) -> None:
+    within(60, "the warning ends", lambda: not paused_because(sides(cluster)[0]))
+    expect_only_copy(cluster, writer, None)
+
+
+@pytest.mark.slow
+def test_full_quota_pauses_the_guest_until_there_is_room(cluster: Cluster, writer: Writer) -> None:
+    with full_quota(volume_of(sides(cluster)[0], NAME)):
+        expect_pause(cluster, 'disk "root": a quota of its root volume in storage pool "default" is full')
+    expect_resumption(cluster, writer)
+
+
+@pytest.mark.release
+def test_paused_guest_outlasts_a_snapshot_and_a_restart_of_the_daemon(cluster: Cluster, writer: Writer) -> None:
+    member = sides(cluster)[0]
+    cause = 'disk "data": a quota of volume "data" in storage pool "default" is full'
+    with full_quota(data_volume(member)[0].parent):
+        expect_pause(cluster, cause)
+        cluster[3].lxc("snapshot", NAME, "full")
+        member.kill()
+        member.start().wait_ready()
+        expect_pause(cluster, cause)
+        member.kill()
+    member.start().wait_ready()
+    expect_resumption(cluster, writer)
+    cluster[3].lxc("delete", f"{NAME}/full")
+
+
+@pytest.mark.release
+def test_other_write_error_is_quoted_and_a_pause_by_the_user_lasts(cluster: Cluster, writer: Writer) -> None:
+    member = sides(cluster)[0]
+    [pid] = qemu_processes()
+    owner = Path(f"/proc/{pid}").stat()
+    as_owner = partial(subprocess.check_call, user=owner.st_uid, group=owner.st_gid)  # Root may lack the capability.
+    as_owner(["prlimit", f"--pid={pid}", "--fsize=1:"])
+    expect_pause(cluster, "has failed: File too large")
+    as_owner(["prlimit", f"--pid={pid}", "--fsize=unlimited:"])
+    within(60, "the user pauses it", lambda: not member.lxc("pause", NAME, check=False).returncode)
+    within(60, "the warning ends", lambda: not paused_because(member))
+    member.kill()
+    member.start().wait_ready()
+    assert not paused_because(member) and member.get(f"{URL}/state")["status"] == "Frozen"
+    member.lxc("start", NAME)
+    expect_only_copy(cluster, writer, member)
+
+
+@pytest.mark.release
+def test_new_disk_is_written_in_place_unless_its_vm_is_protected(cluster: Cluster, tmp_path: Path) -> None:
+    api = cluster[1]
+    raw = raw_disk(tmp_path / "disk")
+    (tmp_path / "image").write_bytes(unified_image(converted(raw)))
+    api.lxc("image", "import", str(tmp_path / "image"), "--alias=blank")
+    protected = "-c cluster.failover=true"
+    for command, name, in_place in (
+        ("init --empty --vm a --target=m1", "a", True),
+        (f"init --empty --vm b {protected} --target=m1", "b", False),
+        ("init blank --vm c --target=m1", "c", True),
+        (f"init blank --vm d {protected} --target=m1", "d", False),
+        (f"copy c e {protected} --target=m1", "e", False),
+        ("copy d f -c cluster.failover=false --target=m1", "f", True),
+        ("config set c cluster.failover=true", "c", True),
+        ("config unset e cluster.failover", "e", False),
+        (f"export d {tmp_path}/d.tar.gz", "d", False),
+        (f"import {tmp_path}/d.tar.gz g", "g", False),
+        (f"export e {tmp_path}/e.tar.gz", "e", False),
+        (f"import {tmp_path}/e.tar.gz h", "h", True),
+        (f"import {raw} i", "i", True),
+        ("move e --target=m2", "e", False),
+        ("move f --target=m2", "f", True),
+        ("move f --target=m1", "f", True),
+        ("copy f j --target=m2", "j", True),
+    ):
+        api.lxc(*command.split())
+        disk = root_image(cluster[int(api.get(f"/1.0/instances/{name}")["location"][1:])], name)
+        assert is_no_cow(disk) == in_place, command
+        if name > "b":
+            check_disk(disk, raw, disk.stat().st_size)
+    api.post("/1.0/instances/d/rebuild", {"source": {"type": "image", "alias": "blank"}})
+    assert not is_no_cow(root_image(api, "d"))
+    api.lxc("storage", "volume", "create", "default", "x", "size=16MiB", "--type=block", "--target=m1")
+    api.lxc("storage", "volume", "copy", "default/x", "default/y", "--target=m1", "--destination-target=m2")
+    for member, name in ((cluster[1], "x"), (cluster[2], "y")):
+        assert is_no_cow(member.mounted / f"storage-pools/default/custom/default_{name}/root.img")
+        api.lxc("storage", "volume", "delete", "default", name)
+    api.lxc("delete", *"abcdefghij")
+    api.lxc("image", "delete", "blank")
 
 
 @pytest.mark.slow
@@ -205,8 +327,11 @@ def test_vm_moves_by_its_saved_state_if_its_pool_counts_as_shared(cluster: Clust
     flag = Path(f"{source.directory}.shared")
     flag.touch()
     try:
+        assert "up to about 15 seconds for 256MiB" in planned(source, source, NAME)["reason"]
         with held_at(target, "load", cluster[3], "move", NAME, "--target", target.name) as move:
             assert len(qemu_processes()) == 1
+            running = source.get("/1.0/operations?recursion=1")["running"]
+            assert any("It is paused" in (one["metadata"] or {}).get("move_progress", "") for one in running)
     finally:
         flag.unlink()
     assert not move.result().stderr
