@@ -78,6 +78,13 @@ async def create(volume: Path, *, in_place: bool = True, name: str = FILE) -> No
         await disk_attributes.apply(volume / name, in_place=in_place)
 
 
+async def create_for_copy(volume: Path, source: Path) -> None:
+    """Like `create`, for a copy of the disk of the volume `source`."""
+    # btrfs shares data only between files that are both written in place, or both not.
+    is_alike = await trio.to_thread.run_sync(lambda: source.stat().st_dev == volume.stat().st_dev)
+    await create(volume, in_place=not is_alike or await is_in_place(source))
+
+
 async def is_in_place(volume: Path) -> bool:
     """Return whether a volume has a disk that btrfs overwrites in place."""
     with _wrapped_errors(volume / FILE):
@@ -237,7 +244,8 @@ async def copy_extents(source: Path, target: Path, size: int, extents: Iterable[
         for extent in extents:
             copy_extent(disk, file, extent)
 
-    async with opened(source, os.O_RDONLY) as disk, opened(target, os.O_RDWR | os.O_CREAT) as file:
+    await create_for_copy(target, source)
+    async with opened(source, os.O_RDONLY) as disk, opened(target, os.O_RDWR) as file:
         await trio.to_thread.run_sync(fill, disk, file)
 
 

@@ -137,9 +137,7 @@ async def _first_pass(source: Path, target: Path, limit: str, freezer: Freezer) 
 
 async def _fill(source: Path, target: Path, limit: str) -> None:
     if await trio.to_thread.run_sync(block_volume_files.is_plain, source):
-        # btrfs shares data only between files that are both written in place, or both not.
-        is_alike = await trio.to_thread.run_sync(_is_on_one_device, source, target)
-        await block_volume_files.create(target, in_place=not is_alike or await block_volume_files.is_in_place(source))
+        await block_volume_files.create_for_copy(target, source)
     if limit not in ("", "0"):
         await copy(source, target, limit=limit)
         return
@@ -148,10 +146,6 @@ async def _fill(source: Path, target: Path, limit: str) -> None:
         await sandbox.run("cp", *_CP_OPTIONS, "/source/.", "/target/", reads=reads, writes=writes, has_proc=False)
     except DriverError:
         await copy(source, target)
-
-
-def _is_on_one_device(source: Path, target: Path) -> bool:
-    return source.stat().st_dev == target.stat().st_dev
 
 
 async def copy(source: Path, target: Path, *, limit: str = "") -> None:
