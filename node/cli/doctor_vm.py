@@ -152,8 +152,7 @@ class Trial:
             is_alias = self._client.exists(f"/1.0/images/aliases/{quote(self._image, safe='')}")
             source = {"type": "image", "alias" if is_alias else "fingerprint": self._image}
         self._create_from(source)
-        if self._client.request("GET", self._url)["config"].get("image.requirements.secureboot") == "false":
-            self._client.request("PATCH", self._url, {"config": {"security.secureboot": "false"}})
+        if self._client.request("GET", self._url)["config"].get("security.secureboot") == "false":
             return f"{self._image or ALIAS} is unpacked. It does not support Secure Boot"
         return f"{self._image or ALIAS} is unpacked. It boots with Secure Boot"
 
