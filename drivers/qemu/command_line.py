@@ -6,7 +6,7 @@ from lxdnode.drivers.qemu.layout import Layout
 
 CONFIG_SHARE = "/config"
 """Where QEMU's sandbox has the directory that the guest mounts as `config`."""
-TRANSLATION_CACHE = 256 << 20
+_TRANSLATION_CACHE = 256 << 20
 """Bytes for translated code under emulation."""
 _UNALIGN = 8192
 """Bytes that make the RAM no multiple of 64 pages. Otherwise QEMU 7.2 takes a fast path when it collects dirty pages,
@@ -32,7 +32,7 @@ def board(layout: Layout, *, has_kvm: bool, has_huge_pages: bool, uuid: str, gen
         memory -= _UNALIGN
     options = [
         ("-sandbox", _SECCOMP),
-        ("-accel", "kvm" if has_kvm else f"tcg,tb-size={TRANSLATION_CACHE >> 20}"),
+        ("-accel", "kvm" if has_kvm else f"tcg,tb-size={_TRANSLATION_CACHE >> 20}"),
         ("-machine", f"{layout.machine},memory-backend=ram,sata=off,vmport=off,dump-guest-core=off"),
         # Without `enforce`, a guest would silently lose the features that the target of its migration lacks.
         ("-cpu", layout.cpu if layout.cpu == "host" else f"{layout.cpu},enforce=on"),

@@ -10,7 +10,6 @@ from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.devices.disk import is_share
 from lxdnode.drivers.devices.vm_disk import bus_of
 from lxdnode.drivers.linux import cgroup, limits
-from lxdnode.drivers.qemu.command_line import TRANSLATION_CACHE
 from lxdnode.drivers.qemu.layout import FIRST_PORT, MAX_CPUS, MAX_PORTS, Firmware, Layout
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances.config.instance_keys import DEFAULT_VM_MEMORY, parse_allowance
@@ -20,8 +19,6 @@ _SPARE_PORTS = 4
 """PCIe ports for hotplugging, as in LXD."""
 _MAX_HOTPLUG_CPUS = 64
 _MIN_MEMORY = 16 << 20
-_OVERHEAD = TRANSLATION_CACHE + (256 << 20)
-"""Bytes that QEMU, its helpers and their page cache may use beyond the guest's memory and page tables."""
 _MAX_THREADS = "4096"
 _EMULATED_CPU = "Nehalem"
 """The simplest model for x86-64-v2, which several distributions require."""
@@ -76,14 +73,11 @@ def firmware(config: Mapping[str, str]) -> Firmware:
 
 
 def cgroup_settings(config: Mapping[str, str], cgroups: cgroup.Layout) -> list[cgroup.Setting]:
-    """Return the limits for QEMU and its helpers."""
-    size = memory(config)
+    """Return the limits for QEMU and its helpers. Memory has none (drivers/DESIGN.md, "Virtual machines")."""
     available = limits.usable_cpus(cgroups)
     allowance = parse_allowance(text) if (text := config.get("limits.cpu.allowance")) else None
     disk_priority = config.get("limits.disk.priority")
-    memory_file = "memory.limit_in_bytes" if cgroups.version("memory") == 1 else "memory.max"
     return [
-        cgroup.Setting("memory", memory_file, str(size + size // 64 + _OVERHEAD)),
         *limits.processes(_MAX_THREADS),
         *limits.cpus(limits.render_cpus(limits.pinned_cpus(config.get("limits.cpu", ""), available) or available)),
         *limits.cpu_time(cgroups, allowance, config.get("limits.cpu.priority", "")),
