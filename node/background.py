@@ -10,6 +10,7 @@ from lxdnode.node.failover import monitor as failover_monitor
 from lxdnode.node.failover.records import FAILOVERS
 from lxdnode.node.instances import logs
 from lxdnode.node.instances.addresses import ports
+from lxdnode.node.instances.placement import vm_features
 from lxdnode.node.instances.volumes.quota_repair import repair_quotas
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.metrics.usage_history import UsageRecorder
@@ -89,6 +90,7 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         instances.scheduler.jobs.task(),
         instances.update_scheduler.jobs.task(),
         instance_checks.task(node),
+        vm_features.task(node),
         UsageRecorder(node, instances.runner).task,
         *parts.offsite.tasks(),
         instances.refreshes.cleanup,

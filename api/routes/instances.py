@@ -586,8 +586,12 @@ def _plan_member_move(
     """Check a move to the member `target`, and return its work. A running instance restarts unless it moves `live`."""
     view = request.node.store.view()
     requestor = request.caller.author
+    own = request.services.instances
+    # Clients ask for a live move by default, so only the instance's key says that a restart is not acceptable.
+    if instance.config.get("cluster.evacuate") != LIVE_MIGRATE:
+        live = live and own.runner.can_checkpoint(instance.type) and not needs_restart(view, instance)
     obstacles = move_volumes.obstacles(view, instance)
-    workload = move_volumes.workload(view, instance)
+    workload = move_volumes.workload(view, instance, is_live=live)
     try:
         target = placement.resolve_target(
             view, request.node, workload, request.query["target"], exclude={request.node.member, *obstacles}
@@ -598,13 +602,9 @@ def _plan_member_move(
         raise Invalid(f"Instance {instance.name} is on member {request.query['target']} already")
     if target not in request.node.members.reachable():
         raise Invalid(with_remedy("Target node is offline", "Start that cluster member, or choose another target"))
-    own = request.services.instances
     is_running = instance.status.state != STOPPED
     if target in obstacles:
         raise Invalid(obstacles[target])
-    # Clients ask for a live move by default, so only the instance's key says that a restart is not acceptable.
-    if instance.config.get("cluster.evacuate") != LIVE_MIGRATE:
-        live = live and own.runner.can_checkpoint(instance.type) and not needs_restart(view, instance)
     if is_running and live and not own.runner.can_checkpoint(instance.type):
         raise Invalid(
             "Unable to perform container live migration. CRIU isn't installed on the source server. Install the "

@@ -12,7 +12,7 @@ MAX_PORTS = 64
 MAX_CPUS = 255
 """More would need an IOMMU."""
 _MAX_TARGETS = 256
-CPU_PATTERN = r"\A[\w.-]+(,[+-][\w.-]+)*\Z"
+CPU_PATTERN = r"\A[\w.-]+(,[+-][\w.-]+|,min-level=\d\d)*\Z"
 Firmware = Literal["bios", "uefi", "secureboot"]
 
 

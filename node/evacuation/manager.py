@@ -291,9 +291,11 @@ class Evacuations:
         if source != member and is_returning:
             job.report(f'Migrating {_label(instance)} from "{self._name(source)}"')
             view = self._node.store.view()
-            placement.resolve_target(view, self._node, volumes.workload(view, instance), self._name(member))
+            mode = policy.move_mode(view, instance, job.mode)
+            workload = volumes.workload(view, instance, is_live=mode == policy.LIVE_MIGRATE)
+            placement.resolve_target(view, self._node, workload, self._name(member))
             volumes.carried(view, instance, member, needs_all=policy.requested_mode(instance, job.mode) == policy.AUTO)
-            relocate = partial(self._relocate, job, id, member, policy.move_mode(view, instance, job.mode))
+            relocate = partial(self._relocate, job, id, member, mode)
             try:
                 await run_until(relocate, partial(self._abort_if_cancelled, job, id, source))
             except Unavailable:

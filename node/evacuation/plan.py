@@ -1,7 +1,8 @@
 """Decide what an evacuation does with each instance. Its preview and the evacuation itself use the same function."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 import msgspec
 
@@ -79,16 +80,27 @@ def decide(
     if requested == policy.AUTO and (reason := policy.host_dependency(view, instance)):
         return Decision(policy.STOP, reason=reason)
     obstacles = volumes.obstacles(view, instance, needs_all=requested == policy.AUTO)
+    mode = policy.move_mode(view, instance, override)
+    workload = volumes.workload(view, instance, is_live=mode == policy.LIVE_MIGRATE)
+    choose = partial(
+        placement.choose_member,
+        view,
+        node,
+        exclude={instance.record.member, *obstacles},
+        planned=list(planned),
+        preferred={int(member) for member, one in view.all(REPLICAS, instance.id) if one.state != "discarded"},
+        needs_memory=instance.status.state != STOPPED or policy.should_run(instance),
+    )
+    live_obstacle = "" if instance.status.state == STOPPED else policy.live_obstacle(instance)
     try:
-        target = placement.choose_member(
-            view,
-            node,
-            volumes.workload(view, instance),
-            exclude={instance.record.member, *obstacles},
-            planned=planned,
-            preferred={int(member) for member, one in view.all(REPLICAS, instance.id) if one.state != "discarded"},
-            needs_memory=instance.status.state != STOPPED or policy.should_run(instance),
-        )
+        try:
+            target = choose(workload)
+        except placement.NoMemberFits as error:
+            if not workload.needs or instance.status.state == STOPPED:  # Its saved state would be of no use there.
+                raise
+            target = choose(replace(workload, needs=()))
+            mode = policy.MIGRATE
+            live_obstacle = live_obstacle or f'Cannot live-migrate "{instance.name}". {error}'
     except placement.NoMemberFits as error:
         reasons = list(dict.fromkeys(obstacles.values()))
         if error.reasons or not reasons:
@@ -97,14 +109,12 @@ def decide(
             return Decision(policy.STOP, reason=". ".join(reasons))
         return Decision(FAIL, reason=". ".join([*reasons, "To stop the instance instead, set cluster.evacuate=stop"]))
     is_live = requested == policy.LIVE_MIGRATE and instance.status.state != STOPPED
-    live_obstacle = "" if instance.status.state == STOPPED else policy.live_obstacle(instance)
     if is_live and live_obstacle:
         return Decision(FAIL, reason=f"{live_obstacle}. To restart it instead, set cluster.evacuate=migrate")
     if is_live and instance.type == CONTAINER and volumes.carried(view, instance, target):
         return Decision(FAIL, reason=volumes.LIVE_ERROR)
     if reason := policy.backup_obstacle(view, instance.id):
         return Decision(FAIL, reason=reason)
-    mode = policy.move_mode(view, instance, override)
     if mode == policy.LIVE_MIGRATE and instance.status.state != STOPPED:
         return Decision(mode, target, policy.announce_pause(view, instance))
     return Decision(mode, target, live_obstacle if requested == policy.AUTO else "")

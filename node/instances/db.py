@@ -627,6 +627,7 @@ def transition(
     used_at: float | None = None,
     stateful: bool | None = None,
     host_names: Mapping[str, str] | None = None,
+    needs: tuple[str, ...] | None = None,
     **changed: str | None,
 ) -> None:
     """Record an instance's state and emit the lifecycle event, if one is given.
@@ -634,6 +635,7 @@ def transition(
     Args:
         stateful: Whether the stopped instance has a checkpoint. None leaves this unchanged.
         host_names: The host interfaces of the running instance's NICs, by device. None leaves them unchanged.
+        needs: See `Status`. None leaves them unchanged. They end with the running state, unless that is saved.
         **changed: Volatile keys to set, with `__` in place of dots, as in `last_state__power`. None removes a key.
     """
     instance, status = _get(tx, id), tx.get(STATUS, id) or Status()
@@ -645,8 +647,10 @@ def transition(
     has_state = state == STOPPED and (status.stateful if stateful is None else stateful)
     if state == STOPPED and not has_state:
         volatile_keys.pop(READY_KEY, None)
+        needs = ()
+    needs = status.needs if needs is None else needs
     new = msgspec.structs.replace(
-        status, state=state, volatile=volatile_keys, last_used_at=last_used_at, stateful=has_state
+        status, state=state, volatile=volatile_keys, last_used_at=last_used_at, stateful=has_state, needs=needs
     )
     if used_at is not None or changed.get("last_state__power") == "STOPPED":
         new = msgspec.structs.replace(new, stopped_for=0)

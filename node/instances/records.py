@@ -116,6 +116,7 @@ class Status(Record, frozen=True):
         stopped_for: ID of the member whose evacuation or restore is stopping the instance and must start it again,
             or 0. Any start, and a stop by a client, resets it.
         last_stage: ID of the stage that a refresh, rebuild or restore has last made the instance's files, or "".
+        needs: The `VmFeatures` that a member needs to take over the running or saved state of a virtual machine.
     """
 
     state: str = STOPPED
@@ -127,6 +128,7 @@ class Status(Record, frozen=True):
     evacuated_from: int = 0
     stopped_for: int = 0
     last_stage: str = ""
+    needs: tuple[str, ...] = ()
 
 
 class Snapshot(Record, frozen=True):

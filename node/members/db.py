@@ -15,6 +15,7 @@ from lxdnode.node.members.records import (
     MEMBERS,
     SERVING,
     STANDALONE,
+    VM_FEATURES,
     Cluster,
     Member,
     MemberSettings,
@@ -412,6 +413,8 @@ def remove(tx: Tx, departing: Member) -> None:
     tx.release_name(KIND, current.name)
     if tx.get(MEMBER_SETTINGS, str(current.number)):
         tx.delete(MEMBER_SETTINGS, str(current.number))
+    if tx.get(VM_FEATURES, str(current.number)):
+        tx.delete(VM_FEATURES, str(current.number))
     tx.put(MEMBERS, str(current.number), msgspec.structs.replace(current, phase="removed", voter=False))
 
 

@@ -76,6 +76,16 @@ class MemberSettings(Record, frozen=True):
         return WITNESS in self.roles
 
 
+class VmFeatures(Record, frozen=True):
+    """Database record of what a member can offer to virtual machines, stored at `(vm-features, "", NUMBER)`.
+
+    Attributes:
+        names: As described in drivers/qemu/features.py. A member that has never been able to run any has no record.
+    """
+
+    names: tuple[str, ...] = ()
+
+
 class ClusterGroup(Record, frozen=True):
     """Database record of a cluster group, stored at `(cluster-groups, "", NAME)`.
 
@@ -100,6 +110,7 @@ class Cluster(Record, frozen=True):
 MEMBERS = Table("members", Member)
 CLUSTERS = Table("cluster", Cluster)
 MEMBER_SETTINGS = Table("member-settings", MemberSettings)
+VM_FEATURES = Table("vm-features", VmFeatures)
 CLUSTER_GROUPS = Table("cluster-groups", ClusterGroup)
 KIND = "member"
 CLUSTER = "cluster"

@@ -18,11 +18,15 @@ Carried = list[list[VolumeRef]]
 """The custom volumes of a move. Each list has the snapshots, oldest first, and then their volume."""
 
 
-def workload(view: View, instance: Expanded) -> placement.Workload:
-    """Return what an instance needs from the target of a move, apart from what `carried` checks."""
+def workload(view: View, instance: Expanded, *, is_live: bool) -> placement.Workload:
+    """Return what an instance needs from the target of a move, apart from what `carried` checks.
+
+    Args:
+        is_live: Its running or saved state has to continue there.
+    """
     local = {disk.device for disk in disks.local(view, instance)}
     devices = {name: device for name, device in instance.devices.items() if name not in local}
-    return replace(placement.Workload.of(instance), devices=devices)
+    return replace(placement.Workload.of(instance), devices=devices, needs=instance.status.needs if is_live else ())
 
 
 def carried(view: View, instance: Expanded, target: int, *, needs_all: bool = False) -> Carried:

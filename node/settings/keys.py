@@ -349,9 +349,9 @@ SERVER_KEYS = Table(
         Key(
             "instances.vm.cpu_model",
             _cpu_model,
-            "Westmere",
             live=True,
-            doc="QEMU's CPU model for the next start of VMs with `migration.stateful`. All members must support it",
+            doc="QEMU's CPU model for the next start of VMs with `migration.stateful`. By default, the best one that "
+            "all members support",
         ),
         Key(VM_STATEFUL, _boolean, "false", live=True, doc="Whether new virtual machines get `migration.stateful`"),
         Key(

@@ -229,6 +229,7 @@ class InstanceHandle(ABC):
         lock: Held while the applied configuration or the devices change.
         health: None without a health check.
         failed_write: None unless the storage has paused the instance. Its driver then tries to resume it.
+        needs: The `Status.needs` that are recorded with its start.
         report_state: Records the instance's state after its runtime has frozen it. The runner sets this.
         report_event: `Runner.transition`, for the drivers, which cannot import it. The runner sets this.
     """
@@ -251,6 +252,7 @@ class InstanceHandle(ABC):
         self.report_state: Callable[[], Awaitable[None]]
         self.health: HealthState | None = None
         self.failed_write: FailedWrite | None = None
+        self.needs: tuple[str, ...] = ()
         self.ended = trio.Event()
 
     async def abort(self) -> None:

@@ -13,6 +13,7 @@ import trio
 from lxdnode.drivers.config import is_true, parse_integer, parse_size
 from lxdnode.drivers.images.architectures import runnable_on
 from lxdnode.drivers.instance_type import CONTAINER
+from lxdnode.drivers.qemu import features
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, not_found
 from lxdnode.node.instances.config.instance_keys import DEFAULT_VM_MEMORY
 from lxdnode.node.instances.placement import placement_groups
@@ -30,7 +31,7 @@ from lxdnode.node.instances.records import (
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.keys import MEMBER_KEYS, SCHEDULER
 from lxdnode.node.members.members import Memory
-from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP, Member, settings_of
+from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP, VM_FEATURES, Member, settings_of
 from lxdnode.node.projects import restrictions
 from lxdnode.node.settings.keys import VM_EMULATION
 from lxdnode.node.settings.settings import value_of
@@ -57,6 +58,7 @@ class Workload:
         config: Expanded configuration.
         devices: Expanded devices.
         id: The instance's ID, or "" if it does not exist yet.
+        needs: Its `Status.needs`, if its running or saved state comes along.
     """
 
     project: str
@@ -65,6 +67,7 @@ class Workload:
     devices: Devices = field(default_factory=dict)
     id: str = ""
     type: str = CONTAINER
+    needs: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, instance: Expanded) -> "Workload":
@@ -303,6 +306,9 @@ def unsuitable(view: View, member: Member, workload: Workload) -> str:
     if workload.architecture and member.architecture and workload.architecture not in runnable_on(member.architecture):
         return f"is {member.architecture} and cannot run the architecture {workload.architecture}"
     if workload.type != CONTAINER and (reason := lacks_hypervisor(view, member.number, member.hypervisor)):
+        return reason
+    offered = view.get(VM_FEATURES, str(member.number)) if workload.needs else None
+    if offered and (reason := features.obstacle(workload.needs, offered.names)):
         return reason
     for disk in disks.resolve(view, workload.project, member.number, workload.devices):
         if disk.namesakes and not disk.volume:

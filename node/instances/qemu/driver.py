@@ -18,7 +18,7 @@ from lxdnode.drivers.linux import cgroup
 from lxdnode.drivers.linux.apparmor import AppArmor, Confinement
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.timeouts import scaled_timeout
-from lxdnode.drivers.qemu import command_line, firmware, hardware, helpers, host, machine
+from lxdnode.drivers.qemu import command_line, features, firmware, hardware, helpers, host, machine
 from lxdnode.drivers.qemu.confinement import MachineCgroup, user_of
 from lxdnode.drivers.qemu.machine import Launcher, Machine
 from lxdnode.drivers.rollback import Rollback
@@ -30,7 +30,7 @@ from lxdnode.node.instances.driver.handle import DevlxdHandler
 from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import StartSpec, Supervise
-from lxdnode.node.instances.placement import placement
+from lxdnode.node.instances.placement import placement, vm_features
 from lxdnode.node.instances.qemu import failed_writes, settings
 from lxdnode.node.instances.qemu.checkpoints import Checkpoints
 from lxdnode.node.instances.qemu.devices import VmDevices
@@ -106,11 +106,13 @@ class QemuDriver:
     async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> VmHandle:
         name = instance.qualified_name
         paths = self._paths(name)
-        has_kvm = host.hypervisor() == "kvm"
-        layout = settings.new_layout(instance, self._cgroups, has_kvm=has_kvm)
+        own = await features.probe(host.hypervisor())
+        has_kvm = "kvm" in own
+        layout = settings.new_layout(instance, self._cgroups, "host" if has_kvm else features.best_cpu(own))
         if is_true(instance.config.get("migration.stateful")):
             layout.is_migratable = True
-            layout.cpu = self._node.settings.get("instances.vm.cpu_model")
+            configured = self._node.settings.get("instances.vm.cpu_model")
+            layout.cpu = configured or vm_features.common_cpu(self._node.store.view(), own)
         if spec.stateful:
             layout = await self.checkpoints.saved_layout(instance, spec, layout)
         else:
@@ -123,6 +125,7 @@ class QemuDriver:
                 live = await self._launch(instance, spec, launcher, has_kvm)
             except OSError as error:
                 raise DriverError(f"Failed to start {instance.name}: {format_os_error(error)}") from error
+            live.needs = features.needed(layout, own)
             self._live[live.id] = live
             undo.add(f"clean up after {name}", self.post_stop, live)
             undo.add(f"kill {name}", live.machine.kill)

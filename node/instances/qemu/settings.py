@@ -20,11 +20,9 @@ _SPARE_PORTS = 4
 _MAX_HOTPLUG_CPUS = 64
 _MIN_MEMORY = 16 << 20
 _MAX_THREADS = "4096"
-_EMULATED_CPU = "Nehalem"
-"""The simplest model for x86-64-v2, which several distributions require."""
 
 
-def new_layout(instance: Expanded, cgroups: cgroup.Layout, *, has_kvm: bool) -> Layout:
+def new_layout(instance: Expanded, cgroups: cgroup.Layout, cpu: str) -> Layout:
     """Return the hardware for a boot. Raises Invalid."""
     cpus = cpu_count(instance.config, cgroups)
     on_pci = sum(
@@ -32,7 +30,7 @@ def new_layout(instance: Expanded, cgroups: cgroup.Layout, *, has_kvm: bool) -> 
         for device in instance.devices.values()
     )
     return Layout(
-        cpu="host" if has_kvm else _EMULATED_CPU,
+        cpu=cpu,
         cpus=cpus,
         max_cpus=max(cpus, min(os.cpu_count() or 1, _MAX_HOTPLUG_CPUS)),
         memory=memory(instance.config),

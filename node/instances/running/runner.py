@@ -362,6 +362,7 @@ class Runner:
             idmap=current_map,
             host_names=live.host_names,
             failure=failure,
+            needs=live.needs,
         )
         if spec.held:
             self._held_starts[live] = report

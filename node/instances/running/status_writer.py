@@ -53,6 +53,7 @@ class StatusReport(msgspec.Struct, frozen=True):
     stateful: bool | None = None
     host_names: dict[str, str] | None = None
     failure: Failure | msgspec.UnsetType | None = msgspec.UNSET
+    needs: tuple[str, ...] | None = None
 
     def merged_with(
         self, state: str, event: str, used_at: float | None, changed: Mapping[str, str | None], stateful: bool | None
@@ -66,6 +67,7 @@ class StatusReport(msgspec.Struct, frozen=True):
             stateful,
             self.host_names,
             self.failure,
+            self.needs,
         )
 
     def describe(self, name: str) -> str:
@@ -94,6 +96,7 @@ class StatusReport(msgspec.Struct, frozen=True):
                 used_at=self.used_at,
                 stateful=self.stateful,
                 host_names=self.host_names,
+                needs=self.needs,
                 **self.changed,
             )
         if self.failure is not msgspec.UNSET:
@@ -175,6 +178,7 @@ class StatusWriter:
         stateful: bool = False,
         host_names: dict[str, str] | None = None,
         failure: Failure | msgspec.UnsetType | None = None,
+        needs: tuple[str, ...] | None = None,
     ) -> None:
         """Record an instance's new state in the database. Without quorum, the report is queued.
 
@@ -184,6 +188,7 @@ class StatusWriter:
             stateful: The stopped instance has a checkpoint.
             host_names: The host interfaces of the started instance's NICs, by device name.
             failure: Why it has ended by itself. By default, an earlier failure is deleted. UNSET keeps it.
+            needs: The started instance's `Status.needs`.
         """
         now = time.time() if started else None
         power = power or ("STOPPED" if state == STOPPED else "RUNNING")
@@ -197,6 +202,8 @@ class StatusWriter:
             known = self._pending.get(id) or StatusReport(state)
             if host_names is not None:
                 known = msgspec.structs.replace(known, host_names=host_names)
+            if needs is not None:
+                known = msgspec.structs.replace(known, needs=needs)
             if failure is not msgspec.UNSET:
                 known = msgspec.structs.replace(known, failure=failure)
             await self._commit_or_enqueue(id, known.merged_with(state, event, now, extra, stateful))

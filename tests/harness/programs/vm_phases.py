@@ -1,13 +1,14 @@
 """Hold a daemon at a phase of saving, restoring, copying or live-migrating a virtual machine."""
 
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
-from lxdnode.drivers.qemu import migration
+from lxdnode.drivers.qemu import features, migration
 from lxdnode.drivers.qemu.machine import Machine
 from lxdnode.drivers.qemu.qmp import Monitor
 from lxdnode.drivers.restic import disk_segments
@@ -39,7 +40,10 @@ _STEPS = {
 
 
 def hold_phases() -> None:
-    """Patch a daemon for `held_at`. While the flag `shared` exists, it moves VMs as it does on a shared pool."""
+    """Patch a daemon for `held_at`.
+
+    While the flag `shared` exists, it moves VMs as it does on a shared pool. With `old-cpu`, its host lacks AVX2.
+    """
 
     async def nothing() -> None:
         pass
@@ -48,8 +52,13 @@ def hold_phases() -> None:
         setattr(owner, name, held_once(getattr(owner, name), phase))
     execute = before(Monitor.execute, lambda _monitor, command, *_arguments: held_once(nothing, command)())
     Monitor.execute = execute
+    patch("lxdnode.drivers.qemu.features.probe", partial(_without_flags, features.probe)).start()
     for module in ("lxdnode.node.evacuation.policy", "lxdnode.api.routes.instances"):
         patch(f"{module}.moves_saved_state", lambda *_arguments: flag("shared").exists()).start()
+
+
+async def _without_flags(probe: Callable[[str], Awaitable[frozenset[str]]], hypervisor: str) -> frozenset[str]:
+    return await probe(hypervisor) - ({"+avx2"} if flag("old-cpu").exists() else set())
 
 
 @contextmanager

@@ -1,0 +1,40 @@
+"""Publish what this member can offer to virtual machines, and choose the CPU of those that may move live."""
+
+from collections.abc import Collection
+from functools import partial
+
+from lxdnode.drivers.qemu import features
+from lxdnode.node.instances.placement.placement import lacks_hypervisor
+from lxdnode.node.members.db import find_member, members
+from lxdnode.node.members.records import MEMBERS, VM_FEATURES, Member, VmFeatures, is_witness
+from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.state import Node
+from lxdnode.node.store.tables import View
+from lxdnode.node.tasks import Task
+
+
+def task(node: Node) -> Task:
+    """Return the background task that keeps this member's `VmFeatures` current."""
+    return Task("vm-features", partial(_publish, node), after=node.ready, tables=[MEMBERS.name, SETTINGS.name])
+
+
+async def _publish(node: Node) -> None:
+    member = find_member(node.store.view(), node.member)
+    if member is None or not _runs_vms(node.store.view(), member):
+        return
+    id = str(member.number)
+    record = VmFeatures(names=tuple(sorted(await features.probe(member.hypervisor))))
+    if node.store.view().get(VM_FEATURES, id) != record:
+        await node.store.transact(
+            lambda tx: tx.put(VM_FEATURES, id, record), requestor=f"member:{id}", request="record the CPU features"
+        )
+
+
+def common_cpu(view: View, own: Collection[str]) -> str:
+    """Return the best CPU that a host with the features `own` shares with all members, including offline ones."""
+    records = (view.get(VM_FEATURES, str(member.number)) for member in members(view) if _runs_vms(view, member))
+    return features.best_cpu(own, [record.names for record in records if record])
+
+
+def _runs_vms(view: View, member: Member) -> bool:
+    return not is_witness(view, member.number) and not lacks_hypervisor(view, member.number, member.hypervisor)
