@@ -1,8 +1,10 @@
 """QEMU's arguments for the fixed hardware of a virtual machine. Disks, NICs and CPUs are added through QMP."""
 
+import time
+
 from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.qemu import firmware, host
-from lxdnode.drivers.qemu.layout import Layout
+from lxdnode.drivers.qemu.layout import USB_PORTS, Layout
 
 CONFIG_SHARE = "/config"
 """Where QEMU's sandbox has the directory that the guest mounts as `config`."""
@@ -13,6 +15,11 @@ _UNALIGN = 8192
 which does not reset the emulator's TLB, and a live migration misses later writes.
 """
 _SECCOMP = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"
+_HYPER_V = (
+    "hv-relaxed hv-vpindex hv-runtime hv-time hv-synic hv-stimer hv-tlbflush hv-ipi hv-frequencies hv-stimer-direct "
+    "hv-xmm-input"
+).split()
+"""Those of Incus, except `hv-tlbflush-ext`, which Linux 6.1 lacks. `hv-passthrough` would prevent a migration."""
 
 
 def board(layout: Layout, *, has_kvm: bool, has_huge_pages: bool, uuid: str, generation: str) -> list[str]:
@@ -34,8 +41,9 @@ def board(layout: Layout, *, has_kvm: bool, has_huge_pages: bool, uuid: str, gen
         ("-sandbox", _SECCOMP),
         ("-accel", "kvm" if has_kvm else f"tcg,tb-size={_TRANSLATION_CACHE >> 20}"),
         ("-machine", f"{layout.machine},memory-backend=ram,sata=off,vmport=off,dump-guest-core=off"),
-        # Without `enforce`, a guest would silently lose the features that the target of its migration lacks.
-        ("-cpu", layout.cpu if layout.cpu == "host" else f"{layout.cpu},enforce=on"),
+        ("-cpu", _cpu(layout, has_kvm)),
+        # Not `localtime`, because the sandbox does not know the host's time zone.
+        ("-rtc", f"base={time.strftime('%Y-%m-%dT%H:%M:%S') if layout.is_windows else 'utc'}"),
         ("-smp", f"1,sockets=1,threads=1,cores={layout.max_cpus},maxcpus={layout.max_cpus}"),
         ("-m", f"{memory}B"),
         # Shared, because the processes that serve vhost-user devices access it.
@@ -59,6 +67,7 @@ def board(layout: Layout, *, has_kvm: bool, has_huge_pages: bool, uuid: str, gen
         "virtio-balloon-pci,addr=11.1",
         "virtio-tablet-pci,addr=11.2",
         f"vmgenid,guid={generation}",
+        *([f"qemu-xhci,id=usb,addr=13,p2={USB_PORTS},p3={USB_PORTS}"] if layout.has_usb else []),
     ]
     options += [("-device", device) for device in devices]
     return ["-S", "-nodefaults", "-no-user-config", *(word for option in options for word in option)]
@@ -74,6 +83,14 @@ def uefi(layout: Layout, variables: int) -> list[str]:
         *("-machine", "pflash0=firmware,pflash1=nvram"),
         *(protection if layout.firmware == "secureboot" else ()),
     ]
+
+
+def _cpu(layout: Layout, has_kvm: bool) -> str:
+    # Without `enforce`, a guest would silently lose the features that the target of its migration lacks.
+    properties = [] if layout.cpu == "host" else ["enforce"]
+    if layout.is_windows and has_kvm:
+        properties += _HYPER_V if layout.is_migratable else ["hv-passthrough"]
+    return layout.cpu + "".join(f",{name}=on" for name in properties)
 
 
 def _port(number: int) -> str:

@@ -49,6 +49,14 @@ def device_id(name: str) -> str:
     return f"dev-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
 
 
+def guest_name(name: str, limit: int) -> str:
+    """Return `lxd_NAME` in at most `limit` bytes. The end of a longer one becomes a hash, so that it stays unique."""
+    whole = f"lxd_{name}".encode()
+    if len(whole) <= limit:
+        return whole.decode()
+    return f"{whole[: limit - 9].decode(errors='ignore')}_{hashlib.sha256(whole).hexdigest()[:8]}"
+
+
 async def add_disk(machine: Machine, name: str, disk: Disk, boot_index: int) -> None:
     """Plug in a disk. A `boot_index` of -1 leaves it out of the boot order."""
     id = device_id(name)
@@ -67,13 +75,11 @@ async def add_disk(machine: Machine, name: str, disk: Disk, boot_index: int) -> 
         await machine.monitor.execute("remove-fd", {"fdset-id": fdset})
     if not disk.is_read_only:
         machine.layout.writable.add(name)
-    # As in LXD, for the links in /dev/disk/by-id.
-    serial = disk.serial or f"lxd_{name.replace('-', '--').replace('/', '-')}"
-    device = {"drive": id, "bootindex": boot_index, "serial": serial[:20]}
+    device = {"drive": id, "bootindex": boot_index}
     if not (disk.is_read_only or disk.is_block_device or disk.bus == "nvme"):  # QEMU's NVMe device reports all errors.
         device["werror"] = "stop"  # By default, only ENOSPC pauses the guest, but a full quota is EDQUOT.
     try:
-        await _plug_disk(machine, name, disk, device, serial)
+        await _plug_disk(machine, name, disk, device)
     except CommandFailed as error:
         if '" lock' in str(error):
             raise InvalidSetting(f'Disk "{name}" is in use by another virtual machine. Detach it there first') from None
@@ -84,13 +90,29 @@ async def add_disk(machine: Machine, name: str, disk: Disk, boot_index: int) -> 
         await machine.monitor.execute("device_add", {"driver": "scsi-cd", "drive": id, **address, **names})
 
 
-async def _plug_disk(machine: Machine, name: str, disk: Disk, device: dict[str, Any], serial: str) -> None:
+async def _plug_disk(machine: Machine, name: str, disk: Disk, device: dict[str, Any]) -> None:
+    def serial(limit: int) -> str:
+        # As in LXD, for the links in /dev/disk/by-id.
+        return disk.serial or guest_name(name.replace("-", "--").replace("/", "-"), limit)
+
     if disk.bus == "virtio-scsi":
         device |= {"bus": "scsi.0", "scsi-id": machine.layout.target_of(name)}
-        device |= {"serial": serial[:36], "device_id": serial[:36]}
+        device |= {"serial": serial(36), "device_id": serial(200)}
         await _plug(machine, name, "scsi-cd" if disk.is_cdrom else "scsi-hd", device)
     else:
+        device |= {"serial": serial(20)}
         await add_pci_device(machine, name, "nvme" if disk.bus == "nvme" else "virtio-blk-pci", device)
+
+
+async def add_usb_cdrom(machine: Machine, name: str) -> None:
+    """Plug in a second drive for a CD-ROM of `add_disk`, which a guest can read without virtio drivers."""
+    id = device_id(name)
+    port = machine.layout.usb_port_of(name)
+    machine.save()
+    execute = machine.monitor.execute
+    await execute("device_add", {"driver": "usb-bot", "id": f"{id}-usb", "bus": "usb.0", "port": str(port)})
+    await execute("device_add", {"driver": "scsi-cd", "id": f"{id}-cd", "bus": f"{id}-usb.0", "drive": id})
+    await execute("qom-set", {"path": f"{id}-usb", "property": "attached", "value": True})
 
 
 async def failed_disks(machine: Machine) -> list[str]:
@@ -104,7 +126,8 @@ async def limit_disk(machine: Machine, name: str, rates: Rates, bus: str) -> Non
     """Set a disk's I/O limits."""
     id = device_id(name) + ("/virtio-backend" if bus == "virtio-blk" else "")
     limits = {"bps_rd": rates.read, "bps_wr": rates.write, "iops_rd": rates.reads, "iops_wr": rates.writes}
-    await machine.monitor.execute("block_set_io_throttle", {"id": id, "bps": 0, "iops": 0, **limits})
+    for drive in (id, f"{id}-cd") if name in machine.layout.usb else (id,):
+        await machine.monitor.execute("block_set_io_throttle", {"id": drive, "group": id, "bps": 0, "iops": 0} | limits)
 
 
 async def grow_disk(machine: Machine, name: str, size: int) -> None:
@@ -142,6 +165,8 @@ async def remove(machine: Machine, name: str) -> None:
     id = device_id(name)
     await _unplug(machine, f"{id}-2", f'device "{name}"')
     await _unplug(machine, id, f'device "{name}"')
+    if name in machine.layout.usb:
+        await _unplug(machine, f"{id}-usb", f'device "{name}"')
     if id in await machine.monitor.node_sizes():
         await undo_logs.abort(machine.monitor)
         await machine.monitor.execute("blockdev-del", {"node-name": id})

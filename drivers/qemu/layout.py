@@ -12,6 +12,7 @@ MAX_PORTS = 64
 MAX_CPUS = 255
 """More would need an IOMMU."""
 _MAX_TARGETS = 256
+USB_PORTS = 15
 CPU_PATTERN = r"\A[\w.-]+(,[+-][\w.-]+|,min-level=\d\d)*\Z"
 Firmware = Literal["bios", "uefi", "secureboot"]
 
@@ -26,8 +27,11 @@ class Layout(msgspec.Struct, kw_only=True):
         memory: Bytes of RAM, including those in the balloon.
         ports: The number of PCIe ports.
         is_migratable: The guest has booted with `migration.stateful`.
+        has_usb: It has a USB controller, because it has booted with an ISO image.
+        is_windows: Its clock has local time, and with KVM it is offered the interfaces of Hyper-V.
         slots: The PCIe port of each device that has one, by device name.
         targets: The SCSI target of each disk that has one, by device name.
+        usb: The USB port of each CD-ROM that has one, by device name.
         writable: The names of the disks to which the guest can write.
     """
 
@@ -39,8 +43,11 @@ class Layout(msgspec.Struct, kw_only=True):
     firmware: Firmware
     ports: Annotated[int, msgspec.Meta(ge=FIRST_PORT, le=MAX_PORTS)]
     is_migratable: bool = False
+    has_usb: bool = False
+    is_windows: bool = False
     slots: dict[str, int] = {}
     targets: dict[str, int] = {}
+    usb: dict[str, int] = {}
     writable: set[str] = set()
 
     def port_of(self, device: str) -> int:
@@ -51,10 +58,15 @@ class Layout(msgspec.Struct, kw_only=True):
         """Return a disk's SCSI target, assigning one if necessary. Raises InvalidSetting if none is free."""
         return _assign(self.targets, device, range(_MAX_TARGETS), "SCSI target")
 
+    def usb_port_of(self, device: str) -> int:
+        """Return a CD-ROM's USB port, assigning one if necessary. Raises InvalidSetting if none is free."""
+        return _assign(self.usb, device, range(1, USB_PORTS + 1), "USB port")
+
     def release(self, device: str) -> None:
         """Free the address of a device that was unplugged."""
         self.slots.pop(device, None)
         self.targets.pop(device, None)
+        self.usb.pop(device, None)
         self.writable.discard(device)
 
 

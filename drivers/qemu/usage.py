@@ -1,5 +1,6 @@
 """Measure a virtual machine from the host, which needs no agent. The synchronous functions block."""
 
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -40,11 +41,11 @@ async def read_disks(monitor: Monitor, devices: Iterable[str]) -> dict[str, Disk
     """Return the I/O of those devices that are disks, by name. Raises DriverError."""
     names = {device_id(name): name for name in devices}
     keys = ("rd_bytes", "rd_operations", "wr_bytes", "wr_operations")
-    return {
-        names[disk["node-name"]]: DiskCounters(*(disk["stats"][key] for key in keys))
-        for disk in await monitor.execute("query-blockstats")
-        if disk.get("node-name") in names
-    }
+    totals = defaultdict[str, Counter[str]](Counter)  # A CD-ROM can have two drives.
+    for drive in await monitor.execute("query-blockstats"):
+        if name := names.get(drive.get("node-name")):
+            totals[name].update({key: drive["stats"][key] for key in keys})
+    return {name: DiskCounters(*(total[key] for key in keys)) for name, total in totals.items()}
 
 
 def _cpu_and_memory(qemu: Process) -> tuple[CpuTime, int]:

@@ -42,6 +42,18 @@ class VmDevices:
         self._storage = storage
         self._shifter = shifter
 
+    def has_iso(self, instance: Expanded) -> bool:
+        """Return whether a machine has an ISO image, and so may boot an installer. Generated drives do not count."""
+        return any(self._is_iso(instance, entry) for entry in _wanted(instance).values())
+
+    def _is_iso(self, instance: Expanded, entry: Device) -> bool:
+        if entry["type"] != "disk" or is_share(entry):
+            return False
+        if attaches_volume(entry):
+            volume = self._storage.volumes.find_for_disk(instance.project, entry, instance.record.member)[0]
+            return volume.content_type == "iso"
+        return entry.get("source", "").endswith(".iso")
+
     async def attach_all(self, instance: Expanded, live: VmHandle, launcher: Launcher) -> None:
         """Attach all devices to a machine that has not run yet. A TPM is already among QEMU's arguments."""
         wanted = _wanted(instance)
@@ -110,18 +122,15 @@ class VmDevices:
             image = context.state_path("disk", "iso")
             await share.build_drive(source, instance, live.guest.share, image)
             context = replace(context, path=image)
-            is_cdrom = True
-        elif source and context.path:
-            volume = self._storage.volumes.find_for_disk(instance.project, context.entry, instance.record.member)[0]
-            is_cdrom = volume.content_type == "iso"
-        else:
-            is_cdrom = source.endswith(".iso")
+        is_iso = self._is_iso(instance, context.entry)
         if await trio.to_thread.run_sync(vm_disk.is_present, context):
-            disk = await trio.to_thread.run_sync(vm_disk.open_disk, context, is_cdrom)
+            disk = await trio.to_thread.run_sync(vm_disk.open_disk, context, is_iso or source in GENERATED_SOURCES)
             try:
                 await hardware.add_disk(live.machine, context.name, disk, boot_index)
             finally:
                 os.close(disk.descriptor)
+            if is_iso and live.layout.has_usb:
+                await hardware.add_usb_cdrom(live.machine, context.name)
 
     async def _detach(self, live: VmHandle, name: str) -> None:
         entry = live.attached_devices[name].entry

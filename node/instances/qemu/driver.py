@@ -113,6 +113,7 @@ class QemuDriver:
             layout.is_migratable = True
             configured = self._node.settings.get("instances.vm.cpu_model")
             layout.cpu = configured or vm_features.common_cpu(self._node.store.view(), own)
+        layout.has_usb = self._devices.has_iso(instance)
         if spec.stateful:
             layout = await self.checkpoints.saved_layout(instance, spec, layout)
         else:

@@ -36,6 +36,7 @@ def new_layout(instance: Expanded, cgroups: cgroup.Layout, cpu: str) -> Layout:
         memory=memory(instance.config),
         firmware=firmware(instance.config),
         ports=min(FIRST_PORT - 1 + on_pci + _SPARE_PORTS, MAX_PORTS),
+        is_windows="windows" in instance.config.get("image.os", "").lower(),  # As in Incus.
     )
 
 
