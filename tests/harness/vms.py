@@ -1,6 +1,7 @@
 """Images and helpers for tests with virtual machines."""
 
 import hashlib
+import os
 import shlex
 import subprocess
 import sys
@@ -54,8 +55,7 @@ def fast_config() -> dict[str, str]:
 
 def configure_host(member: Daemon) -> None:
     """Let a member run virtual machines, with emulation and a vsock backend if its kernel makes them necessary."""
-    with_kvm = {"instances.vm.cpu_model": "Westmere,-vme"}  # The lab's emulated CPU lacks this feature.
-    config = with_kvm if _has_kvm() else {"instances.vm.emulation": "true"}
+    config = {} if _has_kvm() else {"instances.vm.emulation": "true"}
     if not _can_open("/dev/vhost-vsock"):
         backend = member.directory.with_name(f"{member.directory.name}.vsock-backend")
         command = shlex.join([sys.executable, "-I", str(Path(__file__).with_name("vsock_backend.py"))])
@@ -130,6 +130,17 @@ def wait_for_agent(member: Daemon, name: str, project: str = "default", seconds:
 def run(member: Daemon, name: str, script: str, project: str = "default") -> str:
     """Run a shell script in an instance, and return its output without surrounding white space. It must succeed."""
     return member.lxc("exec", "-T", name, "--project", project, "--", "sh", "-c", script).stdout.decode().strip()
+
+
+def load_modules(member: Daemon, name: str, *modules: str) -> None:
+    """Load kernel modules that the image lacks into a guest."""
+    parts = Path(os.environ.get("RELEASES_DIR") or CACHE.with_name("lxdnode-releases")) / "vm-boot"
+    (kernel,) = (parts / "lib/modules").iterdir()
+    argv = ["modprobe", "-C", "/dev/null", "-d", str(parts), "-S", kernel.name, "--show-depends", "-a", *modules]
+    lines = subprocess.run(argv, capture_output=True, text=True, check=True).stdout.splitlines()
+    for file in dict.fromkeys(Path(line.split()[1]) for line in lines if line.startswith("insmod")):
+        member.call("POST", f"/1.0/instances/{name}/files?path=/run/module.ko", file.read_bytes())
+        run(member, name, f"[ -e /sys/module/{file.stem.replace('-', '_')} ] || insmod /run/module.ko")
 
 
 def install_request(member: Daemon, name: str) -> None:

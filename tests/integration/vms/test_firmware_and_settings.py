@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -52,6 +53,23 @@ def test_bios_boots_the_disk_with_the_highest_priority(api: Daemon, tmp_path: Pa
         api.lxc("config", "device", "set", "v1", name, f"boot.priority={priority}")
         api.lxc("start", "v1")
         wait_for_console(api, name)
+        api.lxc("stop", "--force", "v1")
+
+
+def test_installer_is_also_on_usb_and_can_be_exchanged(api: Daemon, tmp_path: Path) -> None:
+    (tmp_path / "setup.iso").write_bytes(bytes(1 << 20))
+    create(api, devices={"setup": {"type": "disk", "source": str(tmp_path / "setup.iso")}}, start=True)
+    api.lxc("config", "device", "remove", "v1", "setup")
+    api.lxc("config", "device", "add", "v1", "other", "disk", f"source={tmp_path}/setup.iso")
+    assert json.loads((api.directory / "devices/v1/qemu/machine.json").read_text())["layout"]["usb"] == {"other": 1}
+
+
+@pytest.mark.release
+def test_guest_fills_a_shared_tmpfs_beyond_its_own_memory(api: Daemon) -> None:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as shared:
+        vms.launch(api, "v1", devices={"tmpfs": {"type": "disk", "source": shared, "path": "/shared"}})
+        vms.run(api, "v1", "fallocate -l 900M /shared/large")
+        assert Path(shared, "large").stat().st_blocks * 512 == 900 << 20
         api.lxc("stop", "--force", "v1")
 
 

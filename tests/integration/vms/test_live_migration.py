@@ -305,11 +305,77 @@ def test_firmware_variables_and_tpm_move_in_a_restricted_project(cluster: Cluste
         api.lxc("delete", "--force", "uefi", "--project=tenant")
 
 
+@pytest.mark.slow
+def test_guest_gets_the_common_cpu_and_a_member_that_lacks_it_is_named(cluster: Cluster, writer: Writer) -> None:
+    def republish() -> None:
+        api.patch("/1.0", {"config": {"user.changed": str(uuid.uuid4())}})
+
+    api = cluster[3]
+    source, target = sides(cluster)
+    x86_64_v3 = {"avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "abm", "movbe", "xsave"}
+    assert x86_64_v3 <= set(vms.run(api, NAME, "cat /proc/cpuinfo").split())
+    reason = f"{target.name} has a CPU or QEMU without avx2"
+    flag = Path(f"{target.directory}.old-cpu")
+    flag.touch()
+    try:
+        republish()
+        within(30, "the plan names the member", lambda: reason in planned(api, source, NAME)["reason"])
+        assert planned(api, source, NAME)["action"] == "migrate"
+        assert reason in api.lxc("move", NAME, "--target", target.name, check=False).stderr.decode()
+        vms.create(api, "new", STATEFUL, target=source.name, start=True, source={"type": "none"})
+        arguments = Path(f"/proc/{api.get('/1.0/instances/new/state')['pid']}/cmdline").read_text()
+        assert "+avx," in arguments and "+avx2" not in arguments
+    finally:
+        flag.unlink()
+        republish()
+        api.lxc("delete", "--force", "new", check=False)
+    within(30, "it can move live again", lambda: planned(api, source, NAME)["action"] == "live-migrate")
+
+
+@pytest.mark.release
+def test_guest_whose_memory_was_lowered_survives_a_move(cluster: Cluster) -> None:
+    api = cluster[3]
+    vms.launch(api, "lowered", STATEFUL | {"limits.memory": "1GiB"}, target="m1")
+    try:
+        api.lxc("config", "set", "lowered", "limits.memory=256MiB")
+        api.lxc("move", "lowered", "--target=m2", timeout=180)
+        vms.wait_for_agent(api, "lowered")
+        assert int(vms.run(api, "lowered", "head -n 1 /proc/meminfo").split()[1]) < 256 << 10
+    finally:
+        api.lxc("delete", "--force", "lowered")
+
+
+@pytest.mark.release
+def test_cdroms_stay_readable_on_both_buses(cluster: Cluster, tmp_path: Path) -> None:
+    def expect(*texts: str) -> None:
+        script = "for drive in /dev/sr*; do dd if=$drive bs=2048 count=1 iflag=direct; done"
+        within(60, "each has two drives", lambda: sorted(vms.run(api, "cd", script).split()) == sorted(texts * 2))
+
+    api = cluster[3]
+    for text in ("first", "second"):
+        (tmp_path / f"{text}.iso").write_text(text.ljust(1 << 20))
+    first = {"type": "disk", "source": str(tmp_path / "first.iso"), "limits.read": "10MB"}
+    vms.launch(api, "cd", STATEFUL, ROOT_DISK | {"first": first}, target="m1")
+    try:
+        vms.load_modules(api, "cd", "xhci_pci", "usb_storage")
+        expect("first")
+        api.lxc("config", "device", "add", "cd", "second", "disk", f"source={tmp_path}/second.iso")
+        expect("first", "second")
+        api.lxc("config", "device", "remove", "cd", "first")
+        expect("second")
+        api.lxc("move", "cd", "--target=m2", timeout=180)
+        expect("second")
+        api.lxc("stop", "--stateful", "cd")
+        api.lxc("start", "cd")
+        expect("second")
+    finally:
+        api.lxc("delete", "--force", "cd")
+
+
 @pytest.mark.release
 def test_vm_keeps_its_cpu_model_and_a_missing_one_is_refused(cluster: Cluster, writer: Writer) -> None:
     api = cluster[3]
     target = sides(cluster)[1]
-    assert "Westmere" in vms.run(api, NAME, "cat /proc/cpuinfo")
     vms.create(api, "new", STATEFUL)
     api.lxc("config", "set", "instances.vm.cpu_model=KnightsMill")
     try:

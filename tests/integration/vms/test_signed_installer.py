@@ -15,16 +15,22 @@ apt-get download shim-signed grub-efi-amd64-signed
 for package in *.deb; do dpkg -x "$package" signed; done
 mkdir -p early/bin early/dev early/proc early/mnt iso/.disk iso/boot/grub
 cp "$parts/bin/busybox" early/bin/
-modprobe -C /dev/null -d "$parts" -S "$(ls "$parts/lib/modules")" --show-depends \
-    -a virtio_pci virtio_scsi sd_mod sr_mod isofs | awk '$1 == "insmod" && !seen[$2]++ {print $2}' > early/modules
-cp $(cat early/modules) early/
+modules() {
+    modprobe -C /dev/null -d "$parts" -S "$(ls "$parts/lib/modules")" --show-depends -a "$@" |
+        awk '$1 == "insmod" && !seen[$2]++ {print $2}'
+}
+modules xhci_pci usb_storage sr_mod isofs > early/stock
+modules virtio_pci virtio_scsi sd_mod | grep -vxFf early/stock > early/virtio
+cp $(cat early/stock early/virtio) early/
 cat > early/init <<'EOT'
 #!/bin/busybox sh
 /bin/busybox mount -t proc proc /proc
 mount -t devtmpfs dev /dev
 if [ $medium = cdrom ]; then
-    for module in $(cat /modules); do insmod /${module##*/}; done
-    until [ -e /dev/sda ] && mount -r -t iso9660 /dev/sr0 /mnt; do sleep 1; done
+    for module in $(cat /stock); do insmod /${module##*/}; done
+    until mount -r -t iso9660 /dev/sr0 /mnt; do sleep 1; done
+    for module in $(cat /virtio); do insmod /${module##*/}; done
+    until [ -e /dev/sda ]; do sleep 1; done
     dd if=/mnt/disk of=/dev/sda bs=1M conv=fsync
 fi
 echo "$medium: $(dmesg | grep -om 1 'Secure boot enabled')"
@@ -51,7 +57,7 @@ mcopy -i iso/disk@@1M iso/linux iso/initrd ::
 mcopy -i iso/disk@@1M grub.cfg ::EFI/debian/
 xorriso -as mkisofs -quiet -R -e efi -no-emul-boot -o image.tar iso
 """
-"""Builds an ISO image whose initrd copies a bootable system to the root disk."""
+"""Builds an ISO image whose initrd mounts it without virtio drivers, and copies a bootable system to the root disk."""
 
 
 def test_signed_installer_writes_a_disk_that_boots_with_secure_boot(server: Daemon) -> None:

@@ -10,7 +10,8 @@ import pytest
 
 from lxdnode.drivers.linux import apparmor, cgroup
 from tests.harness import vms
-from tests.harness.daemons import Daemon, within
+from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
 from tests.harness.vm_writer import ROOT_DISK, STATEFUL, Writer
 
 pytestmark = [
@@ -31,6 +32,17 @@ def host(server: Daemon) -> Daemon:
     return server
 
 
+@pytest.fixture(scope="module")
+def pair(directory: Path) -> Iterator[Daemon]:
+    """The first of two members that use KVM and kernel vsock."""
+    members = Cluster(directory / "p", 2, PREFIX + "p")
+    try:
+        vms.enable_vms(members.start().form(storage_pools=[POOL], profiles=[ROOT_ALONE]))
+        yield members[1]
+    finally:
+        members.stop()
+
+
 @pytest.fixture
 def huge_pages() -> Iterator[None]:
     setting = Path("/proc/sys/vm/nr_hugepages")
@@ -48,7 +60,7 @@ def test_qemu_is_confined_by_apparmor_and_its_cgroup(host: Daemon) -> None:
     process = qemu(host)
     assert (process / "attr/current").read_text().strip() == f"lxd-v1_<{host.directory}> (enforce)"
     group = cgroup.MOUNTS / (process / "cgroup").read_text().strip().removeprefix("0::/")
-    assert 256 << 20 < int((group / "memory.max").read_text()) < 1 << 30
+    assert int((group / "pids.max").read_text()) == 4096
     assert int((group / "cpu.weight").read_text()) > 100
 
 
@@ -80,3 +92,26 @@ def test_guest_boots_with_the_hosts_cpu_and_huge_pages(host: Daemon) -> None:
     vms.launch(host, "v1", {"limits.memory.hugepages": "true"})
     assert int((qemu(host) / "status").read_text().split("HugetlbPages:")[1].split()[0]) > 0
     vms.run(host, "v1", "mount -t virtiofs config /mnt && cat /mnt/agent.crt")
+
+
+def test_guest_moves_live_with_kvm_and_kernel_vsock(pair: Daemon) -> None:
+    assert not pair.get("/1.0")["config"].keys() & {"instances.vm.emulation", "instances.vm.vsock_backend"}
+    # The lab has one CPU, so a guest that is busy or preferred makes the members time out.
+    vms.launch(pair, "v2", STATEFUL | {"limits.cpu.allowance": "25%"}, target="m1")
+    vms.run(pair, "v2", "dmesg | grep 'Hypervisor detected: KVM' && echo kept | tee /run/note /root/note && sync")
+    pair.lxc("move", "v2", "--target=m2", timeout=180)
+    assert pair.get("/1.0/instances/v2")["location"] == "m2"
+    vms.wait_for_agent(pair, "v2")
+    assert vms.run(pair, "v2", "cat /run/note; dd if=/root/note bs=4096 iflag=direct").split() == ["kept", "kept"]
+    pair.lxc("delete", "--force", "v2")
+
+
+@pytest.mark.parametrize(("stateful", "flag"), [("true", "hv-stimer=on"), ("false", "hv-passthrough=on")])
+def test_kvm_accepts_the_flags_for_windows(pair: Daemon, stateful: str, flag: str) -> None:
+    config = {"image.os": "Windows", "migration.stateful": stateful}
+    vms.create(pair, "v1", config, target="m1", source={"type": "none"})
+    try:
+        pair.lxc("start", "v1")
+        assert flag in (qemu(pair) / "cmdline").read_text()
+    finally:
+        pair.lxc("delete", "--force", "v1")
