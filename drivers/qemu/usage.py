@@ -43,7 +43,10 @@ async def read_disks(monitor: Monitor, devices: Iterable[str]) -> dict[str, Disk
     keys = ("rd_bytes", "rd_operations", "wr_bytes", "wr_operations")
     totals = defaultdict[str, Counter[str]](Counter)  # A CD-ROM can have two drives.
     for drive in await monitor.execute("query-blockstats"):
-        if name := names.get(drive.get("node-name")):
+        node = drive
+        while "backing" in node:  # An undo log puts a filter above the disk.
+            node = node["backing"]
+        if name := names.get(node.get("node-name")):
             totals[name].update({key: drive["stats"][key] for key in keys})
     return {name: DiskCounters(*(total[key] for key in keys)) for name, total in totals.items()}
 
