@@ -371,6 +371,10 @@ class InstanceHandle(ABC):
     async def resize_console(self, width: int, height: int) -> None:
         """Set the size of the console."""
 
+    def enforces(self, key: str, config: Mapping[str, str]) -> bool:
+        """Return whether the guest is bound by the value that the `limits.*` key `key` has in `config`."""
+        return self.applied.get(key) == config.get(key)
+
     def live_disks(self) -> Mapping[str, LiveDisk]:
         """Return the disks to which a virtual machine can write, by device name."""
         return {}

@@ -86,7 +86,7 @@ class HeldAllocations:
             with trio.move_on_after(_UPDATE_TIMEOUT):  # An update may be about to apply an earlier, higher value.
                 async with self._runner.update_lock(instance.id):
                     live = self._runner.live(instance.id)
-                    return live is None or live.applied.get(limit) == instance.config.get(limit)
+                    return live is None or live.enforces(limit, instance.config)
             return False
         try:
             await self._root_volumes.resize(instance.id)

@@ -72,6 +72,12 @@ class VmHandle(InstanceHandle):
     def live_disks(self) -> dict[str, QemuDisk]:
         return {name: QemuDisk(self.machine, node) for name, node in self.disks.items()}
 
+    def enforces(self, key: str, config: Mapping[str, str]) -> bool:
+        if not super().enforces(key, config):
+            return False
+        # A guest can empty its balloon at any time, and QEMU's cgroup has no memory limit.
+        return key != "limits.memory" or self.layout.memory <= settings.memory(config)
+
     def restrict_devices(self, devices: Devices) -> None:
         """Do nothing, because QEMU can open no device by itself."""
 

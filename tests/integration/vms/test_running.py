@@ -215,6 +215,28 @@ def test_cpus_and_memory_change_while_the_guest_runs(api: Daemon) -> None:
     assert run(api, "cat /sys/devices/system/cpu/present") == ("0" if has_kvm else "0-1")
 
 
+@pytest.mark.release
+def test_project_counts_the_memory_in_a_balloon_until_the_guest_stops(api: Daemon) -> None:
+    def allocated() -> int:
+        return int(api.get("/1.0/projects/tenant/state")["resources"]["memory"]["Usage"]) >> 20
+
+    config = {"features.images": "false", "features.profiles": "false", "limits.memory": "512MiB"}
+    api.post("/1.0/projects", {"name": "tenant", "config": config})
+    vms.launch(api, "greedy", {"limits.memory": "384MiB"}, project="tenant")
+    try:
+        api.lxc("config", "set", "greedy", "limits.memory=256MiB", "--project=tenant")
+        second = api.lxc(
+            "init", "second", "--empty", "--vm", "-c=limits.memory=256MiB", "--project=tenant", check=False
+        )
+        assert b"limits.memory" in second.stderr
+        assert allocated() == 384
+        api.lxc("stop", "--force", "greedy", "--project=tenant")
+        within(30, "the project has the memory back", lambda: allocated() == 256)
+    finally:
+        api.lxc("delete", "--force", "greedy", "--project=tenant")
+    api.delete("/1.0/projects/tenant")
+
+
 @pytest.mark.extension("console_vga_type")
 def test_lxc_offers_a_spice_socket_for_several_channels(api: Daemon) -> None:
     with closing(Client(api, "v1", "--type=vga")) as client, ExitStack() as channels:
