@@ -8,6 +8,7 @@ import errno
 import os
 import stat
 import struct
+import time
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -198,13 +199,17 @@ async def write_sparse(volume: Path, chunks: AsyncIterator[bytes]) -> None:
     raise DriverError("The received disk is incomplete or invalid")
 
 
-async def copy(volume: Path, disk: Path) -> None:
-    """Replace a block volume's contents with those of another disk image. The caller must sync the volume."""
+async def copy(volume: Path, disk: Path, *, rate: int = 0) -> None:
+    """Replace a block volume's contents with those of another disk image. The caller must sync the volume.
+
+    Args:
+        rate: The most bytes to write per second, or 0 for no limit. Holes and unchanged data do not count.
+    """
     async with opened(disk.parent, os.O_RDONLY, disk.name) as source, opened(volume, os.O_RDWR | os.O_CREAT) as file:
-        await trio.to_thread.run_sync(_copy_changes, source, file)
+        await trio.to_thread.run_sync(_copy_changes, source, file, rate)
 
 
-def _copy_changes(source: int, file: int) -> None:
+def _copy_changes(source: int, file: int, rate: int) -> None:
     """Make two files equal, without reading the holes that they have in common."""
     status = os.fstat(source)
     size = status.st_size
@@ -212,7 +217,10 @@ def _copy_changes(source: int, file: int) -> None:
     offset = 0
     while (offset := min(_next_data(one, offset, size) for one in (source, file))) < size:
         trio.from_thread.check_cancelled()
-        update(file, offset, os.pread(source, _CHUNK_SIZE, offset))
+        began = time.monotonic()
+        written = update(file, offset, os.pread(source, _CHUNK_SIZE, offset))
+        if rate and written:
+            trio.from_thread.run(trio.sleep, max(0, began + written / rate - time.monotonic()))
         offset += _CHUNK_SIZE
     os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
 
@@ -283,8 +291,13 @@ def _next_data(file: int, offset: int, size: int) -> int:
         return size
 
 
-def update(file: int, offset: int, data: bytes) -> None:
-    """Write only the chunks that differ, which preserves extents shared with snapshots. Zeros become holes. Blocks."""
+def update(file: int, offset: int, data: bytes) -> int:
+    """Write only the chunks that differ, which preserves extents shared with snapshots. Zeros become holes. Blocks.
+
+    Returns:
+        The number of bytes that were written.
+    """
+    written = 0
     for start in range(0, len(data), _CHUNK_SIZE):
         piece = data[start : start + _CHUNK_SIZE]
         position = offset + start
@@ -292,6 +305,8 @@ def update(file: int, offset: int, data: bytes) -> None:
             _zero(file, position, position + len(piece))
         elif os.pread(file, len(piece), position) != piece:
             _write_all(file, position, piece)
+            written += len(piece)
+    return written
 
 
 def _write_all(file: int, offset: int, piece: bytes) -> None:

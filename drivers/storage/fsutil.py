@@ -16,6 +16,7 @@ from pathlib import Path, PurePath
 import trio
 
 from lxdnode.drivers import sandbox
+from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import fsync, inode_flags, large_files, mountinfo
 from lxdnode.drivers.linux.directories import open_directory
@@ -81,11 +82,11 @@ async def _copy_machine(source: Path, target: Path, limit: str, freezer: Freezer
         async with freezer():
             await log.start()
             await copy_without_disk(source, target)
-        if limit in ("", "0"):
+        if _rate(limit):
+            await block_volume_files.copy(target, source / block_volume_files.FILE, rate=_rate(limit))
+        else:
             size = await block_volume_files.current_size(source)
             await block_volume_files.copy_extents(source, target, size, [range(size)])
-        else:
-            await _rsync(source, Destination(target), EXACT_TIMES, limit, f"--include={_DISK}", "--exclude=*")
         return await apply_undo_log(log, target)
 
 
@@ -221,7 +222,7 @@ async def hollow_files(path: Path) -> list[str]:
 
 
 async def _rsync(source: Path, target: Destination, comparison: str, limit: str, *extra: str) -> None:
-    if limit in ("", "0") and await _copy_disk(source, target.volume / target.directory):
+    if await _copy_disk(source, target.volume / target.directory, limit):
         extra = (f"--filter=-sr {_DISK}", *extra)
     await _run_rsync(source, target, comparison, limit, *extra)
 
@@ -234,7 +235,12 @@ async def _run_rsync(source: Path, target: Destination, comparison: str, limit: 
         pass
 
 
-async def _copy_disk(source: Path, target: Path) -> bool:
+def _rate(limit: str) -> int:
+    """Return the bytes per second of an `rsync.bwlimit`, or 0. For rsync, a number without a unit is in KiB."""
+    return parse_size(f"{limit}KiB" if limit.isdigit() else limit)
+
+
+async def _copy_disk(source: Path, target: Path, limit: str) -> bool:
     """Copy the changes of a volume's disk, and return whether it has one. rsync would read its holes and rewrite it."""
 
     def has_disk() -> bool:
@@ -244,7 +250,7 @@ async def _copy_disk(source: Path, target: Path) -> bool:
     if not await trio.to_thread.run_sync(has_disk):
         return False
     await trio.Path(target).mkdir(mode=0o700, exist_ok=True)
-    await block_volume_files.copy(target, source / block_volume_files.FILE)
+    await block_volume_files.copy(target, source / block_volume_files.FILE, rate=_rate(limit))
     return True
 
 

@@ -3,15 +3,17 @@
 import os
 import random
 import subprocess
+import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import fsutil, rsync
+from lxdnode.drivers.storage import block_volume_files, fsutil, rsync
 from lxdnode.drivers.storage.base import STATE, Driver, Kind, Volume
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.registry import find
@@ -48,6 +50,25 @@ async def pool(tmp_path: Path) -> AsyncIterator[Driver]:
     created = driver(tmp_path, "fast", await driver(tmp_path, "fast", {"size": "1GiB"}).create())
     yield created
     await created.delete()
+
+
+@pytest.mark.parametrize("limit", ["4096", "4MiB"])
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_bandwidth_limit_counts_only_the_data_of_a_disk(tmp_path: Path, limit: str, is_running: bool) -> None:
+    source = tmp_path / "source"
+    target = tmp_path / "target"
+    source.mkdir()
+    target.mkdir()
+    await block_volume_files.grow(source, 10 << 30)
+    data = random.Random(0).randbytes(MIB)
+    async with block_volume_files.opened(source, os.O_RDWR) as disk:
+        os.pwrite(disk, data, 5 << 30)
+    began = time.monotonic()
+    with trio.fail_after(60):  # With its holes, it would take 40 minutes.
+        await fsutil.copy_into_empty(source, target, limit=limit, freezer=MagicMock() if is_running else None)
+    assert time.monotonic() - began >= 0.25
+    async with block_volume_files.opened(target, os.O_RDONLY) as disk:
+        assert (os.fstat(disk).st_size, os.pread(disk, MIB, 5 << 30)) == (10 << 30, data)
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
