@@ -43,7 +43,14 @@ from lxdnode.node.projects import restrictions
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import trust_checkpoint, validate_volume
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.transfer import LocalSource, Receiver, Source, compare_snapshots, while_frozen
+from lxdnode.node.storage.transfer import (
+    LocalSource,
+    Receiver,
+    Source,
+    compare_snapshots,
+    keep_disk_attribute,
+    while_frozen,
+)
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tasks import Task
 
@@ -280,6 +287,8 @@ class Refreshes:
         async with limit.filling(stage.volume, size) if driver.clones_volumes else nullcontext():
             with interruptible():
                 await receiver.run_pass(stage, "")
+                if layout_of(instance.type).has_disk:
+                    await keep_disk_attribute(driver, root_volume(instance), stage.volume)
 
     async def finish(self, id: str, requestor: str) -> None:
         """Finish or roll back an instance's unfinished refresh, if it has one. The caller must hold its lock."""

@@ -67,7 +67,7 @@ from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.import_checks import validate_volume
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import POOLS, VolumeSnapshot, to_driver_snapshot, to_driver_volume
-from lxdnode.node.storage.transfer import Receiver, size_of
+from lxdnode.node.storage.transfer import Receiver, keep_disk_attribute, size_of
 from lxdnode.node.storage.volume_copies import CopyTarget, VolumeContent
 from lxdnode.node.storage.volume_snapshots import RestoreIntent
 from lxdnode.node.store.tables import Tx, View
@@ -314,6 +314,9 @@ class Restores:
                 check_idle = self._instances.runner.check_volume_not_in_use
                 await self._volume_snapshots.check_restore(planned.id, RestoreIntent(stage), check_idle)
                 present = to_driver_volume(volume)
+                if volume.content_type == "block":
+                    with interruptible():
+                        await keep_disk_attribute(driver, present, files)
                 size = 0 if volume.is_block else size_of(present)
                 if size and await driver.exceeds(files, size):
                     raise Invalid(

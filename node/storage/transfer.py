@@ -21,7 +21,7 @@ import trio
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage import block_volume_files, fsutil
 from lxdnode.drivers.storage.base import SCRATCH, Driver, Freezer, Kind, StreamingDriver, Volume
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.drivers.storage.refresh import Stage, Transfer
@@ -199,6 +199,18 @@ class TarballSource:
 
     async def transfer(self, stage: Stage, snapshot: str) -> None:
         await stage.update(lambda destination: self.unpack(snapshot, destination.volume))
+
+
+async def keep_disk_attribute(driver: Driver, present: Volume, staged: Volume) -> None:
+    """Have btrfs write a staged disk in the same way as the one that it replaces. After a failure, discard `staged`."""
+    try:
+        async with driver.mounted(present) as path:
+            await block_volume_files.current_size(path)  # It must exist.
+            in_place = await block_volume_files.is_in_place(path)
+    except DriverError:  # That may be why it is being replaced.
+        return
+    async with driver.mounted(staged) as path:
+        await block_volume_files.set_in_place(path, in_place)
 
 
 async def while_frozen(freezer: Freezer, transfer: Transfer, destination: Destination) -> None:

@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 
-from lxdnode.drivers.linux.inode_flags import is_no_cow
+from lxdnode.drivers.linux.inode_flags import is_no_cow, set_no_cow
 from lxdnode.drivers.storage.btrfs import subvolumes
-from tests.harness import failover, overlay_guests, vms
+from tests.harness import failover, offsite, overlay_guests, vms
 from tests.harness.daemons import ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.namespaces import run
 from tests.harness.programs import patched_daemon
 from tests.harness.programs.vm_phases import held_at, hold_phases
 from tests.harness.servers import PREFIX
-from tests.harness.vm_disks import check_disk, converted, raw_disk, root_image, unified_image
+from tests.harness.vm_disks import check_disk, converted, raw_disk, root_image, unified_image, write_at
 from tests.harness.vm_writer import ROOT_DISK, STATEFUL, Writer, volume_of
 
 NAME = f"moving{os.getpid()}"
@@ -247,6 +247,36 @@ def test_new_disk_is_written_in_place_unless_its_vm_is_protected(cluster: Cluste
         api.lxc("storage", "volume", "delete", "default", name)
     api.lxc("delete", *"abcdefghij")
     api.lxc("image", "delete", "blank")
+
+
+@pytest.mark.release
+def test_restore_and_refresh_in_place_keep_how_a_disk_is_written(cluster: Cluster, tmp_path: Path) -> None:
+    api = cluster[1]
+    offsite.add_target(api, "vault", tmp_path / "vault")
+    for name, is_protected in (("copied", "true"), ("direct", "false")):
+        vms.create(api, name, {"cluster.failover": is_protected}, target="m1")
+    api.lxc("storage", "volume", "create", "default", "old", "size=16MiB", "--type=block", "--target=m1")
+    volume = api.mounted / "storage-pools/default/custom/default_old/root.img"
+    volume.write_bytes(b"")
+    set_no_cow(volume, False)  # As it was created by earlier versions.
+    write_at(volume, (16 << 20) - 4, b"data")
+    api.lxc("config", "device", "add", "copied", "old", "disk", "pool=default", "source=old")
+    disks = (root_image(api, "copied"), volume, root_image(api, "direct"))
+    try:
+        offsite.backup(api, "run", "copied")
+        offsite.backup(api, "restore", "copied", "--replace", "--yes")
+        assert [is_no_cow(disk) for disk in disks] == [False, False, True]
+        assert volume.read_bytes().lstrip(b"\0") == b"data"
+        api.lxc("config", "device", "remove", "copied", "old")
+        api.lxc("storage", "set", "default", "rsync.bwlimit=1GB")
+        write_at(disks[0], 1 << 20, b"changed")
+        api.lxc("copy", "copied", "direct", "--refresh", "--instance-only", "-c", "cluster.failover=false")
+        assert [is_no_cow(disk) for disk in disks] == [False, False, True]
+    finally:
+        api.lxc("storage", "unset", "default", "rsync.bwlimit")
+        api.lxc("delete", "copied", "direct")
+        api.lxc("storage", "volume", "delete", "default", "old")
+        api.delete(f"{offsite.TARGETS}/vault")
 
 
 @pytest.mark.slow
