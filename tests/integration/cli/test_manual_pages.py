@@ -71,11 +71,18 @@ def test_offsite_backups(cluster: Cluster, image: bytes, tmp_path: Path) -> None
             lxc storage create fast dir
         """,
         "--file /etc/fstab": "lxc start db; lxc exec db -- rm /etc/fstab",
+        "restic restore latest --tag backup=ID,part=disk": """
+            lxc storage volume create default raw --type block size=1MiB --target alpha
+            lxd-node backup run default/raw
+            lxd-node backup list raw --format json | jq -r '.[0].id' > id
+        """,
     }
     replacements = {"/mnt/backups/cluster": str(vault), "--backup ID": "--backup $(cat id)", "=ID,": "=$(cat id),"}
+    replacements["part=disk-instance"] = "part=disk-volume-raw"
     follow_page(alpha, tmp_path, "offsite-backups.md", before, replacements)
     assert shell(alpha, tmp_path, "lxc exec db -- cat /etc/fstab") == "saved\n"
     assert (tmp_path / "db/instance/rootfs/sparse").stat().st_size == 8 << 20
+    assert (tmp_path / "root.img").stat().st_size == 1 << 20
 
 
 @pytest.mark.release
