@@ -12,14 +12,22 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
+from lxdnode.drivers.config import is_false
 from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.process import signal_number
 from lxdnode.drivers.oci.config import ImageConfig, application_of
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-_INITS = ("/init", "/s6-init", "/sbin/init", "/usr/sbin/init", "/lib/systemd/systemd", "/usr/lib/systemd/systemd")
-"""Entry points that work only as PID 1."""
+_SYSTEM_INITS = (
+    "/sbin/init",
+    "/usr/sbin/init",
+    "/usr/local/sbin/init",
+    "/lib/systemd/systemd",
+    "/usr/lib/systemd/systemd",
+)
+"""These work only as PID 1. They count as arguments too, because a script may end with `exec "$@"`."""
+_INITS = (*_SYSTEM_INITS, "/init", "/s6-init")
 _S6_OVERLAY = "/package/admin/s6-overlay"
 """An image that has this directory needs PID 1 too: its entry point may be a script that ends with `exec /init`."""
 _MAX_DATABASE_SIZE = 1 << 20
@@ -65,16 +73,32 @@ def image_environment(config: Mapping[str, str]) -> dict[str, str]:
 
 
 def arguments(config: Mapping[str, str]) -> list[str]:
-    """Return `oci.entrypoint`, or else the image's entry point followed by its command."""
+    """Return the entry point followed by the command. As in Docker, another entry point drops the image's command."""
     image = _image(config)
-    entrypoint = None if image.entrypoint == ("",) else image.entrypoint  # This clears that of a base image.
-    try:
-        command = shlex.split(config.get("oci.entrypoint", "")) or [*(entrypoint or ()), *(image.cmd or ())]
-    except ValueError as error:
-        raise InvalidSetting(f"Invalid value for oci.entrypoint: {error}") from None
-    if not command:
+    entrypoint = _words(config, "oci.entrypoint")
+    command = _words(config, "oci.command")
+    if not entrypoint:
+        entrypoint = [] if image.entrypoint == ("",) else list(image.entrypoint or ())  # [""] clears a base image's.
+        command = command or list(image.cmd or ())
+    if not entrypoint and not command:
         raise InvalidSetting("The image has no entry point or command. Set oci.entrypoint")
-    return command
+    return entrypoint + command
+
+
+def _words(config: Mapping[str, str], key: str) -> list[str]:
+    try:
+        return shlex.split(config.get(key, ""))
+    except ValueError as error:
+        raise InvalidSetting(f"Invalid value for {key}: {error}") from None
+
+
+def is_pid_1(config: Mapping[str, str], program: str, *, has_s6: bool) -> bool:
+    """Return whether the application replaces our init. `program` is the path of its first argument."""
+    if is_false(config.get("oci.init")) or (has_s6 and not config.get("oci.entrypoint")):
+        return True
+    if program in _INITS or PurePosixPath(program).name == "systemd":
+        return True
+    return any(argument in _SYSTEM_INITS for argument in arguments(config))
 
 
 def directory(config: Mapping[str, str]) -> str:
@@ -131,16 +155,24 @@ def encode(root: Root, config: Mapping[str, str], account: User, variables: Mapp
     command = arguments(config)
     environment = {"PATH": DEFAULT_PATH, "HOME": account.home, **variables}
     program = _find_program(root, command[0], directory(config), environment["PATH"])
-    if not program:  # The key is secret. Its first word may be an assignment, as in a shell.
-        name = "for the first word of oci.entrypoint" if config.get("oci.entrypoint") else f'"{command[0]}"'
-        raise InvalidSetting(f"The container has no executable file {name}. Set oci.entrypoint to another command")
-    is_init = program in _INITS or (not config.get("oci.entrypoint") and root.exists(_S6_OVERLAY))
+    if not program:
+        raise _missing_program(config)
+    is_init = is_pid_1(config, program, has_s6=root.exists(_S6_OVERLAY))
     fields: list[object] = [int(is_init), account.uid, account.gid, directory(config), program]
     for values in (account.groups, command, [f"{name}={value}" for name, value in environment.items()]):
         fields += [len(values), *values]
     if any("\0" in str(field) for field in fields):
         raise InvalidSetting("The command, working directory and environment must not contain NUL bytes")
     return "".join(f"{field}\0" for field in fields).encode()
+
+
+def _missing_program(config: Mapping[str, str]) -> InvalidSetting:
+    key = "oci.entrypoint"
+    if not config.get(key) and config.get("oci.command") and _image(config).entrypoint in (None, (), ("",)):
+        key = "oci.command"
+    # The keys are secret. A first word may be an assignment, as in a shell.
+    name = f"for the first word of {key}" if config.get(key) else f'"{arguments(config)[0]}"'
+    return InvalidSetting(f"The container has no executable file {name}. Set {key} to another command")
 
 
 def _find_program(root: Root, name: str, working_directory: str, search_path: str) -> str:

@@ -87,14 +87,24 @@ def _one_line(value: str) -> None:
 _process_key = partial(Key, extension="instance_oci_entrypoint")
 _resolver_key = partial(Key, extension="oci_network_config")
 APPLICATION_KEYS = (
+    Key(
+        "oci.command",
+        check_command,
+        secret=True,
+        doc="Arguments after an application's entry point, with a shell's quoting",
+    ),
     _process_key("oci.cwd", check_directory, doc="Working directory of an application, instead of its image's"),
     _resolver_key("oci.dns.domain", or_keywords(domain_name, ""), doc="Domain in an application's resolv.conf"),
     _resolver_key("oci.dns.nameservers", list_of(address), doc="Comma-separated first DNS servers of an application"),
     _resolver_key("oci.dns.search", list_of(domain_name), doc="Comma-separated first search domains of an application"),
     _process_key(
-        "oci.entrypoint", check_command, secret=True, doc="Whole command of an application, with a shell's quoting"
+        "oci.entrypoint",
+        check_command,
+        secret=True,
+        doc="Replaces an application's entry point and command, with a shell's quoting",
     ),
     _process_key("oci.gid", uint32, doc="GID of an application, instead of its user's groups"),
+    Key("oci.init", boolean, "true", doc="If false, an application is PID 1 itself. An init system always is"),
     _process_key("oci.uid", uint32, doc="UID of an application, instead of its image's user"),
     Key("updates.discard_data", boolean, "false", live=True, doc="Update even if files in a `VOLUME` are lost"),
     Key("updates.rollback_volumes", boolean, "false", live=True, doc="A failed update also restores the volumes"),

@@ -25,7 +25,7 @@ def test_viewers_get_only_keys_that_are_known_not_to_be_secret() -> None:
     secret = """
         environment.A oci.entrypoint healthcheck.command backups.test.command cloud-init.ssh-keys.a cloud-init.user-data
         cloud-init.vendor-data cloud-init.network-config user.user-data user.vendor-data user.network-config
-        user.meta-data systemd.credential.imported
+        user.meta-data oci.command systemd.credential.imported
     """.split()
     visible = dict.fromkeys(("user.note", "backups.test.timeout", "image.os", "volatile.eth0.hwaddr"), "1")
     assert config_secrets.hide(dict.fromkeys(secret, MARKER) | visible) == dict.fromkeys(secret, HIDDEN) | visible
@@ -58,11 +58,12 @@ def test_impossible_variable_is_refused_without_its_value(config: dict[str, str]
     assert MARKER not in str(refusal.value)
 
 
-def test_missing_program_of_the_entry_point_is_not_quoted() -> None:
+@pytest.mark.parametrize("key", ["oci.entrypoint", "oci.command"])
+def test_missing_program_of_the_entry_point_is_not_quoted(key: str) -> None:
     root = MagicMock()
     root.open_path.side_effect = FileNotFoundError
-    with pytest.raises(InvalidSetting, match="no executable file for the first word of oci.entrypoint"):
-        process.encode(root, {"oci.entrypoint": f"PASSWORD={MARKER} app"}, process.User(0, 0, [0], "/"), {})
+    with pytest.raises(InvalidSetting, match=f"no executable file for the first word of {key}"):
+        process.encode(root, {key: f"PASSWORD={MARKER} app"}, process.User(0, 0, [0], "/"), {})
 
 
 async def test_guest_that_refuses_a_health_check_is_quoted_only_as_output(monkeypatch: pytest.MonkeyPatch) -> None:
