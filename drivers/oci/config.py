@@ -12,21 +12,21 @@ from lxdnode.drivers.errors import InvalidSetting
 
 
 class Healthcheck(msgspec.Struct, frozen=True, omit_defaults=True, rename="pascal"):
-    """Docker's `HEALTHCHECK`. Durations are in nanoseconds, and 0 selects the default.
+    """Docker's `HEALTHCHECK`. Durations are in nanoseconds, and 0 or null selects the default.
 
     Attributes:
         test: `("NONE",)`, `("CMD", program, argument, ...)` or `("CMD-SHELL", script)`.
     """
 
     test: tuple[str, ...] | None = None
-    interval: int = 0
-    timeout: int = 0
-    start_period: int = 0
-    retries: int = 0
+    interval: int | None = 0
+    timeout: int | None = 0
+    start_period: int | None = 0
+    retries: int | None = 0
 
 
 class ImageConfig(msgspec.Struct, frozen=True, omit_defaults=True, rename="pascal"):
-    """The `config` object of the OCI image specification. Image builders write an absent list as null.
+    """The `config` object of the OCI image specification. Image builders may write any absent value as null.
 
     Attributes:
         user: `USER` or `USER:GROUP`, each a name or a number.
@@ -37,11 +37,11 @@ class ImageConfig(msgspec.Struct, frozen=True, omit_defaults=True, rename="pasca
 
     entrypoint: tuple[str, ...] | None = None
     cmd: tuple[str, ...] | None = None
-    user: str = ""
-    working_dir: str = ""
+    user: str | None = ""
+    working_dir: str | None = ""
     env: tuple[str, ...] | None = None
-    stop_signal: str = ""
-    volumes: dict[str, dict[str, object]] | None = None
+    stop_signal: str | None = ""
+    volumes: dict[str, dict[str, object] | None] | None = None
     healthcheck: Healthcheck | None = None
 
 

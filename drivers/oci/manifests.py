@@ -17,7 +17,7 @@ _Word = Annotated[str, msgspec.Meta(max_length=64)]
 _FEW = msgspec.Meta(max_length=256)
 """The limit for layers and platforms. Docker allows 127 layers."""
 _GO_NAMES = {"386": "i686", "mipsle": "mips", "mips64le": "mips64"}
-_BASE_VARIANTS = ("", "v1", "v7", "v8")
+_BASE_VARIANTS = (None, "", "v1", "v7", "v8")
 """The CPU variants of amd64, arm and arm64 that every host of that architecture can run."""
 
 
@@ -26,7 +26,7 @@ class Platform(msgspec.Struct, frozen=True):
 
     os: _Word = ""
     architecture: _Word = ""
-    variant: _Word = ""
+    variant: _Word | None = ""
 
     @property
     def linux_architecture(self) -> str:

@@ -103,7 +103,12 @@ def is_pid_1(config: Mapping[str, str], program: str, *, has_s6: bool) -> bool:
 
 def directory(config: Mapping[str, str]) -> str:
     """Return the absolute working directory."""
-    return str(PurePosixPath("/", config.get("oci.cwd") or _image(config).working_dir))
+    return str(PurePosixPath("/", config.get("oci.cwd") or _image(config).working_dir or ""))
+
+
+def volume_paths(config: Mapping[str, str]) -> list[str]:
+    """Return the image's `VOLUME` paths."""
+    return list(_image(config).volumes or ())
 
 
 def stop_signal(config: Mapping[str, str]) -> int:
@@ -116,7 +121,7 @@ def stop_signal(config: Mapping[str, str]) -> int:
 
 def user(root: Root, config: Mapping[str, str]) -> User:
     """Look up the user and groups in the container. As in Docker, an explicit group excludes supplementary ones."""
-    name, _, group = (config.get("oci.uid") or _image(config).user).partition(":")
+    name, _, group = (config.get("oci.uid") or _image(config).user or "").partition(":")
     group = config.get("oci.gid") or group
     accounts = [row for row in _database(root, "/etc/passwd", 6) if _NUMBER.fullmatch(row[3])]
     groups = _database(root, "/etc/group", 4)

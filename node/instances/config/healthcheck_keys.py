@@ -105,8 +105,8 @@ def _image_command(image: Healthcheck) -> tuple[str, ...]:
 
 def _image_numbers(image: Healthcheck) -> dict[str, int]:
     durations = {"interval": image.interval, "start_period": image.start_period, "timeout": image.timeout}
-    numbers = {name: (duration + _NANOSECONDS - 1) // _NANOSECONDS for name, duration in durations.items()}
-    numbers["failure_count"] = image.retries
+    numbers = {name: ((duration or 0) + _NANOSECONDS - 1) // _NANOSECONDS for name, duration in durations.items()}
+    numbers["failure_count"] = image.retries or 0
     if numbers["interval"]:
         numbers["interval"] = max(numbers["interval"], _MIN_IMAGE_INTERVAL)
     return {name: min(number, _MAX_NUMBER) for name, number in numbers.items() if number > 0}
