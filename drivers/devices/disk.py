@@ -4,7 +4,7 @@ import os
 import stat
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from lxdnode.drivers.config import Key, boolean, is_false, is_true, only_for, only_off, parse_integer, parse_size, size
@@ -112,6 +112,7 @@ def _unused(device: Device) -> list[str]:
     else:
         keys += [_RAW_OPTIONS] if device.get("pool") or is_root(device) else []
         keys += () if subpath(device) else initial_owner.INITIAL_KEYS
+    keys += () if attaches_volume(device) else ("initial.copy",)
     return [key for key in keys if device.get(key)]
 
 
@@ -192,11 +193,18 @@ def _mount_tmpfs(context: DeviceContext) -> Path:
     return target
 
 
-def _mount_subpath(context: DeviceContext, volume: Path, target: Path, read_only: bool) -> None:
-    """Mount a path in a custom volume on the host. Missing directories are created, and symlinks are refused."""
-    names = subpath(context.entry).split("/")
-    pinned = volume
+@contextmanager
+def open_subpath(volume: Path, disk: Device, disk_map: idmap.IdMap) -> Iterator[Path]:
+    """Yield a path in /proc/self/fd for what a disk mounts of a custom volume. Blocks.
+
+    Missing directories are created, with owners that are shifted by `disk_map`.
+
+    Raises:
+        OSError: The subpath has a symlink.
+    """
+    names = list(Path(subpath(disk)).parts)
     with ExitStack() as opened:
+        pinned = Path(f"/proc/self/fd/{opened.enter_context(source_path.open_in_pool(volume, []))}")
         for count, name in enumerate(names, 1):
             is_new = False
             with suppress(FileExistsError):
@@ -204,7 +212,13 @@ def _mount_subpath(context: DeviceContext, volume: Path, target: Path, read_only
                 is_new = True
             pinned = Path(f"/proc/self/fd/{opened.enter_context(source_path.open_in_pool(volume, names[:count]))}")
             if is_new and pinned.is_dir():  # Another container may have replaced it.
-                initial_owner.apply(pinned, context.entry, () if context.shifted else context.idmap)
+                initial_owner.apply(pinned, disk, disk_map)
+        yield pinned
+
+
+def _mount_subpath(context: DeviceContext, volume: Path, target: Path, read_only: bool) -> None:
+    """Mount a path in a custom volume on the host."""
+    with open_subpath(volume, context.entry, () if context.shifted else context.idmap) as pinned:
         if not pinned.is_dir() and not pinned.is_file():
             raise InvalidSetting(f'The source of disk "{context.name}" is neither a directory nor a regular file')
         if _exposes_other_subvolumes(context):  # btrfs takes the request through any file.
@@ -304,6 +318,13 @@ DISK = DeviceType(
         Key("pool", extension="storage", doc="Storage pool that holds the volume"),
         Key("size", size, live=True, doc="Quota of the root disk (`dir` needs project quotas), or size of a tmpfs"),
         *initial_owner.keys("a tmpfs, or of the directories that are created for a subpath", "container_disk_tmpfs"),
+        Key(
+            "initial.copy",
+            boolean,
+            "true",
+            live=True,
+            doc="Whether an application's start fills the empty volume from its image",
+        ),
         *INITIAL_ROOT_KEYS,
         Key("readonly", boolean, "false", doc="Whether to mount read-only"),
         Key("optional", boolean, "false", doc="Whether the source may be missing"),

@@ -11,6 +11,7 @@ from lxdnode.drivers.device_parts import Nic
 from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.devices.nic.keys import ADDRESSED_TYPES
 from lxdnode.drivers.errors import InvalidSetting
+from lxdnode.drivers.linux.idmap import IdMap
 from lxdnode.drivers.network.allocation import NONE, DhcpServer
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import NETWORK, is_set
@@ -18,6 +19,7 @@ from lxdnode.drivers.network.keys import NETWORK, is_set
 DHCP_TIMEOUT = 20
 """Seconds for which a NIC asks for its first lease."""
 _FIRST_METRIC = 100
+_MAX_PING_GID = 2**31 - 1
 
 
 class Interface(msgspec.Struct):
@@ -42,6 +44,19 @@ class Interface(msgspec.Struct):
 
 Interfaces = dict[str, Interface]
 """By name in the container."""
+
+
+def sysctls(idmap: IdMap) -> dict[str, str]:
+    """Return the sysctls that let any user of a container with this ID map listen on low ports and send pings."""
+    # Both ends must be mapped, and in order both in the container and on the host. The kernel compares host GIDs.
+    ranges = [entry for entry in idmap if entry.Isgid and entry.Nsid <= _MAX_PING_GID]
+    low = 0
+    high = _MAX_PING_GID
+    if ranges:
+        low = min(ranges, key=lambda entry: entry.Hostid).Nsid
+        last = max((entry for entry in ranges if entry.Nsid >= low), key=lambda entry: entry.Hostid)
+        high = min(last.Nsid + last.Maprange - 1, _MAX_PING_GID)
+    return {"net.ipv4.ip_unprivileged_port_start": "0", "net.ipv4.ping_group_range": f"{low} {high}"}
 
 
 def metrics(names: Iterable[str], present: Interfaces) -> dict[str, int]:

@@ -1,24 +1,27 @@
 """The programs, mount points and volume owners that an application needs in its container. All functions block."""
 
+import os
 import shutil
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import chain
 from pathlib import Path, PurePosixPath
 
-from msgspec.structs import replace
-
-from lxdnode.drivers.device_parts import Mount, Part
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.device_parts import Mount
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux.files import Attributes, Root
+from lxdnode.drivers.linux.idmap import IdMap
+from lxdnode.drivers.oci import mount_paths
 from lxdnode.drivers.oci.process import User
 
 TOOLS = "/dev/.lxd-node"
 """Where the container sees `init`, its `command` file, `busybox` and `network.sh`."""
 GENERATED = ("hostname", "hosts", "resolv.conf")
 """The files of /etc that are covered with generated ones."""
+LOST_AND_FOUND = "lost+found"
 _ELF_HEADERS_SIZE = 4096
-_LOST_AND_FOUND = "lost+found"
+_MAX_VOLUMES = 1024
 
 
 def find_busybox() -> Path:
@@ -43,9 +46,9 @@ def install_tools(directory: Path, *, is_privileged: bool) -> list[Mount]:
     return [Mount(source, path, ("bind", "ro"), locked=True) for path, source in sources.items()]
 
 
-def create_mount_points(image: Root, directories: Iterable[str]) -> None:
-    """Create the standard mount points and further directories, before the root file system may become read-only."""
-    for directory in ("/dev", "/etc", "/proc", "/sys", *directories):
+def create_standard_mount_points(image: Root) -> None:
+    """Create the mount points that every application has, before the root file system may become read-only."""
+    for directory in ("/dev", "/etc", "/proc", "/sys"):
         create_directory(image, directory, Attributes(mode=0o755))
     for path in (f"/etc/{name}" for name in GENERATED):
         with suppress(FileNotFoundError):
@@ -56,16 +59,46 @@ def create_mount_points(image: Root, directories: Iterable[str]) -> None:
                 pass
 
 
-def resolve_var_run(image: Root, part: Part) -> Part:
-    """Move a mount from /var/run to /run if the image has the usual symlink, through which liblxc would not mount.
+def place_mounts(image: Root, mounts: Iterable[Mount], idmap: IdMap) -> dict[str, str]:
+    """Return the path without symlinks for the path of each mount, and create those that are in the image itself.
 
-    Other symlinks are not followed, so that an image cannot choose where a disk is mounted.
+    Args:
+        idmap: The container's ID map.
     """
-    if isinstance(part, Mount) and (path := PurePosixPath("/", part.path)).is_relative_to("/var/run"):
-        with suppress(OSError):
-            if image.read_link("/var/run").rstrip("/") in ("/run", "../run"):
-                return replace(part, path=str("/" / path.relative_to("/var")))
-    return part
+    by_path = {mount.path: mount for mount in mounts}
+    readers = {path: partial(_read_link, mount, idmap) for path, mount in by_path.items()}
+    targets = mount_paths.resolve_all(image.read_link, readers)
+    covering = {"/dev", "/proc", "/sys", *targets.values()}
+    for path, target in targets.items():
+        if image.exists(target) or not covering.isdisjoint(map(str, PurePosixPath(target).parents)):
+            continue
+        is_directory = by_path[path].source.is_dir()
+        create_directory(image, target if is_directory else str(PurePosixPath(target).parent), Attributes(mode=0o755))
+        if not is_directory:
+            os.close(image.create(target, Attributes(mode=0o644)))
+    return targets
+
+
+def _read_link(mount: Mount, idmap: IdMap, path: str) -> str:
+    """Read a symlink in the source of a mount, as far as the container's root user could."""
+    source = Path(os.path.realpath(mount.source))
+    if source.is_relative_to("/proc"):
+        return mount_paths.no_links(path)
+    with Root(source, () if "idmap=container" in mount.options else idmap) as root:
+        return root.read_link(path)
+
+
+def create_volume_paths(container: Root, paths: Collection[str], user: User) -> None:
+    """Create the missing directories of an image's `VOLUME`, for the application's user."""
+    if len(paths) > _MAX_VOLUMES:
+        raise InvalidSetting(f"The image has more than {_MAX_VOLUMES} VOLUME paths. Correct image.oci.config")
+    for path in sorted(paths):
+        # The application may do without one that is on a read-only disk, for example.
+        with suppress(OSError, InvalidSetting):
+            if not container.exists(path):
+                target = mount_paths.resolve_in(container, path)
+                create_directory(container, str(PurePosixPath(target).parent), Attributes(mode=0o755))
+                container.make_directory(target, Attributes(user.uid, user.gid, 0o755))
 
 
 def create_directory(root: Root, path: str, attributes: Attributes) -> None:
@@ -86,8 +119,8 @@ def give_empty_volume(container: Root, image: Root, path: str, user: User) -> No
         return
     try:
         names = container.list(path)
-        if names == [_LOST_AND_FOUND]:  # Databases refuse a directory that has it. fsck creates it again.
-            container.delete(f"{path}/{_LOST_AND_FOUND}")
+        if names == [LOST_AND_FOUND]:  # Databases refuse a directory that has it. fsck creates it again.
+            container.delete(f"{path}/{LOST_AND_FOUND}")
         elif names:
             return
     except OSError:  # One of the two has files.

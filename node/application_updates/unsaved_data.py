@@ -5,6 +5,7 @@ from pathlib import Path, PurePosixPath
 
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.linux.files import Root
+from lxdnode.drivers.oci import mount_paths
 from lxdnode.node.instances.records import Devices
 
 _MAX_DIRECTORIES = 10_000
@@ -12,19 +13,27 @@ _MAX_DIRECTORIES = 10_000
 
 
 def first_unsaved(root: Root, volumes: Iterable[str], devices: Devices) -> str:
-    """Return the first of `volumes` with a file that is on no disk device, or "". Blocks, and may raise OSError.
+    """Return the first of `volumes` with a file that is on no disk device, or "". Blocks.
 
     Args:
         root: The root file system without the container's mounts.
+
+    Raises:
+        OSError: The files cannot be read.
+        InvalidSetting: The path of a disk cannot be resolved.
     """
     disks = (device for device in devices.values() if device.get("type") == "disk")
     certain = (disk for disk in disks if not is_false(disk.get("required")) and not is_true(disk.get("optional")))
-    safe = {_resolve(root, disk.get("path", "/")) for disk in certain} - {PurePosixPath("/")}
+    # The image's symlinks below a disk are covered, so they do not tell where another disk is.
+    paths = {disk.get("path", "/") for disk in certain} - {"/"}
+    targets = mount_paths.resolve_all(root.read_link, dict.fromkeys(paths, mount_paths.no_links))
+    safe = set(map(PurePosixPath, targets.values())) - {PurePosixPath("/")}
     for volume in sorted(volumes):
         path = _resolve(root, volume)
         if path and safe.isdisjoint(path.parents) and _has_files(root, path, safe):
             return volume
-        safe.add(path)  # An image can list one large tree under thousands of names.
+        if path:
+            safe.add(path)  # An image can list one large tree under thousands of names.
     return ""
 
 
@@ -38,7 +47,7 @@ def _resolve(root: Root, path: str) -> PurePosixPath | None:
         return None
 
 
-def _has_files(root: Root, top: PurePosixPath, safe: set[PurePosixPath | None]) -> bool:
+def _has_files(root: Root, top: PurePosixPath, safe: set[PurePosixPath]) -> bool:
     paths = [top]
     for path in paths:
         if path not in safe:

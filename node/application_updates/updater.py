@@ -16,12 +16,14 @@ import trio
 from msgspec.structs import replace
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.devices.disk import attaches_volume
 from lxdnode.drivers.linux.blocking_io import run_blocking
+from lxdnode.drivers.oci import volume_fill
 from lxdnode.drivers.oci.config import application_of, is_application
 from lxdnode.drivers.oci.reference import REFERENCE_KEY
 from lxdnode.node.application_updates.unsaved_data import first_unsaved
 from lxdnode.node.copies.refresh import Refreshes
-from lxdnode.node.errors import Forbidden, Invalid, NodeError, error_message, first_exception
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, error_message, first_exception
 from lxdnode.node.healthchecks.monitor import HealthMonitor
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.instances import intents
@@ -170,9 +172,18 @@ class Updater:
         if not volumes or request.discard_data or is_true(instance.config.get("updates.discard_data")):
             return
 
+        attached = {}
+        for name, device in instance.devices.items():
+            with suppress(NotFound):  # An optional disk, which the search does not count on.
+                if attaches_volume(device):
+                    attached[name] = self.storage.volumes.find_for_disk(instance.project, device)[1]
+
         def search() -> str:
+            # The next start would copy the files to such a volume, but the update discards them before.
+            unfilled = {name for name, path in attached.items() if volume_fill.is_due(path, instance.devices[name])}
+            devices = {name: device for name, device in instance.devices.items() if name not in unfilled}
             with self.lifecycle.runner.driver(instance.type).open_files(instance, None) as root:
-                return first_unsaved(root, volumes, instance.devices)
+                return first_unsaved(root, volumes, devices)
 
         await self.storage.make_ready(instance.record.pool, instance.qualified_name)
         try:
@@ -182,8 +193,8 @@ class Updater:
         if path:
             raise Invalid(
                 f'Cannot update "{instance.name}": that would discard the files in {path}, a VOLUME of its image. '
-                "Copy them to a custom volume and attach it at that path. If they are not needed, use --discard-data "
-                "or set updates.discard_data=true"
+                "Restart the application with a new custom volume at that path, which copies them. If they are "
+                "not needed, use --discard-data or set updates.discard_data=true"
             )
 
     async def _install(

@@ -5,7 +5,7 @@ This compares records instead of requests, so it covers copies, imports and rest
 
 from collections.abc import Mapping
 
-from lxdnode.drivers.config import is_true
+from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.cpu_work import origin
 from lxdnode.drivers.devices.disk import attaches_volume
 from lxdnode.drivers.oci.config import is_application
@@ -104,10 +104,18 @@ def _check_reference(tx: Tx, id: str, instance: Instance) -> None:
         )
 
 
-def _volumes(record: Instance | Profile) -> set[tuple[str, str, str]]:
-    """Return the pool, source and `readonly` of each disk that is a custom volume."""
+def _volumes(record: Instance | Profile) -> set[tuple[str, str, str, bool]]:
+    """Return the pool, source and `readonly` of each disk that is a custom volume, and whether it cannot write.
+
+    A start writes even to a read-only disk if it fills the volume.
+    """
     return {
-        (device["pool"], device["source"], device.get("readonly", ""))
+        (
+            device["pool"],
+            device["source"],
+            device.get("readonly", ""),
+            is_true(device.get("readonly")) and is_false(device.get("initial.copy")),
+        )
         for device in record.devices.values()
         if attaches_volume(device)
     }

@@ -447,7 +447,7 @@ _NIC_HOST_KEYS = """
 """
 _DISK_KEYS = """
     boot.priority io.bus io.cache limits.max limits.read limits.write optional path pool propagation readonly recursive
-    required size size.state source initial.gid initial.mode initial.uid
+    required size size.state source initial.copy initial.gid initial.mode initial.uid
     initial.block.filesystem initial.block.mount_options initial.user.* initial.zfs.blocksize
     initial.zfs.remove_snapshots initial.zfs.reserve_space initial.zfs.use_refquota
 """

@@ -4,10 +4,11 @@ liblxc starts only an init (`drivers/oci/init.c`), which waits for the lock on i
 finishes the devices, the network and the volumes. So even an application that exits at once has a complete start.
 """
 
+import errno
 import fcntl
 import os
 import shutil
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -16,27 +17,32 @@ import msgspec
 import trio
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.device_parts import Nic
+from lxdnode.drivers.device_parts import Mount, Nic
 from lxdnode.drivers.devices import disk
+from lxdnode.drivers.devices.device import Device, Part
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.errors import DriverError, format_os_error
 from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.files import Attributes, Root
-from lxdnode.drivers.linux.idmap import IdMap, to_host
-from lxdnode.drivers.linux.procfs import root_of
+from lxdnode.drivers.linux.idmap import IdMap, of_process, supports_idmapped_mount, to_host
+from lxdnode.drivers.linux.procfs import idmap_of, root_of
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.lxc.config_file import Application, Configuration
-from lxdnode.drivers.oci import network, process, runtime_files
+from lxdnode.drivers.oci import mount_paths, network, process, runtime_files, volume_fill
 from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.oci.runtime_files import TOOLS
 from lxdnode.drivers.storage.initial_owner import INITIAL_KEYS
+from lxdnode.node.errors import NotFound
+from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.driver.instance import ExecSpec, MainProcess
 from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
 from lxdnode.node.instances.lxc.start_settings import environment
 from lxdnode.node.instances.records import Expanded
+from lxdnode.node.locks import Locks
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.records import NETWORKS, find_bridge, ports_of
 from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.records import Volume
 from lxdnode.node.store.tables import View
 
 _SCRIPT_TIMEOUT = 30.0
@@ -57,11 +63,8 @@ class ApplicationStart:
         self._rootfs = rootfs
         self._disk_map = disk_map
         self._command = paths.tools / "command"
-        self._disks = {
-            os.path.normpath("/" + device["path"].lstrip("/")): device
-            for device in instance.devices.values()
-            if device["type"] == "disk" and device.get("source") and device.get("path")
-        }
+        self._disks: dict[str, Device] = {}
+        """By mount point, once `place_mounts` has run."""
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -84,20 +87,52 @@ class ApplicationStart:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         return descriptor
 
+    async def fill_volumes(self, storage: Storage, locks: Locks) -> None:
+        """Fill the empty custom volumes from the image. Their owners must have been shifted for the container."""
+        idmap = self._instance.idmap
+        devices = {name: one for name, one in self._instance.devices.items() if disk.attaches_volume(one)}
+        # A volume comes before its subpaths, whose creation would make it look used.
+        for name, device in sorted(devices.items(), key=lambda item: (disk.subpath(item[1]), item[0])):
+            try:
+                volume, path = storage.volumes.find_for_disk(self._instance.project, device)
+            except NotFound:  # Setting up the device reports that.
+                continue
+            if volume.is_block or not device.get("path") or not await trio.Path(path).exists():
+                continue
+            is_mapped = idmap and volume.is_mapped and await trio.to_thread.run_sync(supports_idmapped_mount, path)
+            target = volume_fill.Target(device, path, () if is_mapped else idmap, _has_initial_owner(device, volume))
+            try:
+                async with locks.hold_named(f"fill:{path}", "fill a volume"):
+                    await volume_fill.fill(target, self._rootfs, self._disk_map)
+            except (DriverError, OSError) as error:
+                cause = format_os_error(error) if isinstance(error, OSError) else str(error)
+                is_full = any(os.strerror(number) in cause for number in (errno.ENOSPC, errno.EDQUOT))
+                remedy = ". Enlarge the volume, or set initial.copy=false on the disk" if is_full else ""
+                raise DriverError(
+                    f'Failed to prepare volume "{volume.name}" for disk "{name}" of {self._instance.name}: '
+                    f"{cause}{remedy}"
+                ) from None
+
+    def place_mounts(self, attached: Mapping[str, AttachedDevice]) -> dict[str, AttachedDevice]:
+        """Return devices with mount points that are free of symlinks, and create those. This call blocks."""
+        mounts = [part for device in attached.values() for part in device.parts if isinstance(part, Mount)]
+        with self._errors(), Root(self._rootfs, self._disk_map) as image:
+            runtime_files.create_standard_mount_points(image)
+            targets = runtime_files.place_mounts(image, mounts, self._instance.idmap)
+        disks = (device.entry for device in attached.values() if device.entry["type"] == "disk")
+        self._disks = {targets[one["path"]]: one for one in disks if one.get("path") in targets}
+        return {name: AttachedDevice(one.entry, _moved(one.parts, targets)) for name, one in attached.items()}
+
     def prepare(self, configuration: Configuration) -> Configuration:
         """Create the files for the start, and return a system container's configuration adapted. This call blocks."""
-        with self._errors(), Root(self._rootfs, self._disk_map) as image:
+        with self._errors():
             self._paths.stop_signal.write_text(str(process.stop_signal(self._instance.config)))
-            # A read-only root could not get them later. Other sources may be files.
-            whole = [path for path, one in self._disks.items() if disk.is_tmpfs(one) or _is_whole_volume(one)]
-            runtime_files.create_mount_points(image, whole)
-            parts = [runtime_files.resolve_var_run(image, part) for part in configuration.parts]
             tools = runtime_files.install_tools(self._paths.tools, is_privileged=not self._instance.idmap)
         return replace(
             configuration,
             application=Application(f"{TOOLS}/init {TOOLS}/command", self._paths.wait_status),
-            parts=(*parts, *tools),
-            sysctls={"net.ipv4.ip_unprivileged_port_start": "0", **configuration.sysctls},
+            parts=(*configuration.parts, *tools),
+            sysctls={**network.sysctls(self._instance.idmap or of_process(os.getpid())), **configuration.sysctls},
             # Only NVIDIA's hook needs variables from liblxc. The application gets them from the command file.
             environment=configuration.environment if configuration.mount_hook else {},
         )
@@ -108,9 +143,8 @@ class ApplicationStart:
         volumes = [
             path
             for path, device in self._disks.items()
-            if device.get("pool") and not is_true(device.get("readonly")) and not any(map(device.get, INITIAL_KEYS))
-            if disk.subpath(device)
-            or not any(map(storage.volumes.find_for_disk(instance.project, device)[0].config.get, INITIAL_KEYS))
+            if device.get("pool") and not is_true(device.get("readonly"))
+            if not _has_initial_owner(device, storage.volumes.find_for_disk(instance.project, device)[0])
         ]
         files = [name for name in runtime_files.GENERATED if not {"/etc", f"/etc/{name}"} & self._disks.keys()]
         with self._errors():
@@ -126,13 +160,33 @@ class ApplicationStart:
             to_host(self._instance.idmap, user.uid, user.gid)  # Raises if the container does not have these IDs.
             for path in volumes:
                 runtime_files.give_empty_volume(root, image, path, user)
+            runtime_files.create_volume_paths(root, process.volume_paths(config), user)
             runtime_files.create_directory(root, directory, Attributes(user.uid, user.gid, 0o755))
             self._command.write_bytes(process.encode(root, config, user, variables))
         _save(self._paths.main_process, MainProcess(user.uid, user.gid, directory))
 
 
-def _is_whole_volume(device: dict[str, str]) -> bool:
-    return bool(device.get("pool")) and not disk.subpath(device)
+def _has_initial_owner(device: Device, volume: Volume) -> bool:
+    return any(map((device if disk.subpath(device) else volume.config).get, INITIAL_KEYS))
+
+
+def _moved(parts: Sequence[Part], targets: Mapping[str, str]) -> list[Part]:
+    """Return parts with the resolved mount points. Other parts stay equal, because hotplugging compares them."""
+    return [
+        msgspec.structs.replace(part, path=targets[part.path])
+        if isinstance(part, Mount) and targets[part.path] != mount_paths.normalize(part.path)
+        else part
+        for part in parts
+    ]
+
+
+def place_hotplugged(live: ContainerHandle, parts: Sequence[Part]) -> list[Part]:
+    """Return a new device's parts with mount points that are free of symlinks. Blocks, and may raise OSError."""
+    paths = [part.path for part in parts if isinstance(part, Mount)]
+    if not paths:
+        return list(parts)
+    with root_of(live.running.init, idmap_of(live.running.init)) as root:
+        return _moved(parts, {path: mount_paths.resolve_in(root, path) for path in paths})
 
 
 @asynccontextmanager

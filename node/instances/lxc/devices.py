@@ -30,6 +30,7 @@ from lxdnode.drivers.linux.procfs import idmap_of
 from lxdnode.drivers.lxc import checkpoint, mounts, staging_mount
 from lxdnode.drivers.lxc.containers import Runtime
 from lxdnode.drivers.lxc.interception import supervisor as interception
+from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.errors import NotFound
 from lxdnode.node.instances.config import applicability
@@ -42,6 +43,7 @@ from lxdnode.node.instances.driver.device_setup import (
     remove_from_host,
 )
 from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
+from lxdnode.node.instances.lxc import application
 from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
 from lxdnode.node.instances.records import Expanded
 from lxdnode.node.state import Node
@@ -208,6 +210,9 @@ class DeviceManager:
         try:
             with live.device_cgroup.attaching(context.name, context.entry):
                 parts = await trio.to_thread.run_sync(_start, context)
+                if is_application(instance.config):
+                    with as_device_error(context.name):
+                        parts = await run_blocking(live.running.init.pid, application.place_hotplugged, live, parts)
                 for part in parts:
                     self._save_pending(live, context.name, AttachedDevice({}, [*done, part]))
                     await self._add(live, context.name, part)

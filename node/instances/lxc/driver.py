@@ -184,7 +184,11 @@ class LxcDriver:
         paths = self._paths(name)
         rootfs = rootfs_of(spec.volume)
         undo.add(f"remove the devices of {name}", self._devices.clean, name)
+        if app:
+            await app.fill_volumes(self._storage, self._node.locks)
         attached = await trio.to_thread.run_sync(self._devices.prepare, instance)
+        if app:
+            attached = await run_blocking(instance.id, app.place_mounts, attached)
         attached |= await self._lxcfs.mounts_for_start()
         limits = await run_blocking(
             instance.id, self._limits.start_settings, instance.project, instance.config, instance.devices, rootfs, cpus

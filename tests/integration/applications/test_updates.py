@@ -216,6 +216,21 @@ def test_update_that_would_discard_data_is_refused(web: Application) -> None:
 
 
 @pytest.mark.release
+def test_data_is_saved_only_once_a_start_has_copied_it(web: Application) -> None:
+    web.image = shell().with_config(Volumes={"/data": {}})
+    web.launch(HTTP)
+    web.run("echo rows >/data/dump")
+    web.api.lxc("storage", "volume", "create", "default", "late", "--target", web.api.get(web.url)["location"])
+    web.api.lxc("storage", "volume", "attach", "default", "late", web.name, "/data")
+    web.publish()
+    with pytest.raises(ApiError, match="files in /data.*Restart"):
+        web.update()
+    web.api.lxc("restart", web.name)
+    assert web.update()["updated"]
+    assert web.run("cat /data/dump") == "rows"
+
+
+@pytest.mark.release
 def test_stopped_application_changes_its_tag(web: Application) -> None:
     web.launch({})
     web.api.lxc("stop", "--force", web.name)

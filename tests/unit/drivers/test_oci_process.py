@@ -1,10 +1,12 @@
-"""The command of an application follows from its image and its keys, as in Docker."""
+"""The command of an application follows from its image and its keys, as in Docker. So do its sysctls."""
 
 import json
 
 import pytest
 
-from lxdnode.drivers.oci import process
+from lxdnode.drivers.linux.idmap import Range, insert, parse_raw
+from lxdnode.drivers.oci import manifests, network, process
+from lxdnode.node.instances.config.healthcheck_keys import check_of
 
 
 def image(**config: object) -> dict[str, str]:
@@ -42,3 +44,30 @@ def test_arguments(entrypoint: list[str] | None, keys: dict[str, str], expected:
 def test_which_application_is_pid_1(command: str, keys: dict[str, str], has_s6: bool, expected: bool) -> None:
     words = command.split()
     assert process.is_pid_1(image(Entrypoint=words) | keys, words[0], has_s6=has_s6) is expected
+
+
+def test_null_stands_for_an_absent_value() -> None:
+    check = {"Test": ["CMD", "true"]}
+    nulls = dict.fromkeys(("User", "WorkingDir", "StopSignal", "Env", "Entrypoint", "Cmd"))
+    config = nulls | {
+        "Volumes": {"/data": None},
+        "Healthcheck": check | dict.fromkeys(("Interval", "Timeout", "StartPeriod", "Retries")),
+    }
+    assert manifests.decode(json.dumps({"config": config, "variant": None}).encode(), manifests.ConfigFile).config
+    keys = image(**config)
+    assert (process.directory(keys), process.stop_signal(keys), process.volume_paths(keys)) == ("/", 15, ["/data"])
+    assert check_of(keys) == check_of(image(Healthcheck=check))
+
+
+@pytest.mark.parametrize(
+    ("size", "raw", "expected"),
+    [
+        (0, "", "0 2147483647"),
+        (65536, "", "0 65535"),
+        (2**32 - 200_000, "", "0 2147483647"),
+        (65536, "both 1000 1000", "1000 65535"),
+    ],
+)
+def test_groups_that_may_ping_are_mapped(size: int, raw: str, expected: str) -> None:
+    idmap = insert(Range(100_000, size).full_map(), parse_raw(raw)) if size else ()
+    assert network.sysctls(idmap)["net.ipv4.ping_group_range"] == expected

@@ -1,6 +1,7 @@
 """The settings of an application cannot exhaust the daemon, or misuse a stored login."""
 
 import tracemalloc
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -11,6 +12,8 @@ from lxdnode.drivers.linux.files import Attributes, Root
 from lxdnode.drivers.oci import process, runtime_files
 from lxdnode.drivers.oci.reference import Reference
 from lxdnode.node.application_updates import unsaved_data
+from lxdnode.node.auth import attachments
+from lxdnode.node.errors import Forbidden
 from lxdnode.node.exports.import_policy import privileged_settings
 from lxdnode.node.images.records import Registry, Remote
 from lxdnode.node.images.registries import login_for
@@ -59,3 +62,13 @@ def test_tenants_authority_does_not_get_the_stored_password() -> None:
 def test_untrusted_backup_cannot_schedule_pulls() -> None:
     assert privileged_settings({"updates.schedule": "@daily"}, {}, set()) == ["updates.schedule"]
     assert privileged_settings({"updates.schedule": "@never"}, {}, set()) == []
+
+
+@pytest.mark.parametrize("readonly", ["true", "false"])
+def test_filling_a_read_only_volume_takes_permission(monkeypatch: pytest.MonkeyPatch, readonly: str) -> None:
+    monkeypatch.setattr(attachments, "_allows", lambda *_arguments: False)
+    monkeypatch.setattr(attachments, "effective_project", lambda *_arguments: "shop")
+    disk = {"type": "disk", "pool": "default", "source": "data", "path": "/data", "readonly": readonly}
+    old = Mock(project="shop", devices={"data": disk | {"initial.copy": "false"}})
+    with pytest.raises(Forbidden) if readonly == "true" else nullcontext():
+        attachments._check_volumes(Mock(), old, Mock(project="shop", devices={"data": disk}))

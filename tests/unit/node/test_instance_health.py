@@ -58,3 +58,12 @@ def test_files_outside_disks_are_unsaved(tmp_path: Path, volume: str, disk: dict
     (tmp_path / "link").symlink_to("/srv/data")
     with Root(tmp_path, ()) as root:
         assert bool(first_unsaved(root, [volume], {"disk": {"type": "disk", **disk}})) == is_unsaved
+
+
+def test_covered_symlink_does_not_make_files_look_saved(tmp_path: Path) -> None:
+    for name in ("app", "data"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "data/file").touch()
+    (tmp_path / "app/link").symlink_to("/data")
+    with Root(tmp_path, ()) as root:
+        assert first_unsaved(root, ["/data"], {path: {"type": "disk", "path": path} for path in ("/app", "/app/link")})
