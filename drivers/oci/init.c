@@ -23,6 +23,7 @@
 #include <sys/file.h>
 #include <sys/ioctl.h>
 #include <sys/mman.h>
+#include <sys/mount.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/wait.h>
@@ -151,6 +152,21 @@ static void enable_loopback(void)
     }
 }
 
+/*
+ * Images log to /proc/1/fd/1, because the application is PID 1 in Docker. The kernel opens that directory only to the
+ * user of this process, so it is covered with plain symlinks.
+ */
+static void share_streams(void)
+{
+    static const char *const links[] = {"/proc/1/fd/0", "/proc/1/fd/1", "/proc/1/fd/2"};
+    bool failed = mount("tmpfs", "/proc/1/fd", "tmpfs", MS_NOSUID | MS_NODEV | MS_NOEXEC, "mode=755,size=4k") != 0;
+
+    for (size_t i = 0; i < sizeof(links) / sizeof(*links) && !failed; i++)
+        failed = symlink("/dev/console", links[i]) != 0;
+    if (failed)
+        fprintf(stderr, "lxd-node: only root can write to /proc/1/fd/1: %s. Use /dev/stdout\n", strerror(errno));
+}
+
 int main(int argc, char **argv)
 {
     sigset_t all;
@@ -168,6 +184,8 @@ int main(int argc, char **argv)
     ioctl(STDIN_FILENO, TIOCSCTTY, 0);
 
     bool is_init = read_number();
+    if (!is_init && isatty(STDOUT_FILENO))
+        share_streams();
     application = is_init ? 0 : fork();
     if (application < 0)
         fail(SETUP_FAILED, "start", "the application");

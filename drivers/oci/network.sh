@@ -64,19 +64,31 @@ add_default_route() {
 # lease INTERFACE METRIC SECONDS: get an IPv4 address. udhcpc stays in the background to renew it.
 lease() {
     metric=$2 $bb udhcpc -n -t "$3" -T 1 -i "$1" -p "$state/pid.$1" -s $tools/network.sh -O search \
-        -x "hostname:$own_name" > /dev/null 2>&1 && [ -s "$state/facts.lease.$1" ] && return
+        -O staticroutes -x "hostname:$own_name" > /dev/null 2>&1 && [ -s "$state/facts.lease.$1" ] && return
     echo "$1 got no address by DHCP within $3 seconds. Set its ipv4.address to ADDRESS/PREFIX, or to none"
     return 1
 }
 
+# add_routes [DESTINATION GATEWAY]...: add the routes of a lease. One that is invalid does not cost the address.
+add_routes() {
+    while [ $# -ge 2 ]; do
+        case $2 in
+            0.0.0.0) $bb ip route replace "$1" dev "$interface" metric "$metric" ;;
+            *) $bb ip route replace "$1" via "$2" dev "$interface" metric "$metric" onlink ;;
+        esac || true
+        shift 2
+    done
+}
+
 apply_lease() {
-    local previous=
+    # Classless routes replace the router (RFC 3442).
+    local previous='' routes="${staticroutes:-${router:+0.0.0.0/0 ${router%% *}}}"
     [ ! -e "$state/route.$interface" ] || read -r previous < "$state/route.$interface"
-    if [ "$previous" != "$ip/$mask $router." ]; then
+    if [ "$previous" != "$ip/$mask $routes." ]; then
         [ -z "$previous" ] || $bb ip -4 address flush dev "$interface"
         $bb ip address replace "$ip/${mask:-32}" broadcast + dev "$interface"
-        [ -z "$router" ] || add_default_route "$interface" "${router%% *}" "$metric"
-        echo "$ip/$mask $router." > "$state/route.$interface"
+        add_routes $routes
+        echo "$ip/$mask $routes." > "$state/route.$interface"
     fi
     printf 'address %s\nnameserver %s\nsearch %s\n' "$ip" "$dns" "${search:-$domain}" > "$state/facts.lease.$interface"
     write_files
@@ -90,10 +102,11 @@ drop_lease() {
 
 # Generate hosts and resolv.conf from the facts, which are lines of the form `address|nameserver|domain|search VALUE...`.
 write_files() {
-    local hosts='' resolver='' domains='' seen=' ' file kind values value
+    local hosts='' resolver='' domains='' seen=' ' replaced='' file kind values value
     for file in "$state/configured" "$state"/facts.*; do
         [ -e "$file" ] || continue
         while read -r kind values; do
+            [ "$kind" != "$replaced" ] || continue
             for value in $values; do
                 case $seen in *" $kind=$value "*) continue ;; esac
                 seen="$seen$kind=$value "
@@ -104,6 +117,8 @@ write_files() {
                 esac
             done
         done < "$file"
+        # The servers of oci.dns.nameservers replace those of the networks.
+        case $file$seen in "$state/configured"*" nameserver="*) replaced=nameserver ;; esac
     done
     write_if_changed hosts "127.0.0.1 localhost\n::1 localhost ip6-localhost\n${hosts:-127.0.1.1 $own_name\n}"
     write_if_changed resolv.conf "$resolver${domains:+search$domains\n}"

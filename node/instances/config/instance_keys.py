@@ -95,7 +95,11 @@ APPLICATION_KEYS = (
     ),
     _process_key("oci.cwd", check_directory, doc="Working directory of an application, instead of its image's"),
     _resolver_key("oci.dns.domain", or_keywords(domain_name, ""), doc="Domain in an application's resolv.conf"),
-    _resolver_key("oci.dns.nameservers", list_of(address), doc="Comma-separated first DNS servers of an application"),
+    _resolver_key(
+        "oci.dns.nameservers",
+        list_of(address),
+        doc="Comma-separated DNS servers of an application, instead of its networks'",
+    ),
     _resolver_key("oci.dns.search", list_of(domain_name), doc="Comma-separated first search domains of an application"),
     _process_key(
         "oci.entrypoint",

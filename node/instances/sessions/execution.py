@@ -55,7 +55,8 @@ class CommandRequest:
         height: Terminal height, or 0 if not given.
         user: UID inside the instance.
         group: GID inside the instance.
-        directory: Working directory. "" means the home directory for root, and `/` for other users.
+        directory: Working directory. "" means an application's own, or else the home directory for root, and `/`
+            for other users.
         url_prefix: The collection under which the client expects the URLs of recorded output.
     """
 
@@ -196,7 +197,7 @@ class ExecSession:
             width=self._request.width,
             height=self._request.height,
             environment=variables,
-            directory=self._request.directory or variables.get("HOME", "/"),
+            directory=self._request.directory or self._live.main_process().directory or variables.get("HOME", "/"),
             user=self._request.user,
             group=self._request.group,
         )

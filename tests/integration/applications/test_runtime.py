@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tarfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -61,6 +62,7 @@ def test_keys_override_the_defaults_of_the_image(server: Daemon, registry: Regis
             WorkingDir="/new/dir",
             Env=["A=a", "B=b"],
             StopSignal="SIGUSR1",
+            Volumes={"/var/state": {}},
         )
     )
     launch(server, registry, "app", image, config={"environment.B": "two\nlines"})
@@ -68,14 +70,18 @@ def test_keys_override_the_defaults_of_the_image(server: Daemon, registry: Regis
     config = server.get("/1.0/instances/app")["config"]
     assert config["volatile.container.oci"] == "true"
     assert not {"oci.entrypoint", "environment.A"} & config.keys()
-    assert run_in(server, "app", "echo $(id -u) $A") == "0 a"
+    assert run_in(server, "app", "echo $(id -u) $A $PWD $(stat -c %u /var/state)") == "0 a /new/dir 999"
+    assert server.lxc("exec", "--cwd", "/tmp", "app", "pwd").stdout == b"/tmp\n"
+    run_in(server, "app", "su www-data -c 'echo other >/proc/1/fd/1'; grep -q '^0' /proc/sys/net/ipv4/ping_group_range")
+    wait_for_output(server, "app", "other")
     change_state(server, "app", "stop")
     wait_for_exit(server, "app", 7)
 
-    keys = script(f"echo $(id -u) $(id -G) $PWD; {IDLE}") | {"oci.uid": "5", "oci.gid": "6", "oci.cwd": "/tmp"}
+    keys = script(f"echo $(id -u) $(id -G) $PWD $$ $0 >/proc/1/fd/1; {IDLE}")
+    keys |= {"oci.uid": "5", "oci.gid": "6", "oci.cwd": "/tmp", "oci.command": "argument", "oci.init": "false"}
     server.patch("/1.0/instances/app", {"config": keys})
     change_state(server, "app", "start")
-    assert wait_for_output(server, "app", "ready", 2).endswith("\n5 6 /tmp\nready\n")
+    assert wait_for_output(server, "app", "ready", 2).endswith("\n5 6 /tmp 1 argument\nready\n")
     server.lxc("stop", "--force", "app")
     wait_for_exit(server, "app", 137)
 
@@ -137,10 +143,12 @@ def test_console_sends_no_signals(server: Daemon, registry: Registry) -> None:
 @pytest.mark.release
 def test_dropped_privileges_suffice_for_the_log_and_a_volume_in_var_run(server: Daemon, registry: Registry) -> None:
     image = shell().with_files({}, entry("var/run", tarfile.SYMTYPE, linkname="/run"), entry("run/db", uid=999))
-    keys = script(f"su postgres -c 'touch /var/run/db/lock && echo logged >/dev/stderr'; {IDLE}")
+    keys = script(
+        f"su postgres -c 'touch /var/run/db/lock && echo logged >/dev/stderr && echo too >/proc/1/fd/2'; {IDLE}"
+    )
     server.post(VOLUMES, {"name": "sockets"})
     launch(server, registry, "dropper", image, config=keys, devices={"run": volume("sockets", "/var/run/db")})
-    assert wait_for_output(server, "dropper", "ready") == "logged\nready\n"
+    assert wait_for_output(server, "dropper", "ready") == "logged\ntoo\nready\n"
     run_in(server, "dropper", "[ $(stat -Lc %d /proc/1/fd/1) = $(stat -c %d /dev/pts) ]")  # Not for the host's users.
     server.lxc("config", "device", "remove", "dropper", "run")
     run_in(server, "dropper", "test ! -e /run/db/lock")
@@ -179,6 +187,11 @@ def test_settings_that_cannot_apply_are_refused(server: Daemon, registry: Regist
         ("app", {"devices": {"eth0": nic | {"ipv4.gateway": "10.95.0.1"}}}, "no effect"),
         ("app", {"devices": {"d": {"type": "disk", "source": "tmpfs-overlay:", "path": "/d"}}}, "not supported"),
         ("app", {"devices": {"d": volume("whole", "/d", {"initial.uid": "1"})}}, "no effect"),
+        (
+            "app",
+            {"devices": {"d": {"type": "disk", "source": "tmpfs:", "path": "/d", "initial.copy": "true"}}},
+            "no effect",
+        ),
     ]
     for name, change, message in cases:
         with pytest.raises(ApiError, match=message):
@@ -199,17 +212,32 @@ def test_static_addresses_and_resolver(server: Daemon, registry: Registry) -> No
     seen = wait_for_output(server, "fixed", "ready")
     for text in ("10.7.0.9/25 brd 10.7.0.127", "fd07::9/64", "via 10.7.0.2", "via fd07::1"):
         assert text in seen
-    assert (
-        "nameserver 10.7.0.53\ndomain a.test\nnameserver 10.7.0.1\nnameserver fd07::1\nsearch b.test a.test lxd\n"
-        in seen
-    )
+    assert "nameserver 10.7.0.53\ndomain a.test\nsearch b.test a.test lxd\n" in seen
     run_in(server, "fixed", "ping -c1 -W30 10.7.0.1")
 
     server.patch("/1.0/instances/fixed", {"devices": {"eth0": nic | {"ipv4.address": "10.7.0.10"}}})
     assert addresses(server, "fixed")[0] == "10.7.0.10"
+    assert run_in(server, "fixed", "grep nameserver /etc/resolv.conf") == "nameserver 10.7.0.53"
     assert addresses(server, "fixed")[1].startswith("fd07::216:3eff:")
     server.patch("/1.0/instances/fixed", {"devices": {"eth0": nic | {"ipv4.address": "none", "ipv6.address": "none"}}})
     assert addresses(server, "fixed") == []
+
+
+@pytest.mark.release
+def test_classless_routes_replace_the_router(server: Daemon, registry: Registry) -> None:
+    routes = "dhcp-option=121,198.51.100.0/24,10.8.0.9,203.0.113.0/24,0.0.0.0,0.0.0.0/0,10.8.0.2"
+    config = {"ipv4.address": "10.8.0.1/24", "ipv6.address": "none", "raw.dnsmasq": routes}
+    server.post("/1.0/networks", {"name": "routes", "config": config})
+    launch(server, registry, "routed", devices={"eth0": {"type": "nic", "network": "routes", "name": "eth0"}})
+    seen = run_in(server, "routed", "ip route; cat /etc/resolv.conf")
+    for text in (
+        "198.51.100.0/24 via 10.8.0.9",
+        "203.0.113.0/24 dev eth0",
+        "default via 10.8.0.2",
+        "nameserver 10.8.0.1",
+    ):
+        assert text in seen
+    assert "via 10.8.0.1" not in seen
 
 
 @pytest.mark.release
@@ -247,6 +275,54 @@ def test_only_empty_volumes_are_given_to_the_user(server: Daemon, registry: Regi
     keys = script("touch /empty/a /shifted/a && stat -c %u:%g:%a /empty /shifted /owned /used")
     launch(server, registry, "owner", image, config=keys, devices=devices)
     assert wait_for_exit(server, "owner").split() == ["999:999:700", "999:999:755", "7:8:2770", "0:0:711"]
+
+
+@pytest.mark.slow
+def test_volumes_are_filled_and_mounted_through_symlinks(server: Daemon, registry: Registry) -> None:
+    links = {"app": "srv/app", "srv/app/current": "v2", "late": "/not/yet", "kernel": "/proc/sys"}
+    image = shell().with_files(
+        {"srv/app/v2/page": "page", "bare/file": ""},
+        entry("srv/app", uid=33, gid=33, mode=0o750),
+        *(entry(name, tarfile.SYMTYPE, linkname=target) for name, target in links.items()),
+    )
+    for name in ("code", "frozen", "bare"):
+        server.post(VOLUMES, {"name": name})
+    devices = {
+        "code": volume("code", "/app"),
+        "logs": volume("code/logs", "/app/current/logs"),
+        "frozen": volume("frozen", "/www", {"readonly": "true"}),
+        "bare": volume("bare", "/bare", {"initial.copy": "false"}),
+    }
+    launch(server, registry, "filled", image, devices=devices)
+    assert run_in(server, "filled", "cat /app/current/page /www/index.html; ls -A /bare") == "pageshell"
+    assert run_in(server, "filled", "stat -c %u:%a /srv/app /app/v2/page") == "33:750\n0:755"
+    run_in(server, "filled", "touch /app/v2/logs/line; test -e /app/logs/line")
+
+    server.patch("/1.0/instances/filled", {"devices": {"late": volume("code", "/late")}})
+    assert run_in(server, "filled", "cat /not/yet/v2/page") == "page"
+    server.lxc("config", "device", "remove", "filled", "late", "logs")
+    run_in(server, "filled", "test ! -e /late/v2; test ! -e /app/v2/logs/line")
+    with pytest.raises(ApiError, match="may not put a disk"):
+        server.patch("/1.0/instances/filled", {"devices": {"kernel": volume("code", "/kernel")}})
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("shifted", ["false", "true"])
+def test_applications_that_start_together_fill_a_volume_once(server: Daemon, registry: Registry, shifted: str) -> None:
+    name = f"common-{shifted}"
+    server.post(VOLUMES, {"name": name, "config": {"security.shifted": shifted}})
+    image = shell().with_files({f"data/{number}": "text" for number in range(500)}, entry("data", uid=33))
+    keys = script("echo $(ls -A /data | wc -l) $(stat -c %u /data /data/1)") | {"security.idmap.isolated": shifted}
+    for one in ("one", "two"):
+        create(server, registry, one, image, config=keys, devices={"data": volume(name, "/data")})
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda one: change_state(server, one, "start"), ("one", "two")))
+    assert [wait_for_exit(server, one) for one in ("one", "two")] == ["500 33 0\n"] * 2
+    for file in (server.mounted / f"storage-pools/default/custom/default_{name}").iterdir():
+        file.unlink()
+    server.patch("/1.0/instances/one", {"config": script("echo left $(ls -A /data | wc -l)")})
+    change_state(server, "one", "start")
+    wait_for_output(server, "one", "left 0")
 
 
 @pytest.mark.slow
