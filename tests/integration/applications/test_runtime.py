@@ -179,6 +179,7 @@ def test_settings_that_cannot_apply_are_refused(server: Daemon, registry: Regist
     nic = PROFILE["devices"]["eth0"]
     cases: list[tuple[str, dict[str, Any], str]] = [
         ("system", {"config": {"oci.uid": "1"}}, "only to application"),
+        ("system", {"devices": {"d": volume("whole", "/d", {"initial.copy": "true"})}}, "only to application"),
         ("system", {"devices": {"eth0": nic | {"ipv4.address": "10.95.0.9/24"}}}, "ipv4.address"),
         ("app", {"config": {"oci.entrypoint": "'open"}}, "quotation"),
         ("app", {"config": {"image.oci.config": "[]"}}, "image.oci.config"),
