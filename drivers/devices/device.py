@@ -37,6 +37,7 @@ class DeviceContext:
         beneath: Host directory that symlinks in a disk's source must not lead out of.
         network: The keys that a NIC inherits from its managed network, or None if it is not attached to one.
         has_overlay_parent: Whether the device's `parent` is the name of an overlay in the container's project.
+        is_application: Whether the container was created from an OCI image.
     """
 
     name: str
@@ -52,6 +53,7 @@ class DeviceContext:
     beneath: Path | None = None
     network: Mapping[str, str] | None = None
     has_overlay_parent: bool = False
+    is_application: bool = False
 
     def state_path(self, kind: str, what: str = "") -> Path:
         """Return the path of a host-side state file of this device, named `KIND.DEVICE.SUFFIX`.

@@ -147,6 +147,7 @@ def _start(context: DeviceContext) -> list[Part]:
             proxy_protocol=is_true(device.get("proxy_protocol")),
             file=context.directory / f"proxy.{escape_name(context.name)}.pid",
             pools=context.pools,
+            avoids_loopback=context.is_application and not listens_in_container,
         )
     ]
 

@@ -60,6 +60,7 @@ class Forward(msgspec.Struct, frozen=True, tag_field="part", rename=_STORED_NAME
         proxy_protocol: Whether to send a PROXY protocol header on each connection.
         file: PID file of the process.
         pools: Directory in which the storage pools are mounted.
+        avoids_loopback: Whether a wildcard in `connect` stands for the address of an interface.
     """
 
     listen: list[Address]
@@ -71,6 +72,7 @@ class Forward(msgspec.Struct, frozen=True, tag_field="part", rename=_STORED_NAME
     proxy_protocol: bool
     file: Path
     pools: Path | None = None
+    avoids_loopback: bool = False
 
 
 def main() -> None:
@@ -160,6 +162,8 @@ def _target_options(forward: Forward, inside: Root, idmap: IdMap) -> list[str]:
     options = [f"--connect={target.protocol}", f"--target={target.host}"]
     if forward.proxy_protocol:
         options.append("--proxy-protocol")
+    if forward.avoids_loopback and target.protocol != "unix" and target.host in _WILDCARDS:
+        options.append("--own-address")
     if target.is_file and not forward.listens_in_container:
         with inside.open_path("/") as root:
             options.append(f"--root={_inherited(os.dup(root))}")

@@ -13,10 +13,12 @@
 #include <fcntl.h>
 #include <getopt.h>
 #include <grp.h>
+#include <ifaddrs.h>
 #include <limits.h>
 #include <linux/capability.h>
 #include <linux/magic.h>
 #include <linux/openat2.h>
+#include <net/if.h>
 #include <netdb.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
@@ -99,7 +101,7 @@ static struct {
     const char *target, *pools, *socket_name;
     int status, root, socket_directory;
     unsigned long max_sessions, uid, gid, capabilities;
-    bool proxy_protocol;
+    bool proxy_protocol, own_address;
     struct { unsigned long first, count; } uid_ranges[MAX_UID_RANGES];
     size_t uid_range_count;
 } options = {.status = STDERR_FILENO, .root = -1};
@@ -243,10 +245,41 @@ static int connect_to_abstract_name(void)
     return connect_to(&address, offsetof(struct sockaddr_un, sun_path) + length);
 }
 
+/*
+ * Connects to the first address of the namespace's interfaces, preferably of the target's IP version. The kernel would
+ * take a wildcard for the loopback address, from which many servers accept clients without a password.
+ */
+static int connect_to_own_address(const char *port)
+{
+    int preferred = strchr(options.target, ':') ? AF_INET6 : AF_INET, server = -1;
+    struct ifaddrs *all;
+    struct sockaddr *best = NULL;
+    if (getifaddrs(&all))
+        return -1;
+    for (struct ifaddrs *one = all; one; one = one->ifa_next) {
+        struct sockaddr *address = one->ifa_addr;
+        if (!address || one->ifa_flags & IFF_LOOPBACK || !(one->ifa_flags & IFF_UP))
+            continue;
+        bool usable = address->sa_family == AF_INET ||
+                      (address->sa_family == AF_INET6 && !((struct sockaddr_in6 *)address)->sin6_scope_id);
+        if (usable && (!best || (best->sa_family != preferred && address->sa_family == preferred)))
+            best = address;
+    }
+    if (best) {
+        ((struct sockaddr_in *)best)->sin_port = htons(atoi(port)); /* At the same offset in both versions. */
+        server = connect_to(best, best->sa_family == AF_INET ? sizeof(struct sockaddr_in) : sizeof(struct sockaddr_in6));
+    }
+    freeifaddrs(all);
+    errno = 0; /* The caller retries after EAGAIN, which is meant for Unix sockets. */
+    return server;
+}
+
 static int connect_to_target(const struct listener *listener)
 {
     if (options.connect == UNIX)
         return *options.target == '@' ? connect_to_abstract_name() : connect_to_file();
+    if (options.own_address)
+        return connect_to_own_address(listener->target_port);
     /* Parsed each time, because the interface of a link-local address may appear later. */
     struct addrinfo hints = {.ai_flags = AI_NUMERICHOST | AI_NUMERICSERV}, *found;
     if (getaddrinfo(*options.target ? options.target : "0.0.0.0", listener->target_port, &hints, &found))
@@ -633,7 +666,8 @@ static void parse_options(int argc, char **argv)
         {"until", required_argument, NULL, 'w'},       {"proxy-protocol", no_argument, NULL, 'x'},
         {"root", required_argument, NULL, 'r'},        {"owners", required_argument, NULL, 'o'},
         {"pools", required_argument, NULL, 'p'},       {"socket-directory", required_argument, NULL, 'd'},
-        {"socket-name", required_argument, NULL, 'f'}, {0},
+        {"socket-name", required_argument, NULL, 'f'}, {"own-address", no_argument, NULL, 'a'},
+        {0},
     };
     int user_fields = 0;
     for (int option; (option = getopt_long(argc, argv, "", known, NULL)) != -1;)
@@ -646,6 +680,7 @@ static void parse_options(int argc, char **argv)
         case 'u': user_fields = sscanf(optarg, "%lu:%lu:%lu", &options.uid, &options.gid, &options.capabilities); break;
         case 'w': quit_after(atoi(optarg)); break;
         case 'x': options.proxy_protocol = true; break;
+        case 'a': options.own_address = true; break;
         case 'r': options.root = atoi(optarg); break;
         case 'o': add_uid_range(optarg); break;
         case 'p': options.pools = optarg; break;

@@ -12,6 +12,7 @@ from lxdnode.drivers.devices.device import Device, DeviceContext
 from lxdnode.drivers.devices.nic import hotplug
 from lxdnode.drivers.devices.registry import check_not_nat_target
 from lxdnode.drivers.errors import DriverError, InvalidSetting
+from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.errors import error_message
 from lxdnode.node.instances.config.volatile import device_keys
@@ -42,6 +43,7 @@ def device_context(node: Node, instance: Expanded, name: str, entry: Device) -> 
         beneath=restrictions.allowed_disk_path(get_project(view, instance.project), entry.get("source", "")),
         network=network,
         has_overlay_parent=is_on_overlay(view, {"network": entry.get("parent", "")}, instance.project),
+        is_application=is_application(instance.config),
     )
 
 
