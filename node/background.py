@@ -71,6 +71,7 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         on_host("static-leases", partial(networks.sync_static_leases, raft)),
         on_host(address_holder.TASK, partial(parts.external_addresses.run, raft)),
         on_host("fan-names", partial(networks.fan_names.run, raft)),
+        *networks.aliases.tasks(host_may_change),
         *networks.overlays.tasks(host_may_change),
         on_host("network-repairs", partial(networks.repairs.run, instances.runner)),
         # No event says that a pool fills up, or that the kernel has made it read-only.

@@ -29,6 +29,8 @@ root-only directory, with a symlink at the usual path.
 _SESSION = "private/dnsmasq.session"
 _REMOTE_NAMES = "dnsmasq.remote"
 """Hosts file with the containers that other members have on a fan network."""
+_ALIASES = "dnsmasq.aliases"
+"""Directory with the files `hosts` and `servers`, which have the DNS aliases of NICs."""
 _MAX_PID_DIGITS = 8
 """Maximum digits to read: enough for any PID, and too few to overflow a system call argument."""
 _ACL_VERSION, _OWNER, _USER, _GROUP, _MASK, _OTHERS = 2, 0x1, 0x2, 0x4, 0x10, 0x20
@@ -59,6 +61,7 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
         DriverError: dnsmasq is missing or failed to start, for example because the address is in use.
     """
     create_hosts_directory(directory / "dnsmasq.hosts")
+    create_alias_files(directory)
     await ensure_command(network, directory, command_line(network, directory, config), config.get("raw.dnsmasq", ""))
 
 
@@ -280,7 +283,38 @@ def dns_options(network: str, directory: Path, config: Mapping[str, str]) -> tup
         return ()
     domain = NETWORK.value(config, "dns.domain")
     remote = [f"--addn-hosts={directory / _REMOTE_NAMES}"] if is_fan(config) else []
-    return ("-s", domain, "-S", f"/{domain}/", *remote, f"--interface-name=_gateway.{domain},{network}")
+    aliases = (f"--addn-hosts={directory / _ALIASES / 'hosts'}", f"--servers-file={directory / _ALIASES / 'servers'}")
+    return ("-s", domain, "-S", f"/{domain}/", *remote, *aliases, f"--interface-name=_gateway.{domain},{network}")
+
+
+def create_alias_files(directory: Path) -> None:
+    """Create the files of `write_aliases` if they are missing, which dnsmasq would log at every reload."""
+    with suppress(OSError):  # The disk may be full.
+        create_hosts_directory(directory / _ALIASES)
+        for path in (directory / _ALIASES / "hosts", directory / _ALIASES / "servers"):
+            if not path.exists():
+                path.touch()
+                path.chmod(0o644)
+
+
+def write_aliases(directory: Path, hosts: Iterable[str], servers: Iterable[str]) -> None:
+    """Replace the lines of the hosts and servers files for aliases, and make a running dnsmasq reload them. Blocks."""
+    for name, lines in (("servers", set(servers)), ("hosts", set(hosts))):
+        if lines and not (directory / _ALIASES).exists():
+            create_alias_files(directory)
+        if replace_lines(directory / _ALIASES / name, lines) != lines:
+            reload(directory)
+
+
+def replace_lines(path: Path, lines: set[str]) -> set[str]:
+    """Replace a file atomically if its lines differ, and return the lines that it had. Blocks."""
+    before = set(path.read_text().splitlines()) if path.exists() else set()
+    if before != lines:
+        temporary = path.with_name(".new")  # dnsmasq ignores hidden files.
+        temporary.write_text("".join(f"{line}\n" for line in sorted(lines)))
+        temporary.chmod(0o644)
+        temporary.replace(path)
+    return before
 
 
 def _users() -> dict[str, int]:

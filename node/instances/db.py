@@ -59,7 +59,7 @@ from lxdnode.node.instances.records import (
     expand,
 )
 from lxdnode.node.members import db as member_db
-from lxdnode.node.networks import nic_acls
+from lxdnode.node.networks import nic_acls, nic_aliases
 from lxdnode.node.networks.records import NETWORKS, find_network_id, ports_of
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -190,6 +190,7 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
             applicability.check_local(wanted.type, own, local)
             applicability.check_expanded(wanted.type, config, devices)
         nic_acls.check_changed(tx, project, devices, wanted.source_config[1])
+        nic_aliases.check(tx, project, devices, wanted.source_config[1])
     volatile_keys |= {"volatile.apply_template": wanted.trigger} if wanted.trigger else {}
     volatile_keys = volatile.without_foreign_macs(tx.peek, project, volatile_keys)
     volatile_keys = volatile.fill(tx, id, cloud_init.new_id() | volatile_keys, devices)
@@ -313,6 +314,7 @@ def update(
         unsupported_keys.check_none_added(old, expanded, expanded_devices)
         validation.check_addresses(tx, old.record, expanded_devices, old.devices)
         nic_acls.check_changed(tx, old.project, expanded_devices, old.devices)
+        nic_aliases.check(tx, old.project, expanded_devices, old.devices)
         ports.check_new_macs(tx, id, volatile_keys)
     volatile_keys = volatile.fill(tx, id, volatile.merge_update(old.status.volatile, volatile_keys), expanded_devices)
     if old.type == CONTAINER:

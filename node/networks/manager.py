@@ -33,6 +33,7 @@ from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import acls, db, forwards, nic_acls, used_by
 from lxdnode.node.networks.external import db as external_db
 from lxdnode.node.networks.fan_names import FanNames
+from lxdnode.node.networks.nic_aliases import BridgeAliases
 from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.networks.records import ENDPOINTS, FAN_LEASES, FORWARDS, NETWORKS, NOUN, OVERLAY, Network, find_bridge
 from lxdnode.node.networks.repairs import NetworkRepairer
@@ -71,6 +72,7 @@ class Networks(ResourceReconciler[Network]):
         self.repairs = NetworkRepairer(node, self._running, self._dnsmasq_lock, self._repair)
         self.overlays = Overlays(node)
         self.fan_names = FanNames(node, self._running, self._hosts, self._dnsmasq_lock)
+        self.aliases = BridgeAliases(node, self._running, self._hosts, self._dnsmasq_lock)
 
     # Host state
 
@@ -98,6 +100,7 @@ class Networks(ResourceReconciler[Network]):
             await trio.to_thread.run_sync(_close_removed_forwards, before.policy, bridge.policy)
         self.repairs.request_check()
         self.fan_names.request_update()
+        self.aliases.request_update()
         return part.config
 
     def _policy(self, record: Network) -> Policy:
@@ -159,19 +162,21 @@ class Networks(ResourceReconciler[Network]):
         await self._running[name].open_firewalls()
 
     async def sync_static_leases(self, raft: RaftNode) -> None:
-        """Update the static DHCP leases and NIC ACLs whenever instances or profiles change, until cancelled."""
+        """Update the static DHCP leases, aliases and NIC ACLs whenever instances or profiles change."""
         async with raft.watch(*_TRIGGERS) as changes:
             async for _ in changes:
                 # A pass costs 0.5 s of CPU with 10,000 leases. Without jitter, all members would be busy at once.
                 await trio.sleep(random.uniform(0, pause_between_scans(sum(map(len, self._hosts.values())), 0)))
                 changes.discard_pending()  # One pass covers them all.
                 await self._write_hosts()
+                self.aliases.request_update()
                 await self._write_nic_acls()
                 await trio.sleep(_MIN_LEASE_WRITE_INTERVAL)
 
     async def prepare_nics(self, instance: Expanded) -> None:
         """Make the networks ready for a local instance whose NICs are about to be attached or updated."""
         await self.write_static_leases(instance)
+        await self.aliases.prepare(instance)
         await self.enforce_nic_acls(instance)
         await self.overlays.prepare(instance.id)
 

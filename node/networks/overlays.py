@@ -357,7 +357,7 @@ def _for_driver(network: Network, port: Port) -> spec.Port:
     # The ports of a large network follow a change of its subnets in later transactions.
     ipv4 = port.ipv4 if is_set(network.config, "ipv4.address") else ""
     ipv6 = port.ipv6 if is_set(network.config, "ipv6.address") else ""
-    return spec.Port(port.hwaddr, port.member, dnsmasq.dns_label(name), ipv4, ipv6)
+    return spec.Port(port.hwaddr, port.member, dnsmasq.dns_label(name), ipv4, ipv6, tuple(port.aliases))
 
 
 def _policy(view: View, network: Network, own: Mapping[str, str]) -> Policy | None:

@@ -26,8 +26,9 @@ _STATEFUL = "ipv6.dhcp.stateful"
 
 
 def settings(network: Network) -> list[str]:
-    """Return the values of an overlay's keys that can change the addresses of existing ports."""
-    return [network.config.get(key, "") for key in ("ipv4.address", "ipv6.address", "ipv6.dhcp", _STATEFUL)]
+    """Return the values of an overlay's keys that can change the addresses or aliases of existing ports."""
+    keys = ("ipv4.address", "ipv6.address", "ipv6.dhcp", _STATEFUL, "dns.domain", "dns.mode")
+    return [network.config.get(key, "") for key in keys]
 
 
 def holder(view: View, network: str, address: str) -> Port | None:

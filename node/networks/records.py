@@ -4,9 +4,10 @@ from collections.abc import Mapping
 
 from lxdnode.drivers.devices.nic.keys import OVERLAY_NUMBER
 from lxdnode.drivers.errors import with_remedy
-from lxdnode.drivers.network import forwards
+from lxdnode.drivers.network import dns_aliases, dnsmasq, forwards
 from lxdnode.drivers.network.acl import Rule
-from lxdnode.drivers.network.keys import ANY_TYPE
+from lxdnode.drivers.network.fan import is_fan
+from lxdnode.drivers.network.keys import ANY_TYPE, NETWORK
 from lxdnode.node.cluster_resources.records import ClusterResource, ErrorMessages, ResourceType
 from lxdnode.node.errors import Invalid
 from lxdnode.node.projects.records import NETWORKS_FEATURE, effective_project
@@ -14,6 +15,8 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table, View
 
 OVERLAY = "overlay"
 _INHERITED_KEYS = ("parent", "mtu", "vlan", "maas.subnet.ipv4", "maas.subnet.ipv6")
+_PRIVATE_DOMAINS = (".local", ".test")
+"""Top-level domains that are reserved, and so have no public names."""
 
 
 class Network(ClusterResource, frozen=True):
@@ -67,6 +70,7 @@ class Port(Record, frozen=True):
         ipv4: The address in canonical form, or "" if the NIC has none. Likewise `ipv6`.
         static: Those of the two addresses that the NIC's configuration sets.
         acls: The NIC's `security.acls` and `security.acls.*` keys.
+        aliases: The NIC's `dns.aliases`, in lower case.
     """
 
     network: str = ""
@@ -80,6 +84,7 @@ class Port(Record, frozen=True):
     ipv6: str = ""
     static: list[str] = []
     acls: dict[str, str] = {}
+    aliases: list[str] = []
 
     @property
     def addresses(self) -> list[str]:
@@ -207,6 +212,46 @@ def find_nic_network(view: View, nic: Mapping[str, str], project: str) -> Networ
     if nic.get("network"):
         return find_network(view, nic["network"], project)
     return find_bridge(view, nic.get("parent", "")) if nic.get("nictype") == "bridged" else None
+
+
+def alias_error(network: Network | None, project: str, nic: Mapping[str, str]) -> str:
+    """Return why a NIC of a project cannot have its aliases on its managed network, or "" if it can.
+
+    All instances on a network get the same answers, so on the networks that projects share, each has its own domain.
+    Rejected: adding that domain silently, because applications would not find the names that they expect.
+    """
+    reason = _alias_obstacle(network, project, nic) if nic.get(dns_aliases.KEY) else ""
+    return reason and f'Cannot use "{dns_aliases.KEY}" {reason}'
+
+
+def _alias_obstacle(network: Network | None, project: str, nic: Mapping[str, str]) -> str:
+    if network is None or network.type not in ("bridge", OVERLAY):
+        return "unless the NIC is on a managed bridge or an overlay. Change its network, or unset the key"
+    if nic.get("vlan", "") not in ("", "0", "1"):
+        return "in a VLAN, where the bridge serves no DNS. Unset one of the keys"
+    has_server = dnsmasq.is_needed(network.config) or is_fan(network.config)
+    if not has_server or NETWORK.value(network.config, "dns.mode") != "managed":
+        return f'unless network "{network.name}" has a subnet and dns.mode=managed. Change it, or unset the key'
+    for alias in dns_aliases.of_nic(nic) if network.project == DEFAULT_PROJECT else ():
+        if not _is_own_name(dns_aliases.short_name(alias, dns_aliases.domain_of(network.config)), project):
+            suffix = f"End it with .{project}.internal, or use" if _has_domain(project) else "Use"
+            return (
+                f'with "{alias}" on the shared network "{network.name}", because it could hide a public name or one of '
+                f"another project. {suffix} an overlay in a project with features.networks=true"
+            )
+    return ""
+
+
+def _has_domain(project: str) -> bool:
+    """Return whether a project has the domain PROJECT.internal. With a dot or a capital, it would overlap another."""
+    return "." not in project and project == project.lower()
+
+
+def _is_own_name(name: str, project: str) -> bool:
+    """Return whether a project may use a DNS name on the networks of the default project."""
+    if project == DEFAULT_PROJECT and ("." not in name or name.endswith(_PRIVATE_DOMAINS)):
+        return True
+    return _has_domain(project) and name.endswith(f".{project}.internal")
 
 
 def is_on_overlay(view: View, nic: Mapping[str, str], project: str) -> bool:

@@ -15,7 +15,7 @@ from lxdnode.drivers.network import acl
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, validate_config
 from lxdnode.node.instances.records import INSTANCES, Instance, expand, profile_users
-from lxdnode.node.networks.records import find_nic_network, get_acl
+from lxdnode.node.networks.records import alias_error, find_nic_network, get_acl
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.records import DEFAULT, KIND, PROFILES, Profile
 from lxdnode.node.projects.records import PROFILES_FEATURE, check_has_feature
@@ -53,11 +53,13 @@ def _check_nics(tx: Tx, project: str, devices: Devices, previous: Devices) -> No
             get_acl(tx, acl_name, project)
         if device == previous.get(name) or nic.get("nictype") != "bridged":
             continue
-        if network := find_nic_network(tx, device, project):
-            messages = [static_address_error(nic, key, network.config) for key in ("ipv4.address", "ipv6.address")]
+        network = find_nic_network(tx, device, project)
+        messages = [alias_error(network, project, device)] if network or not device.get("network") else []
+        if network:
+            messages += [static_address_error(nic, key, network.config) for key in ("ipv4.address", "ipv6.address")]
             messages += [network_type_error(device, network.type)] if device.get("network") else []
-            for message in filter(None, messages):
-                raise ValueError(f'Device validation failed for "{name}": {message}')
+        for message in filter(None, messages):
+            raise ValueError(f'Device validation failed for "{name}": {message}')
 
 
 def create(tx: Tx, profile: Profile) -> str:

@@ -438,7 +438,7 @@ def _all_or_nothing(device_type: str, label: str) -> _DeviceRule:
 _NIC_KEYS = """
     boot.priority hwaddr ipv4.address ipv6.address limits.egress limits.ingress limits.max mtu name network nictype
     parent security.ipv4_filtering security.ipv6_filtering security.mac_filtering security.port_isolation
-    ipv4.gateway ipv6.gateway
+    ipv4.gateway ipv6.gateway dns.aliases
 """
 _NIC_HOST_KEYS = """
     host_name maas.subnet.ipv4 maas.subnet.ipv6 mode vlan vlan.tagged

@@ -62,3 +62,15 @@ def addresses(member: Daemon, name: str, interface: str = "eth0") -> list[str]:
     """Return the global addresses of an interface."""
     found = member.get(f"/1.0/instances/{name}/state")["network"][interface]["addresses"]
     return [one["address"] for one in found if one["scope"] == "global"]
+
+
+def resolve(member: Daemon, client: str, name: str) -> set[str]:
+    """Return the addresses of a name in an instance. An error for either IP version makes musl find none."""
+    text = run_in(member, client, f"nslookup {name} 2>&1 || true")
+    found = {line.split()[1] for line in text.partition("Name:")[2].splitlines() if line.startswith("Address")}
+    return set() if "NXDOMAIN" in text or "REFUSED" in text else found
+
+
+def wait_for_name(member: Daemon, client: str, name: str, expected: set[str]) -> None:
+    """Wait until a name resolves to exactly these addresses in an instance."""
+    within(30, f"{name} resolves to {expected}", lambda: resolve(member, client, name) == expected)

@@ -28,7 +28,7 @@ from lxdnode.drivers.config import (
 from lxdnode.drivers.devices.device import INVALID_OPTION, UNKNOWN_OPTION, Device
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
 from lxdnode.drivers.devices.nic.spoof_filter import KEYS as FILTER_KEYS
-from lxdnode.drivers.network import acl
+from lxdnode.drivers.network import acl, dns_aliases
 from lxdnode.drivers.network.addresses import is_within
 from lxdnode.drivers.network.allocation import NONE
 
@@ -160,6 +160,12 @@ NIC_KEYS = Table(
         *_family_keys(6, "fe80::1"),
         *_acl_keys(),
         Key(
+            dns_aliases.KEY,
+            dns_aliases.validate,
+            live=True,
+            doc="Comma-separated further names of the NIC in its network's DNS (managed bridges and overlays)",
+        ),
+        Key(
             "security.port_isolation",
             boolean,
             "false",
@@ -208,6 +214,7 @@ _ONLY_FOR = {
     "host_name": ("bridged", "p2p", "routed"),
     "hwaddr": ("bridged", "macvlan", "p2p", "physical", "routed", "sriov"),
     "mode": ("ipvlan",),
+    dns_aliases.KEY: ("bridged",),
     "security.ipv4_filtering": ("bridged",),
     "security.ipv6_filtering": ("bridged",),
     "security.mac_filtering": ("bridged", "sriov"),
@@ -326,7 +333,8 @@ def network_type_error(nic: Device, kind: str) -> str:
         keys = [
             key
             for key in keys
-            if key not in (*IP_FILTERS, *FILTER_KEYS) and not key.startswith(("hwaddr", "security.acls"))
+            if key not in (*IP_FILTERS, *FILTER_KEYS, dns_aliases.KEY)
+            and not key.startswith(("hwaddr", "security.acls"))
         ]
         keys += [key for key in ("mtu", "maas.subnet.ipv4", "maas.subnet.ipv6") if nic.get(key)]
         keys += [key for key in FILTER_KEYS if is_false(nic.get(key))]

@@ -8,16 +8,16 @@ to forget a lease, which should not interrupt DNS, and it would otherwise publis
 import re
 import subprocess
 import zlib
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import cache
-from pathlib import Path
 
 import trio
 
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.network import dnsmasq, leases
+from lxdnode.drivers.network import dns_aliases, dnsmasq, leases
 from lxdnode.drivers.network.keys import OVERLAY
 from lxdnode.drivers.network.overlay import layout
 from lxdnode.drivers.network.overlay.namespace import Namespace
@@ -38,6 +38,9 @@ class Services:
         self._dhcp = self._directory / "dhcp"
         self.directories = (self._directory, self._resolver, self._dhcp)
         self._files: dict[str, set[Port]] = {}
+        self._instance_names = Counter[str]()
+        self._aliased: dict[str, set[Port]] = {}
+        """The ports by each of their aliases, without the domain."""
         self._offered: list[dnsmasq.StaticLease] | None = None
 
     async def ensure(self, spec: Spec) -> None:
@@ -50,6 +53,7 @@ class Services:
         forwarder = [f"--listen-address={spec.uplink.host_address(4)}", f"--port={layout.RESOLVER_PORT}"]
         command = dnsmasq.with_options(self._resolver, [*forwarder, "--no-hosts", "--cache-size=0"])
         await dnsmasq.ensure_command(name, self._resolver, command)
+        dnsmasq.create_alias_files(self._directory)
         command = dnsmasq.with_options(self._directory, self._dns_options(spec))
         await dnsmasq.ensure_command(name, self._directory, command, prefix=self._namespace.prefix)
         command = dnsmasq.with_options(self._dhcp, self._dhcp_options(spec))
@@ -91,25 +95,58 @@ class Services:
         """Publish the names of exactly these ports. Blocks."""
         dnsmasq.create_hosts_directory(self._names)
         self._files = {path.name: set() for path in self._names.glob("[0-9]*")}
+        self._instance_names.clear()
+        self._aliased.clear()
         for port in ports:
-            self._files.setdefault(_file_of(port), set()).add(port)
+            self._add(spec, port)
         self._write_names(spec, self._files)
+        self._write_servers(spec)
 
     def update_names(self, spec: Spec, old: Collection[Port], new: Collection[Port]) -> None:
         """Replace the names of some ports with those of others. Blocks."""
         for port in old:
-            self._files[_file_of(port)].discard(port)
+            self._remove(spec, port)
         for port in new:
-            self._files.setdefault(_file_of(port), set()).add(port)
-        self._write_names(spec, dict.fromkeys(_file_of(port) for port in (*old, *new)))
+            self._add(spec, port)
+        # The name of an instance hides an alias for as long as it exists.
+        hidden = (other for port in (*old, *new) for other in self._aliased.get(port.name.lower(), ()))
+        self._write_names(spec, dict.fromkeys(_file_of(port) for port in (*old, *hidden, *new)))
+        if any("." in alias for port in (*old, *new) for alias in port.aliases):
+            self._write_servers(spec)
+
+    def _add(self, spec: Spec, port: Port) -> None:
+        self._files.setdefault(_file_of(port), set()).add(port)
+        self._instance_names[port.name.lower()] += 1
+        for alias in _short_aliases(spec, port):
+            self._aliased.setdefault(alias, set()).add(port)
+
+    def _remove(self, spec: Spec, port: Port) -> None:
+        if port not in self._files[_file_of(port)]:
+            return
+        self._files[_file_of(port)].remove(port)
+        name = port.name.lower()
+        self._instance_names[name] -= 1
+        if not self._instance_names[name]:
+            del self._instance_names[name]
+        for alias in _short_aliases(spec, port):
+            self._aliased[alias].remove(port)
+            if not self._aliased[alias]:
+                del self._aliased[alias]
+
+    def _write_servers(self, spec: Spec) -> None:
+        lines = dns_aliases.server_lines(self._aliased, dns_aliases.domain_of(spec.config))
+        dnsmasq.write_aliases(self._directory, (), lines)
 
     def _write_names(self, spec: Spec, files: Iterable[str]) -> None:
-        domain = OVERLAY.value(spec.config, "dns.domain").rstrip(".")
+        domain = dns_aliases.domain_of(spec.config)
         has_removals = False
         for file in files:
-            ports = self._files[file]
-            lines = {f"{one} {port.name}.{domain} {port.name}" for port in ports for one in port.addresses.values()}
-            has_removals |= _write_lines(self._names / file, lines)
+            lines: set[str] = set()
+            for port in self._files[file]:
+                aliases = dns_aliases.host_names(port.aliases, domain, self._instance_names)
+                names = " ".join([f"{port.name}.{domain}", port.name, *aliases])
+                lines.update(f"{address} {names}" for address in port.addresses.values())
+            has_removals |= bool(dnsmasq.replace_lines(self._names / file, lines) - lines)
         if has_removals and not _notices_removals():
             dnsmasq.reload(self._directory)
 
@@ -145,16 +182,9 @@ def _notices_removals() -> bool:
     return version is not None and (int(version[1]), int(version[2])) >= (2, 88)
 
 
+def _short_aliases(spec: Spec, port: Port) -> set[str]:
+    return {dns_aliases.short_name(alias, dns_aliases.domain_of(spec.config)) for alias in port.aliases}
+
+
 def _file_of(port: Port) -> str:
     return str(zlib.crc32(port.hwaddr.encode()) % _NAME_FILES)
-
-
-def _write_lines(path: Path, lines: set[str]) -> bool:
-    """Replace a file atomically if its lines differ, and return whether any was removed."""
-    before = set(path.read_text().splitlines()) if path.exists() else set()
-    if before != lines:
-        temporary = path.with_name(".new")  # dnsmasq ignores hidden files.
-        temporary.write_text("".join(f"{line}\n" for line in sorted(lines)))
-        temporary.chmod(0o644)
-        temporary.replace(path)
-    return bool(before - lines)

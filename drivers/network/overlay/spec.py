@@ -129,6 +129,7 @@ class Port(msgspec.Struct, frozen=True, gc=False):
     name: str
     ipv4: str
     ipv6: str
+    aliases: tuple[str, ...] = ()
 
     @property
     def addresses(self) -> dict[int, str]:

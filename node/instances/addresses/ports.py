@@ -13,7 +13,7 @@ from lxdnode.drivers.network import acl
 from lxdnode.node.errors import AlreadyExists, Invalid, error_context
 from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.records import INSTANCES, STATUS, Devices, Expanded, Status, expand, profile_users
-from lxdnode.node.networks import acls, port_addresses, used_by
+from lxdnode.node.networks import acls, nic_aliases, port_addresses, used_by
 from lxdnode.node.networks.records import (
     NETWORKS,
     OVERLAY,
@@ -245,6 +245,7 @@ def _port(tx: Tx, instance: Expanded, device: str, network: str, previous: Port 
         project=instance.project,
         member=instance.record.member,
         acls={key: value for key, value in nic.items() if key.startswith(acl.KEY)},
+        aliases=nic_aliases.permitted(tx.get(NETWORKS, network), instance.project, nic),
     )
     hwaddr = nic.get("hwaddr") or _volatile_mac(tx, instance, port, previous)
     return port_addresses.assign(tx, msgspec.structs.replace(port, hwaddr=hwaddr.lower()), nic, previous, released)

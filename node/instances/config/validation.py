@@ -27,7 +27,7 @@ from lxdnode.drivers.oci.config import application_of, is_application
 from lxdnode.node.errors import Invalid, NotFound, error_context, not_found
 from lxdnode.node.instances.config.instance_keys import APPLICATION_KEYS, INSTANCE_KEYS, validate_config
 from lxdnode.node.instances.records import Config, Devices, Expanded, Instance, apply_profiles
-from lxdnode.node.networks import nic_acls
+from lxdnode.node.networks import nic_acls, nic_aliases
 from lxdnode.node.networks.records import find_bridge, find_network, is_on_overlay, network_project
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project
@@ -260,8 +260,9 @@ def _missing_filter_address(view: View, device: Device) -> str:
 
 
 def check_start(view: View, instance: Expanded) -> None:
-    """Raise Invalid if a NIC's ACLs or static addresses do not fit the current state of its network."""
+    """Raise Invalid if a NIC's ACLs, aliases or static addresses do not fit the current state of its network."""
     nic_acls.check(view, instance.project, instance.devices)
+    nic_aliases.check(view, instance.project, instance.devices)
     for name, device in instance.devices.items():
         if name in instance.networks and not find_network(view, device["network"], instance.project):
             raise Invalid(

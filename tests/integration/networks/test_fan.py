@@ -91,11 +91,15 @@ def _check_names(cluster: Cluster, addresses: dict[str, str]) -> None:
     resolves("there", "here.lxd", addresses["here"])
     resolves("here", addresses["there"], "there.lxd")
     cluster[1].lxc("exec", "-T", "here", "--", "ping", "-c", "1", "-w", "5", "there")
+    cluster[1].lxc("config", "device", "set", "beside", "eth0", "dns.aliases=my_db")
+    for client in ("here", "there"):
+        resolves(client, "my_db.lxd", addresses["beside"])
     cluster[1].lxc("stop", "--force", "beside")
     cluster[1].lxc("move", "beside", "--target", "m3")
     cluster[1].lxc("start", "beside")
     for client in ("here", "there"):
         resolves(client, "beside.lxd", "240.3.0.")
+        resolves(client, "my_db.lxd", "240.3.0.")
     within(
         30,
         "the old lease is released",
