@@ -27,7 +27,7 @@ _MODULES = {
     "health": "instance_health",
     "history": "history",
     "init": "init",
-    "launch": "oci_images",
+    "launch": "launch",
     "load-balancer": "load_balancers",
     "logs": "logs",
     "notification": "notifications",

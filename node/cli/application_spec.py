@@ -85,11 +85,10 @@ def _proxy(port: Port) -> tuple[str, dict[str, str]]:
         raise ValueError(f"Cannot publish {port.container} on {port.host}. Give both the same number of ports")
     address = ip_address(port.address or "0.0.0.0")
     if address.is_unspecified:  # Either wildcard covers both IP versions.
-        host = "0.0.0.0"
-    else:
-        host = f"[{address}]" if address.version == 6 else str(address)
+        address = ip_address("0.0.0.0")
+    host = f"[{address}]" if address.version == 6 else str(address)
     name = f"{port.protocol}-{port.host}" + ("" if address.is_unspecified else f"-{_digest(host)}")
-    # Not 127.0.0.1: PostgreSQL, Redis and others ask a client from there for no password.
+    # The wildcard stands for the application's address. PostgreSQL would ask a client from 127.0.0.1 for no password.
     connect = f"{port.protocol}:0.0.0.0:{port.container}"
     return name, {"type": "proxy", "listen": f"{port.protocol}:{host}:{port.host}", "connect": connect}
 

@@ -1,4 +1,4 @@
-"""The `lxd-node launch`, `pull` and `registry` commands. `lxc` cannot name an OCI registry."""
+"""The `lxd-node pull` and `registry` commands. `lxc` cannot name an OCI registry."""
 
 import sys
 from typing import Any, TextIO
@@ -8,47 +8,12 @@ import click
 
 from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.oci.reference import Reference
-from lxdnode.node.cli.arguments import parse_settings, project_option, report_change
+from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import format_option, show
 
 _CLEAR_LINE = "\r\x1b[K"
-
-
-@click.command()
-@directory_option
-@project_option
-@click.option("-c", "--config", multiple=True, metavar="KEY=VALUE", help="A configuration key. Can be repeated.")
-@click.option("-p", "--profile", "profiles", multiple=True, help="A profile instead of the default. Can be repeated.")
-@click.option("--target", help="The cluster member, or @GROUP.")
-@click.option("--no-start", is_flag=True, help="Only create the container, for example to attach volumes first.")
-@click.argument("reference")
-@click.argument("name")
-def launch(
-    directory: str | None,
-    project: str,
-    config: tuple[str, ...],
-    profiles: tuple[str, ...],
-    target: str | None,
-    no_start: bool,
-    reference: str,
-    name: str,
-) -> None:
-    """Create and start the application container NAME from an OCI registry.
-
-    REFERENCE is written as for Docker, such as nginx or ghcr.io/owner/app:1. Afterwards, use lxc.
-    """
-    body = {
-        "name": name,
-        "source": _source(reference),
-        "config": parse_settings(config),
-        "profiles": profiles or None,
-        "start": not no_start,
-    }
-    query = {"project": project} | ({"target": target} if target else {})
-    _post_with_progress(directory, f"/1.0/instances?{urlencode(query)}", body)
-    report_change(f"{'Created' if no_start else 'Launched'} {name}", project)
 
 
 @click.command()
@@ -64,26 +29,33 @@ def pull(directory: str | None, project: str, aliases: tuple[str, ...], auto_upd
 
     REFERENCE is written as for Docker, such as nginx or ghcr.io/owner/app:1. For a file, use lxc image import.
     """
-    body = {"source": _source(reference), "aliases": [{"name": name} for name in aliases], "auto_update": auto_update}
-    result = _post_with_progress(directory, f"/1.0/images?{urlencode({'project': project})}", body)
+    body = {
+        "source": image_source(reference),
+        "aliases": [{"name": name} for name in aliases],
+        "auto_update": auto_update,
+    }
+    client = Client(state_directory(directory))
+    result = wait_with_progress(client, client.start("POST", f"/1.0/images?{urlencode({'project': project})}", body))
     click.echo(f"Image imported into project {project} with fingerprint: {result['fingerprint']}")
 
 
-def _source(text: str) -> dict[str, str]:
+def image_source(text: str) -> dict[str, str]:
+    """Return the API's `source` for a reference, or raise UsageError."""
     try:
         return {"type": "image", "mode": "pull", "protocol": "oci", "alias": str(Reference.parse(text))}
     except InvalidSetting as error:
         raise click.UsageError(str(error)) from None
 
 
-def _post_with_progress(directory: str | None, path: str, body: object) -> Any:
+def wait_with_progress(client: Client, operation: str) -> Any:
+    """Wait for the operation at a URL and return its metadata. A terminal shows the progress of its download."""
+
     def display(metadata: dict[str, Any]) -> None:
         if sys.stderr.isatty():
             click.echo(_CLEAR_LINE + metadata.get("download_progress", ""), err=True, nl=False)
 
-    client = Client(state_directory(directory))
     try:
-        return client.wait(client.start("POST", path, body), display)
+        return client.wait(operation, display)
     finally:
         display({})
 

@@ -18,9 +18,11 @@ from tests.harness.application_runs import (
     change_state,
     create,
     launch,
+    resolve,
     run_in,
     script,
     wait_for_exit,
+    wait_for_name,
     wait_for_output,
 )
 from tests.harness.bridges import inside
@@ -94,6 +96,60 @@ def test_single_program_serves_from_a_read_only_root(server: Daemon, registry: R
     launch(server, registry, "client", config=script("wget -qO- alone; echo; hostname -i; cat /etc/hostname"))
     page, own, name = wait_for_exit(server, "client").split()
     assert (page, own[:8], name) == ("static", "10.95.0.", "client")
+
+
+@pytest.mark.slow
+def test_aliases_on_a_bridge(server: Daemon, registry: Registry) -> None:
+    for name, aliases in (("one", "my_db,db.default.internal,two"), ("two", "My_DB")):
+        nic = {"type": "nic", "network": "lxdbr0", "dns.aliases": aliases}
+        launch(server, registry, name, config=script(IDLE), devices={"eth0": nic})
+    one = set(addresses(server, "one"))
+    two = set(addresses(server, "two"))
+    for name, expected in {"my_db": one | two, "my_db.lxd": one | two, "db.default.internal": one}.items():
+        wait_for_name(server, "two", name, expected)
+    assert not resolve(server, "two", "two") & one
+    server.lxc("config", "device", "set", "one", "eth0", "dns.aliases=other")
+    wait_for_name(server, "two", "other", one)
+    wait_for_name(server, "two", "my_db", two)
+    with pytest.raises(ApiError, match="could hide a public name"):
+        server.patch("/1.0/instances/one", {"devices": {"eth0": nic | {"dns.aliases": "deb.debian.org"}}})
+    server.lxc("delete", "--force", "one")
+    wait_for_name(server, "two", "other", set())
+
+
+@pytest.mark.slow
+def test_launch_publishes_a_port_and_cleans_up_after_a_failure(server: Daemon, registry: Registry) -> None:
+    registry.push("run:1", shell().with_config(Entrypoint=["sh", "-c"], Cmd=["exit 9"]))
+    server.post(VOLUMES, {"name": "old"})
+    command = ("launch", f"{registry.address}/run:1", "app", "--publish=8071:80", "-v", "old:/old:ro", "-v", "new:/new")
+    server.lxc("config", "set", "trash.retention=1d")
+    try:
+        failed = server.command(*command, "-e", "A=a b", "--", 'echo "no $A"; exit 3', check=False)
+        assert server.get("/1.0/trash") == []
+    finally:
+        server.lxc("config", "unset", "trash.retention")
+    assert failed.returncode == 1
+    assert b"app exited at once with status 3, and was not kept. Its last output:\n  no a b" in failed.stderr
+    assert server.get("/1.0/instances") == []
+    assert {"old", "new"} & {volume["name"] for volume in server.get(f"{VOLUMES}?recursion=1")} == {"old"}
+
+    server.command(*command, "echo page >/new/index.html; exec httpd -fv -h /new")
+    curl = ["curl", "-s", "--noproxy", "*", "--retry", "9", "--retry-all-errors", "127.0.0.1:8071"]
+    assert inside(server, *curl).strip() == "page"
+    # A server must not take an outside client for a local one.
+    assert addresses(server, "app")[0] in wait_for_output(server, "app", "response:200")
+
+
+@pytest.mark.release
+def test_launch_reports_an_early_exit_with_restarts_or_success(server: Daemon, registry: Registry) -> None:
+    registry.push("job:1", shell().with_config(Entrypoint=["sh", "-c"]))
+    command = ("launch", f"{registry.address}/job:1", "job")
+    assert b"with status 4" in server.command(*command, "-c", "boot.autorestart=true", "exit 4", check=False).stderr
+    assert b"not in a cluster" in server.command(*command, "--protect", check=False).stderr
+    assert b"use --publish 80:80" in server.command(*command, "-p", "80:80", check=False).stderr
+    assert b"status 0. Its last output:\n  done" in server.command(*command, "echo done").stdout
+    assert server.command(*command, "true", check=False).returncode == 1
+    assert server.get("/1.0/instances") == ["/1.0/instances/job"]
 
 
 @pytest.mark.release

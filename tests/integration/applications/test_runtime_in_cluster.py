@@ -7,10 +7,18 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.harness import failover
-from tests.harness.application_runs import addresses, change_state, launch, run_in, script, wait_for_output
+from tests.harness.application_runs import (
+    addresses,
+    change_state,
+    launch,
+    run_in,
+    script,
+    wait_for_name,
+    wait_for_output,
+)
 from tests.harness.browser import Ui, chromium
 from tests.harness.daemons import Cluster, within
-from tests.harness.oci_images import PGDATA, nginx, postgres
+from tests.harness.oci_images import PGDATA, nginx, postgres, shell
 from tests.harness.registry import Registry
 from tests.harness.servers import PREFIX, PROFILE
 
@@ -73,6 +81,32 @@ def test_snapshot_move_and_backup(cluster: Cluster, cluster_registry: Registry, 
     wait_for_output(api, "restored", "33 run 1.")
 
 
+def test_launch_protects_and_aliases_follow_their_nic(cluster: Cluster, cluster_registry: Registry) -> None:
+    api = cluster[1]
+    cluster_registry.push("idle:1", shell().with_config(Cmd=["sleep", "10000"]))
+    command = ("launch", f"{cluster_registry.address}/idle:1", "--network=apps", "--storage=default")
+    api.lxc("storage", "volume", "create", "default", "third", "--target=m3")
+    api.command(*command, "asker", "-v", "third:/a", "-v", "fresh:/b", "--protect", "--publish=8072:80")
+    api.command(*command, "named", "--target=m2")
+    volumes = api.get("/1.0/storage-pools/default/volumes/custom?recursion=1")
+    assert [volume["location"] for volume in volumes if volume["name"] == "fresh"] == ["m3"]
+    failover.wait_protected(api, "asker", 60)
+    failed = api.command(*command, "broken", "-v", "gone:/a", "--protect", "--target=m2", "false", check=False)
+    assert failed.stderr == b"Error: broken exited at once with status 1, and was not kept\n"
+
+    own = set(addresses(api, "named"))
+    api.lxc("config", "device", "set", "named", "eth0", "dns.aliases=my_db,db.default.internal")
+    api.lxc("config", "device", "set", "asker", "eth0", "dns.aliases=my_db")
+    wait_for_name(api, "asker", "my_db", own | set(addresses(api, "asker")))
+    api.lxc("stop", "--force", "named")
+    api.lxc("move", "named", "renamed")
+    api.lxc("move", "renamed", "--target=m1")
+    wait_for_name(api, "asker", "db.default.internal", own)
+    api.lxc("delete", "renamed")
+    wait_for_name(api, "asker", "my_db", set(addresses(api, "asker")))
+    api.lxc("delete", "--force", "asker")
+
+
 def test_restricted_project(cluster: Cluster, cluster_registry: Registry) -> None:
     api = cluster[1]
     launch(api, cluster_registry, "seed")
@@ -111,6 +145,7 @@ def test_failover(cluster: Cluster, cluster_registry: Registry) -> None:
     launch(cluster[3], cluster_registry, "survivor", config=COUNTER, devices=with_volume(cluster, 3, "kept/part"))
     wait_for_output(api, "survivor", "33 run 1.")
     before = addresses(api, "survivor")
+    api.lxc("config", "device", "set", "survivor", "eth0", "dns.aliases=my_app")
     api.lxc("config", "set", "survivor", "cluster.failover=true")
     failover.wait_protected(api, "survivor", 60)
     failover.shorten_lease(api, cluster[3])
@@ -118,3 +153,4 @@ def test_failover(cluster: Cluster, cluster_registry: Registry) -> None:
     failover.wait_running(api, "survivor", not_on=cluster[3])
     wait_for_output(api, "survivor", "33 run 2.")
     assert addresses(api, "survivor") == before
+    wait_for_name(api, "survivor", "my_app", set(before))

@@ -1,0 +1,275 @@
+"""The `lxd-node launch` command, which is to an application container what `docker run --detach` is."""
+
+import os
+import re
+import shlex
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack, suppress
+from typing import Any
+from urllib.parse import quote, urlencode
+
+import click
+
+from lxdnode.node.cli import application_spec
+from lxdnode.node.cli.application_spec import Devices, Port, Volume
+from lxdnode.node.cli.arguments import parse_settings, project_option, report_change
+from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.oci_images import image_source, wait_with_progress
+from lxdnode.node.cli.output import escape_unprintable
+
+_PUBLISH = re.compile(
+    r"(?:(?:\[(?P<ipv6>[^]]+)\]:|(?P<ipv4>[^:]*):)?(?P<host>[^:]*):)?(?P<port>[^:/]+)(?:/(?P<kind>.+))?"
+)
+_VOLUME_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
+_VOLUME_OPTIONS = {"ro", "rw", "nocopy", "z", "Z"}
+"""The last two ask for SELinux labels, which no instance needs."""
+_WATCH_TIME = 1.5
+"""Seconds after its start within which a program counts as having exited at once."""
+_POLL_INTERVAL = 0.1
+_LAST_LINES = 20
+
+
+def parse_port(text: str) -> Port:
+    """Parse `[ADDRESS:]HOST_PORT:PORT[/PROTOCOL]`, or raise ValueError. `application_spec` checks the parts."""
+    match = _PUBLISH.fullmatch(text)
+    if not match:
+        raise ValueError(f'Write "{text}" as [ADDRESS:]HOST_PORT:PORT[/udp], with an IPv6 address in brackets')
+    return Port(match["host"] or "", match["port"], match["kind"] or "tcp", match["ipv6"] or match["ipv4"] or "")
+
+
+def parse_volume(text: str, pool: str) -> Volume:
+    """Parse `NAME:PATH[:OPTIONS]`, or raise ValueError."""
+    name, *rest = text.split(":")
+    if len(rest) not in (1, 2):
+        raise ValueError(f'Write the volume "{text}" as NAME:PATH, or NAME:PATH:ro')
+    if not _VOLUME_NAME.fullmatch(name):
+        raise ValueError(
+            f'"{name}" is not a volume name. For a directory of the host, use --no-start and lxc config device add'
+        )
+    options = set(rest[1].split(",")) if rest[1:] else set()
+    if not options <= _VOLUME_OPTIONS or {"ro", "rw"} <= options:
+        raise ValueError(f'Invalid options in the volume "{text}". Use ro or rw, and nocopy')
+    return Volume(pool, name, rest[0], read_only="ro" in options, copy="nocopy" not in options)
+
+
+def parse_variables(texts: Iterable[str], own: Mapping[str, str]) -> dict[str, str]:
+    """Parse `NAME=VALUE`. A bare `NAME` has its value in the caller's environment `own`, or is left out."""
+    variables = {}
+    for text in texts:
+        name, is_given, value = text.partition("=")
+        if is_given or name in own:
+            variables[name] = value if is_given else own[name]
+    return variables
+
+
+def base_devices(inherited: Devices, pool: str | None, network: str | None) -> tuple[Devices, str]:
+    """Return the devices that replace the profiles' root disk and first NIC, and the pool of the root disk.
+
+    Raises:
+        ValueError: Neither `pool` nor the profiles name a pool.
+    """
+    roots = (name for name, one in inherited.items() if one["type"] == "disk" and one.get("path") == "/")
+    root = next(roots, "root")
+    devices: Devices = {}
+    if pool:
+        devices[root] = inherited.get(root, {}) | {"type": "disk", "path": "/", "pool": pool}
+    if network:
+        nic = min((name for name, one in inherited.items() if one["type"] == "nic"), default="eth0")
+        devices[nic] = {"type": "nic", "network": network, "name": inherited.get(nic, {}).get("name", "eth0")}
+    chosen = pool or inherited.get(root, {}).get("pool")
+    if not chosen:
+        raise ValueError("No profile has a root disk. Name a storage pool with --storage")
+    return devices, chosen
+
+
+@click.command()
+@directory_option
+@project_option
+@click.option("-c", "--config", multiple=True, metavar="KEY=VALUE", help="A configuration key. Can be repeated.")
+@click.option("-p", "--profile", "profiles", multiple=True, help="A profile instead of the default. Can be repeated.")
+@click.option(
+    "--publish",
+    multiple=True,
+    metavar="[ADDRESS:]HOST_PORT:PORT[/udp]",
+    help="Publish a port, or a range, on the member that runs the container. Can be repeated.",
+)
+@click.option(
+    "-v",
+    "--volume",
+    "volumes",
+    multiple=True,
+    metavar="NAME:PATH[:ro]",
+    help="Attach a custom volume of the container's pool, and create it if it is missing. Can be repeated.",
+)
+@click.option("-e", "--env", multiple=True, metavar="NAME[=VALUE]", help="An environment variable. Can be repeated.")
+@click.option("--protect", is_flag=True, help="Start the container on another member if its own fails.")
+@click.option("-s", "--storage", "--pool", "pool", help="The storage pool, instead of that of the profiles.")
+@click.option("-n", "--network", help="The managed network, instead of that of the profiles.")
+@click.option("--target", help="The cluster member, or @GROUP.")
+@click.option("--no-start", is_flag=True, help="Only create the container, for example to add devices first.")
+@click.argument("reference")
+@click.argument("name")
+@click.argument("arguments", nargs=-1)
+def launch(
+    *,
+    directory: str | None,
+    project: str,
+    config: tuple[str, ...],
+    profiles: tuple[str, ...],
+    publish: tuple[str, ...],
+    volumes: tuple[str, ...],
+    env: tuple[str, ...],
+    protect: bool,
+    pool: str | None,
+    network: str | None,
+    target: str | None,
+    no_start: bool,
+    reference: str,
+    name: str,
+    arguments: tuple[str, ...],
+) -> None:
+    """Create and start the application container NAME from an OCI registry.
+
+    REFERENCE is written as for Docker, such as nginx or ghcr.io/owner/app:1. ARGUMENTS replace the image's CMD. Put --
+    before them if one begins with a hyphen. Afterwards, use lxc.
+
+    If a step fails, or the program fails at once, the container and its new volumes are deleted again.
+    """
+    body: dict[str, Any] = {"name": name, "source": image_source(reference), "profiles": profiles or None}
+    body["config"] = parse_settings(config) | application_spec.config(parse_variables(env, os.environ), protect=protect)
+    if arguments:
+        body["config"]["oci.command"] = shlex.join(arguments)
+    launcher = _Launcher(Client(state_directory(directory)), project, name)
+    try:
+        devices, pool = base_devices(launcher.profile_devices(profiles), pool, network)
+        mounts = [parse_volume(text, pool) for text in volumes]
+        devices |= application_spec.devices(map(parse_port, publish), mounts)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    if protect:
+        launcher.check_failover()
+    with launcher.undo:
+        launcher.create(body, devices, mounts, target)
+        outcome = f"Created {name}" if no_start else launcher.start()
+        launcher.undo.pop_all()
+    report_change(outcome, project)
+
+
+class _Launcher:
+    """The requests of one launch. `undo` deletes what they have created."""
+
+    def __init__(self, client: Client, project: str, name: str) -> None:
+        self._client = client
+        self._project = project
+        self._name = name
+        self._path = f"instances/{quote(name, safe='')}"
+        self._new_volumes: dict[str, str] = {}
+        """The URLs of the volumes that this launch has created, by name."""
+        self.undo = ExitStack()
+
+    def _url(self, path: str, **query: str | None) -> str:
+        given = {key: value for key, value in query.items() if value}
+        return f"/1.0/{path}?{urlencode({'project': self._project, **given})}"
+
+    def profile_devices(self, profiles: tuple[str, ...]) -> Devices:
+        """Return the devices of the named profiles, or of the default one."""
+        devices: Devices = {}
+        for profile in profiles or ("default",):
+            try:
+                devices |= self._client.request("GET", self._url(f"profiles/{quote(profile, safe='')}"))["devices"]
+            except ApiError as error:
+                if error.code == 404 and ":" in profile:
+                    raise click.UsageError(f"-p names a profile. For a port, use --publish {profile}") from None
+                raise
+        return devices
+
+    def check_failover(self) -> None:
+        """Raise ApiError if the key that protects an instance would have no effect."""
+        server = self._client.request("GET", "/1.0")
+        if not server["environment"]["server_clustered"]:
+            raise ApiError(f"Cannot protect {self._name}: this server is not in a cluster. Leave out --protect")
+        if not int(server["config"].get("cluster.healing_threshold") or 0):
+            raise ApiError(
+                f"Cannot protect {self._name}: failover is off. Run: lxc config set cluster.healing_threshold=30"
+            )
+
+    def create(self, body: Mapping[str, object], devices: Devices, mounts: list[Volume], target: str | None) -> None:
+        """Create the instance, and then the missing volumes on the member that the cluster has chosen for it."""
+        volumes = f"storage-pools/{quote(mounts[0].pool, safe='')}/volumes/custom" if mounts else ""
+        present = self._client.request("GET", self._url(volumes, recursion="1")) if mounts else []
+        missing = {mount.name for mount in mounts} - {volume["name"] for volume in present}
+        later = application_spec.devices(mounts=(mount for mount in mounts if mount.name in missing))
+        first = {name: device for name, device in devices.items() if name not in later}
+        self._create_instance({**body, "devices": first}, target)
+        if not missing:
+            return
+        location = self._client.request("GET", self._url(self._path))["location"]
+        member = None if location == "none" else location
+        for name in sorted(missing):
+            self._client.request("POST", self._url(volumes, target=member), {"name": name})
+            self._new_volumes[name] = self._url(f"{volumes}/{name}", target=member)
+        self._client.request("PATCH", self._url(self._path), {"devices": later})
+
+    def _create_instance(self, body: object, target: str | None) -> None:
+        operation = self._client.start("POST", self._url("instances", target=target), body)
+        try:
+            wait_with_progress(self._client, operation)
+        except KeyboardInterrupt:
+            with suppress(ApiError):  # It may be too late to cancel.
+                self._client.request("DELETE", operation)
+            with suppress(ApiError):
+                self._client.wait(operation)
+                self.undo.callback(self._delete)
+            raise
+        self.undo.callback(self._delete)
+
+    def start(self) -> str:
+        """Start the instance and return what to report, or raise ApiError if its program fails at once."""
+        self._client.request("PUT", self._url(f"{self._path}/state"), {"action": "start"})
+        status = self._early_exit_status()
+        if status is None:
+            return f"Launched {self._name}"
+        text = self._client.fetch(self._url(f"{self._path}/console")).decode(errors="replace")
+        lines = click.unstyle(text).replace("\r", "").expandtabs().splitlines()[-_LAST_LINES:]
+        output = "".join(f"\n  {escape_unprintable(line)}" for line in lines)
+        report = f"{self._name} exited at once with status {status}{', and was not kept' if status else ''}"
+        report += output and f". Its last output:{output}"
+        if status:
+            raise ApiError(report)
+        click.echo(report)  # A job that has succeeded keeps its results.
+        return f"Created {self._name}"
+
+    def _early_exit_status(self) -> int | None:
+        """Return the exit status of a program that ends within a moment. This client cannot receive events."""
+        deadline = time.monotonic() + _WATCH_TIME
+        while True:
+            state = self._client.request("GET", self._url(f"{self._path}/state"))
+            status: int | None = state.get("exit_status", (state.get("failure") or {}).get("exit_status"))
+            # The status of a stopped instance is recorded a little later.
+            grace = 10 if state["status"] == "Stopped" else 0
+            if status is not None or (time.monotonic() > deadline and not grace):
+                return status
+            if time.monotonic() > deadline + grace:
+                raise ApiError(f"{self._name} stopped at once, without an exit status")
+            time.sleep(_POLL_INTERVAL)
+
+    def _delete(self) -> None:
+        """Delete the instance and its new volumes. A failure is printed, so that it does not hide the first one."""
+        with suppress(ApiError):  # It is usually stopped, but may be waiting for a restart.
+            self._client.request("PUT", self._url(f"{self._path}/state"), {"action": "stop", "force": True})
+        created = {("instance", self._name): self._url(self._path)}
+        created |= {("volume", name): url for name, url in self._new_volumes.items()}
+        for (kind, name), url in created.items():
+            try:
+                earlier = self._trash_entries(kind, name)
+                self._client.request("DELETE", url)
+                for id in self._trash_entries(kind, name) - earlier:  # It would count towards the project's limits.
+                    self._client.request("DELETE", self._url(f"trash/{id}"))
+            except ApiError as error:
+                click.echo(f"Warning: cannot delete the new {kind} {name}: {error}. Delete it with lxc", err=True)
+
+    def _trash_entries(self, kind: str, name: str) -> set[str]:
+        entries = self._client.request("GET", self._url("trash", recursion="1"))
+        return {entry["id"] for entry in entries if (entry["type"], entry["name"]) == (kind, name)}
