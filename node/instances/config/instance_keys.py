@@ -71,6 +71,11 @@ _LXD_STATE = """
 """Volatile keys of LXD that are accepted, but never read or written."""
 
 
+def _restart_policy(value: str) -> None:
+    if value != "on-failure":
+        boolean(value)
+
+
 def _uuid(value: str) -> None:
     try:
         if value:
@@ -124,11 +129,11 @@ INSTANCE_KEYS = Table(
         ),
         Key(
             "boot.autorestart",
-            boolean,
+            _restart_policy,
             live=True,
             extension="instance_auto_restart",
             doc="Start the instance again when it stops by itself, after a delay that grows from 1 to 60 seconds; "
-            "if unset, only after a crash and with `cluster.failover`",
+            "with `on-failure`, only after a crash; if unset, only after a crash and with `cluster.failover`",
         ),
         Key("boot.autostart.delay", integer, "0", doc="Seconds to wait after this instance's start"),
         Key("boot.autostart.priority", integer, "0", doc="Instances with a higher value start first"),

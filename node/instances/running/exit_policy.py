@@ -72,6 +72,8 @@ def after_exit(facts: ExitFacts) -> tuple[Next, str]:
 
 def wants_restart(autorestart: str, *, is_protected: bool, is_crash: bool) -> bool:
     """Return whether an instance that has ended by itself starts again, given its `boot.autorestart` or ""."""
+    if autorestart == "on-failure":
+        return is_crash
     return is_true(autorestart) if autorestart else is_protected and is_crash
 
 

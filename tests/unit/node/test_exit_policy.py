@@ -70,6 +70,8 @@ def test_exit_of_a_container(tmp_path: Path, saved: str | None, has_oom_kills: b
         (KILLED, {"autorestart": "true"}, Next.RESTART, "killed by SIGKILL"),
         (CLEAN, PROTECTED | {"autorestart": "true"}, Next.RESTART, "shut down by itself"),
         (KILLED, PROTECTED | {"autorestart": "false"}, Next.STAY_DOWN, "killed by SIGKILL"),
+        (KILLED, {"autorestart": "on-failure"}, Next.RESTART, "killed by SIGKILL"),
+        (CLEAN, {"autorestart": "on-failure"}, Next.STAY_STOPPED, "shut down by itself"),
         (REBOOT, {"autorestart": "false"}, Next.REBOOT, "rebooted"),
         (REBOOT, {"is_leaving": True}, Next.REBOOT, "rebooted"),
         (REBOOT, {"phase": Phase.STOP_REQUESTED}, Next.REBOOT, "rebooted"),
