@@ -18,7 +18,7 @@ from lxdnode.node.errors import Invalid, NodeError, NotImplementedHere
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images import profiles as image_profiles
 from lxdnode.node.images.downloads import Downloads
-from lxdnode.node.images.records import Remote, is_remote, secret_of
+from lxdnode.node.images.records import OCI, Remote, is_remote, secret_of
 from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.config import instance_types, validation, vm_disks, volatile
 from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, PLACEMENT_GROUP
@@ -236,7 +236,10 @@ async def create(
     """Create an instance, first downloading its image if necessary, and return its ID."""
     if isinstance(origin, RemoteImageSource):
         if admission.has_policy(node.store.view(), wanted.project):  # Fail before the download.
-            await node.store.dry_run_pure(lambda tx: db.reserve(tx, new_id(), wanted, instances.host, operation.id))
+            # The keys of applications are valid only with this property, which the image has yet to supply.
+            known = {"image.type": "oci"} if origin.source.protocol == OCI else {}
+            preview = replace(wanted, config={**known, **wanted.config})
+            await node.store.dry_run_pure(lambda tx: db.reserve(tx, new_id(), preview, instances.host, operation.id))
         origin = await download(node, downloads, wanted.project, origin, operation, requestor)
         origin.check_type(wanted.type)
         wanted = replace(
