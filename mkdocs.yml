@@ -37,6 +37,7 @@ nav:
   - Using instances:
       - instance-configuration.md
       - application-containers.md
+      - compose.md
       - virtual-machines.md
       - cloud-init.md
       - docker.md

@@ -20,6 +20,7 @@ _MODULES = {
     "certificate": "certificates",
     "cluster": "cluster",
     "completion": "completion",
+    "compose": "compose",
     "daemon": "daemon",
     "doctor": "doctor",
     "failover": "failover",

@@ -2,6 +2,7 @@
 
 import sys
 import time
+from collections.abc import Iterator
 from urllib.parse import quote, urlencode
 
 import click
@@ -21,7 +22,12 @@ _RETRY_INTERVAL = 1.0
 @click.argument("instance")
 def logs(directory: str | None, project: str, follow: bool, instance: str) -> None:
     """Print the output of the application in INSTANCE, or the console log of any other instance."""
-    client = Client(state_directory(directory))
+    for text in read_output(Client(state_directory(directory)), project, instance, follow=follow):
+        click.echo(text, nl=False)
+
+
+def read_output(client: Client, project: str, instance: str, *, follow: bool) -> Iterator[str]:
+    """Yield an instance's output in pieces that are safe to print. With `follow`, wait for more and never end."""
     cursor = ""
     while True:
         query = urlencode({"project": project, "cursor": cursor, "wait": int(follow)})
@@ -37,5 +43,5 @@ def logs(directory: str | None, project: str, follow: bool, instance: str) -> No
         text = part["output"].replace("\r", "")
         if sys.stdout.isatty():  # The instance must not control the administrator's terminal.
             text = "\n".join(map(escape_unprintable, click.unstyle(text).expandtabs().split("\n")))
-        click.echo(text, nl=False)
+        yield text
         cursor = part["cursor"]

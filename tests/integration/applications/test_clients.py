@@ -1,5 +1,6 @@
 """Launching an OCI image in a cluster with `lxd-node`, the client of Incus 7 and the web UI."""
 
+import json
 import subprocess
 from pathlib import Path
 from urllib.parse import quote
@@ -8,7 +9,9 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.clients.run import INCUS_SUITES, incus_client
+from tests.harness.application_runs import run_in
 from tests.harness.browser import Ui, chromium
+from tests.harness.compose import compose, fetch, write_stack
 from tests.harness.daemons import Cluster, scaled_timeout, within
 from tests.harness.oci_images import nginx, shell
 from tests.harness.registry import PASSWORD, USERNAME, Registry
@@ -31,6 +34,53 @@ def test_launch_on_other_members(cluster: Cluster, cluster_registry: Registry) -
     for name, member in (("first", "m3"), ("second", "m2")):
         assert_serves(cluster, name, b"shell")
         assert cluster[1].get(f"/1.0/instances/{name}")["location"] == member
+
+
+@pytest.mark.slow
+def test_compose_stack_from_up_to_down(cluster: Cluster, cluster_registry: Registry, tmp_path: Path) -> None:
+    cluster_registry.push("web:1", shell())
+    cluster_registry.push("web:2", shell().with_files({"version": "2"}))
+    healthcheck = {"test": "wget -qO- localhost", "interval": "1s"}
+    base = {"image": f"{cluster_registry.address}/web:1", "init": True, "healthcheck": healthcheck}
+    job = {
+        "image": base["image"],
+        "command": ["sh", "-c", "echo $$(wget -qO- my_db) $$(cat /run/secrets/key) $WORD"],
+        "secrets": ["key"],
+        "depends_on": {"my_db": {"condition": "service_healthy"}},
+    }
+    web = base | {
+        "image": f"{cluster_registry.address}/web:${{VERSION}}",
+        "ports": ["8080:80"],
+        "volumes": ["./site:/www"],
+        "depends_on": {"job": {"condition": "service_completed_successfully"}},
+    }
+    document = {
+        "name": "shop",
+        "services": {"my_db": base, "job": job, "web": web},
+        "secrets": {"key": {"file": "key"}},
+    }
+    path = write_stack(tmp_path, document, {".env": "VERSION=1\nWORD=done", "key": "secret", "site/index.html": "site"})
+    api = cluster[1]
+    assert "create instance shop-my-db" in compose(api, path, "up")
+    assert compose(api, path, "up") == "Nothing to change\n"
+    assert compose(api, path, "logs", "job") == "job | shell secret done\n"
+    rows = {row["service"]: row for row in json.loads(compose(api, path, "ps", "--format=json"))}
+    assert [row["status"] for row in rows.values()] == ["Exited (0)", "Running", "Running"]
+    inside, outside, _ = sorted(cluster.members, key=lambda member: member.name != rows["web"]["location"])
+    published = f"{host_of(inside).address}:8080"
+    assert fetch(host_of(outside), published) == "site"
+
+    run_in(api, "shop-web", "printf written >/www/index.html")
+    (tmp_path / ".env").write_text("VERSION=2\nWORD=done")
+    assert compose(api, path, "up").splitlines()[1:-1] == [
+        f"  update instance shop-web ({cluster_registry.address}/web:2)"
+    ]
+    assert (run_in(api, "shop-web", "cat /version"), fetch(host_of(outside), published)) == ("2", "written")
+
+    compose(api, path, "down")
+    paths = ("instances", "networks", "storage-volumes/custom")
+    left = [one["name"] for path in paths for one in api.get(f"/1.0/{path}?recursion=1") if "shop" in one["name"]]
+    assert [name.rpartition("_")[0] for name in left] == ["shop_site"]
 
 
 @pytest.mark.release

@@ -1,0 +1,165 @@
+"""What a stack should consist of, what a project has, and the names and keys that connect the two."""
+
+import hashlib
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from lxdnode.node.cli.application_spec import Devices
+from lxdnode.node.cli.client import ApiError
+from lxdnode.node.cli.compose.local_files import Content
+
+Json = dict[str, Any]
+
+SERVICE = "user.compose.service"
+"""The service of an instance, or of a volume that only one service can have."""
+IMAGE = "user.compose.image"
+"""The reference that an instance was created from, or last updated to."""
+PULLED = "user.compose.pulled"
+"""The fingerprint of a newer image that `compose pull` has found."""
+KEYS = "user.compose.keys"
+DEVICES = "user.compose.devices"
+"""The keys and the devices that come from the file, as JSON lists. Any others are the user's, and are kept."""
+PENDING = "user.compose.pending"
+"""Set on a job that has not completed since it was changed, so that its exit status may be that of an older version."""
+GRACE = "user.compose.stop_grace_period"
+"""The seconds that a service gets to stop before it is killed."""
+COPY = "user.compose.copy"
+"""Set on a volume that is a read-only copy of local files, and so holds no data of its own."""
+
+
+class Refused(ApiError):
+    """The stack cannot be brought up, for all of these reasons."""
+
+    def __init__(self, problems: list[str]) -> None:
+        self.problems = list(dict.fromkeys(problems))
+        super().__init__("Cannot bring up the stack:" + "".join(f"\n  {problem}" for problem in self.problems))
+
+
+@dataclass(frozen=True)
+class Owner:
+    """A stack in a project."""
+
+    stack: str
+    project: str = "default"
+
+    @property
+    def domain(self) -> str:
+        """The domain of the services on a network of another project, which permits no other aliases."""
+        return f"{self.stack}.{self.project}.internal"
+
+    def keys(self, name: str) -> dict[str, str]:
+        """Return the keys that mark the object `name` as the stack's. A copy has another name, and so is not."""
+        return {"user.compose.stack": self.stack, "user.compose.project": self.project, "user.compose.name": name}
+
+    def owns(self, found: Json) -> bool:
+        """Return whether an instance, volume, network or forward of the API belongs to the stack."""
+        config: dict[str, str] = found["config"]
+        return self.keys(found.get("listen_address") or found["name"]).items() <= config.items()
+
+    def instance_name(self, service: str) -> str:
+        """Return the name of a service's instance."""
+        return re.sub("[_.]", "-", f"{self.stack}-{service}")
+
+    def network_name(self, network: str) -> str:
+        """Return the name of one of the file's networks. It can have only 15 characters."""
+        return f"{self.stack[:8]}-{digest(self.stack, network)}"
+
+
+def digest(*parts: str) -> str:
+    """Return six characters that tell names apart."""
+    return hashlib.sha256(repr(parts).encode()).hexdigest()[:6]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Site:
+    """What a project has, whether or not it belongs to the stack. Objects are as in the API.
+
+    Attributes:
+        project: The project's configuration.
+        profile: The devices of its default profile.
+        pool: The pool of that profile's root disk.
+        can_fail_over: The cluster has three members, and failover is switched on.
+        member: The cluster member that the client runs on, or "" on a standalone server.
+        instances: By name. Those of the stack have their `state`.
+        forwards: Those of the stack's networks, each with the name of its `network`.
+        addresses: The addresses on overlays, by (network, instance).
+        accounts: The text of /etc/passwd and /etc/group, by (instance, `passwd` or `group`), where it is needed.
+    """
+
+    project: Mapping[str, str] = field(default_factory=dict)
+    profile: Devices = field(default_factory=dict)
+    pool: Json = field(default_factory=dict)
+    can_fail_over: bool = False
+    member: str = ""
+    instances: Mapping[str, Json] = field(default_factory=dict)
+    volumes: Mapping[str, Json] = field(default_factory=dict)
+    networks: Mapping[str, Json] = field(default_factory=dict)
+    forwards: tuple[Json, ...] = ()
+    addresses: Mapping[tuple[str, str], list[str]] = field(default_factory=dict)
+    accounts: Mapping[tuple[str, str], str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """The options of `up`. `directory` is that of the Compose file, and `address` an external address or ""."""
+
+    owner: Owner
+    directory: str
+    protect: bool = False
+    address: str = ""
+    volume_size: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Volume:
+    """A custom volume, which is created empty or with `content`, or with one file that has `text`."""
+
+    name: str
+    pool: str
+    config: dict[str, str]
+    content: Content | None = None
+    text: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Service:
+    """A service and its instance.
+
+    Attributes:
+        after: The condition of each service that it depends on, such as `service_healthy`.
+        is_job: Another service waits for its completion.
+        volumes: The names of the volumes that it mounts, including external ones.
+        ties: What needs one member: services with a tie in common are placed together. `host` is the client's host.
+    """
+
+    name: str
+    instance: str
+    image: str
+    config: dict[str, str]
+    devices: Devices
+    after: dict[str, str]
+    is_job: bool
+    always_pulls: bool
+    volumes: tuple[str, ...]
+    ties: frozenset[str]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Stack:
+    """What a stack should consist of.
+
+    Attributes:
+        services: Each comes after those that it depends on.
+        networks: The configuration of each overlay, by name.
+        forward: The forward of the external address as in the API, with the name of its `network`.
+        notes: Where the result differs from Docker's.
+    """
+
+    owner: Owner
+    services: tuple[Service, ...]
+    volumes: dict[str, Volume]
+    networks: dict[str, dict[str, str]]
+    forward: Json | None
+    notes: tuple[str, ...]

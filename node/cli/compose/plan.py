@@ -1,0 +1,233 @@
+"""Compare a stack with what its project has, and list the steps in between. The functions are pure.
+
+No step depends on an earlier `up`, other than through the objects and their keys. So after an interruption, the next
+plan has exactly the steps that are left.
+"""
+
+import json
+from dataclasses import dataclass
+from typing import Literal
+
+from lxdnode.node.cli.compose.model import (
+    COPY,
+    DEVICES,
+    IMAGE,
+    KEYS,
+    PENDING,
+    PULLED,
+    SERVICE,
+    Json,
+    Owner,
+    Refused,
+    Service,
+    Site,
+    Stack,
+)
+
+Action = Literal["create", "change", "update", "start", "delete"]
+Kind = Literal["network", "instance", "volume", "forward"]
+
+_LIVE_KEYS = ("boot.", "cluster.", "healthcheck", "limits.cpu", "limits.memory", "limits.processes", "user.")
+"""The beginnings of the keys whose change needs no restart."""
+
+
+@dataclass(frozen=True)
+class Step:
+    """One change of one object. `detail` is for the user, and has no values of keys, which may be secret."""
+
+    action: Action
+    kind: Kind
+    name: str
+    detail: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.action} {self.kind} {self.name}" + (f" ({self.detail})" if self.detail else "")
+
+
+def owned_instances(owner: Owner, site: Site) -> dict[str, Json]:
+    """Return a stack's instances by name, each before those that it depends on."""
+    found = sorted(
+        filter(owner.owns, site.instances.values()),
+        key=lambda one: (-int(one["config"].get("boot.stop.priority") or 0), one["name"]),
+    )
+    return {one["name"]: one for one in found}
+
+
+def merged(service: Service, instance: Json) -> Json:
+    """Return an instance's `config` and `devices` as the file wants them, with those that the user has added."""
+    config = instance["config"]
+    result = {}
+    for part, record, wanted in (("config", KEYS, service.config), ("devices", DEVICES, service.devices)):
+        managed = json.loads(config.get(record) or "[]")
+        result[part] = {key: value for key, value in instance[part].items() if key not in managed} | wanted
+    result["config"] |= {KEYS: json.dumps(sorted(service.config)), DEVICES: json.dumps(sorted(service.devices))}
+    return result
+
+
+def differences(service: Service, instance: Json) -> list[str]:
+    """Return the keys that have to change, and `device NAME` for such devices."""
+    wanted = merged(service, instance)
+    names = []
+    for part, prefix in (("config", ""), ("devices", "device ")):
+        for key in sorted((wanted[part].keys() | instance[part].keys()) - {KEYS, DEVICES}):
+            if wanted[part].get(key, "") != instance[part].get(key, ""):
+                names.append(prefix + key)
+    return names
+
+
+def needs_restart(changes: list[str]) -> bool:
+    """Return whether any of these `differences` takes effect only at a start."""
+    return not all(name.startswith(_LIVE_KEYS) for name in changes)
+
+
+def network_changes(wanted: dict[str, str], network: Json) -> dict[str, str]:
+    """Return the keys to set on a network. A subnet that was chosen for `auto` stays."""
+    have = network["config"]
+    return {
+        key: value
+        for key, value in wanted.items()
+        if have.get(key) != value and (value != "auto" or have.get(key, "none") == "none")
+    }
+
+
+def companions(stack: Stack, service: Service) -> list[Service]:
+    """Return the services that must be on the same member as this one, including itself."""
+    group = [service]
+    for known in group:
+        group.extend([other for other in stack.services if other.ties & known.ties and other not in group])
+    return group
+
+
+def members(stack: Stack, site: Site, service: Service) -> set[str]:
+    """Return the members that have a part of a service or of its companions. With none, the cluster may choose."""
+    found = set()
+    for one in companions(stack, service):
+        # The volumes of an image's VOLUME paths are not in `one.volumes` before its instance exists.
+        kept = (volume for volume in site.volumes.values() if stack.owner.owns(volume))
+        parts = [
+            volume for volume in kept if volume["config"].get(SERVICE) == one.name and COPY not in volume["config"]
+        ]
+        if one.instance in site.instances:
+            parts = [site.instances[one.instance]]
+        parts += [site.volumes[name] for name in one.volumes if name in site.volumes]
+        found |= {part["location"] for part in parts} | ({site.member} if "host" in one.ties else set())
+    return found - {"", "none"}
+
+
+def _conflicts(stack: Stack, site: Site) -> list[str]:
+    problems = []
+    for kind, names, present in (
+        ("instance", [service.instance for service in stack.services], site.instances),
+        ("volume", list(stack.volumes), site.volumes),
+        ("network", list(stack.networks), site.networks),
+    ):
+        for name in names:
+            if name in present and not stack.owner.owns(present[name]):
+                problems.append(f'The {kind} "{name}" exists, and is not of this stack. Rename it, or use --name')
+    for service in stack.services:
+        places = members(stack, site, service)
+        if len(places) > 1:
+            group = ", ".join(sorted(one.name for one in companions(stack, service)))
+            problems.append(f"{group} must be on one member, but have parts on {', '.join(sorted(places))}. Move them")
+    return problems
+
+
+def _service_steps(service: Service, instance: Json | None) -> list[Step]:
+    if instance is None:
+        return [Step("start", "instance", service.instance)]
+    steps = []
+    config = instance["config"]
+    changes = differences(service, instance)
+    if changes:
+        steps.append(Step("change", "instance", service.instance, ", ".join(changes)))
+    is_outdated = config.get(IMAGE) != service.image or config.get(PULLED, "") not in (
+        "",
+        config["volatile.base_image"],
+    )
+    if is_outdated or service.always_pulls:
+        steps.append(Step("update", "instance", service.instance, service.image))
+    is_stopped = instance["status"] == "Stopped"
+    if service.is_job:
+        has_completed = is_stopped and instance["state"].get("exit_status") == 0 and PENDING not in config
+        must_start = not has_completed or is_outdated or needs_restart(changes) or service.always_pulls
+    else:
+        must_start = is_stopped
+    return steps + ([Step("start", "instance", service.instance)] if must_start else [])
+
+
+def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
+    """Return the steps that bring up a stack, in their order.
+
+    Raises:
+        Refused: A name belongs to something else, or what must be on one member is on several.
+    """
+    problems = _conflicts(stack, site)
+    if problems:
+        raise Refused(problems)
+    owner = stack.owner
+    steps = []
+    for name, config in stack.networks.items():
+        if name not in site.networks:
+            steps.append(Step("create", "network", name))
+        elif network_changes(config, site.networks[name]):
+            steps.append(Step("change", "network", name, ", ".join(network_changes(config, site.networks[name]))))
+    left = orphans(stack, site)
+    if remove_orphans:  # First, because their successors may need their ports.
+        steps += [Step("delete", "instance", name) for name in left]
+        left = {}
+    steps += [
+        Step("create", "instance", one.instance, one.image)
+        for one in stack.services
+        if one.instance not in site.instances
+    ]
+    for name, volume in stack.volumes.items():
+        if name not in site.volumes:
+            steps.append(Step("create", "volume", name, f"a copy of {volume.content.path}" if volume.content else ""))
+    for service in stack.services:
+        steps += _service_steps(service, site.instances.get(service.instance))
+    steps += _forward_steps(stack, site)
+    in_use = {value for one in left.values() for device in one["devices"].values() for value in device.values()}
+    in_use |= {part for value in in_use for part in value.split("/")}
+    keep = in_use | stack.volumes.keys() | stack.networks.keys()
+    return steps + [step for step in _cleanup(owner, site, with_data=False) if step.name not in keep]
+
+
+def orphans(stack: Stack, site: Site) -> dict[str, Json]:
+    """Return the stack's instances whose services are no longer in the file."""
+    wanted = {service.instance for service in stack.services}
+    return {name: one for name, one in owned_instances(stack.owner, site).items() if name not in wanted}
+
+
+def _forward_steps(stack: Stack, site: Site) -> list[Step]:
+    steps = []
+    wanted = stack.forward
+    present = None
+    for one in filter(stack.owner.owns, site.forwards):
+        if wanted and all(one[key] == wanted[key] for key in ("network", "listen_address")):
+            present = one
+        else:
+            steps.append(Step("delete", "forward", one["listen_address"]))
+    if wanted and (present is None or present["ports"] != wanted["ports"]):
+        ports = ", ".join(f"{port['listen_port']}/{port['protocol']}" for port in wanted["ports"])
+        steps.append(Step("change" if present else "create", "forward", wanted["listen_address"], ports))
+    return steps
+
+
+def _cleanup(owner: Owner, site: Site, *, with_data: bool) -> list[Step]:
+    volumes = (one for one in site.volumes.values() if owner.owns(one) and (with_data or COPY in one["config"]))
+    # Deleting a network would delete the forwards that the user has added to it.
+    shared = {one["network"] for one in site.forwards if not owner.owns(one)}
+    networks = (one for one in site.networks.values() if owner.owns(one) and one["name"] not in shared)
+    return [
+        *(Step("delete", "volume", one["name"]) for one in volumes),
+        *(Step("delete", "network", one["name"]) for one in networks),
+    ]
+
+
+def down(owner: Owner, site: Site, *, with_data: bool) -> list[Step]:
+    """Return the steps that delete a stack, in their order. Volumes with data are deleted only `with_data`."""
+    return [
+        *(Step("delete", "forward", one["listen_address"]) for one in site.forwards if owner.owns(one)),
+        *(Step("delete", "instance", name) for name in owned_instances(owner, site)),
+        *_cleanup(owner, site, with_data=with_data),
+    ]

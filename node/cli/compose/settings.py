@@ -1,0 +1,255 @@
+"""Translate the settings of one service into instance keys. The functions are pure, and raise ValueError.
+
+The input is what `docker-compose config` prints. Version 2 prints only the long syntax, whereas version 1.29 prints
+some ports and mounts in a canonical short one.
+"""
+
+import math
+import re
+import shlex
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from lxdnode.node.cli import application_spec
+from lxdnode.node.cli.application_spec import Port, Tmpfs
+from lxdnode.node.cli.compose.model import GRACE, Json
+
+Keys = dict[str, str]
+
+_SECONDS = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
+_HOST_CAPABILITIES = {
+    "ALL",
+    "SYS_MODULE",
+    "SYS_TIME",
+    "SYS_RAWIO",
+    "SYS_PACCT",
+    "SYSLOG",
+    "MAC_ADMIN",
+    "BPF",
+    "PERFMON",
+}
+"""Root in a container has all capabilities, but these have no effect in a user namespace."""
+_RESTARTS = {"no": "false", "always": "true", "unless-stopped": "true", "on-failure": "on-failure"}
+_REMEDIES = {
+    "build": "Build and push the image, and name it in image",
+    "network_mode": "Use networks, and publish ports",
+    "volumes_from": "Mount a named volume in both services",
+    "devices": 'Remove it, and add the device with "lxc config device add" afterwards',
+}
+
+
+def only(given: Mapping[str, Any], *known: str) -> None:
+    """Raise ValueError naming the keys of a mapping that are not `known`, other than extensions and empty ones."""
+    unknown = [key for key, value in given.items() if key not in known and not key.startswith("x-") and value]
+    if unknown:
+        raise ValueError(f"not supported: {', '.join(unknown)}. Remove that")
+
+
+def seconds(duration: object) -> int:
+    """Return a duration such as `1m30s` in whole seconds, rounded up."""
+    parts = re.findall(r"([0-9.]+)(h|ms|us|µs|ns|m|s)", str(duration))
+    if "".join(map("".join, parts)) != duration:
+        raise ValueError(f'invalid duration "{duration}". Write it like 1m30s')
+    return math.ceil(sum(float(number) * _SECONDS[unit] for number, unit in parts))
+
+
+def size(text: object) -> int:
+    """Return a size such as `1.5g` in bytes. Docker's units are powers of 1024."""
+    match = re.fullmatch(r"([0-9.]+) ?([kmgt]?)i?b?", str(text).lower())
+    if not match:
+        raise ValueError(f'invalid size "{text}". Write it like 512m')
+    return int(float(match[1]) * 1024 ** " kmgt".index(match[2] or " "))
+
+
+def listed(value: Any) -> list[Any]:
+    """Return a setting that is a list, a single text or unset as a list."""
+    return [value] if isinstance(value, str) else list(value or ())
+
+
+def port(entry: Json | str | int) -> Port:
+    """Return an entry of `ports`."""
+    if isinstance(entry, dict):
+        only(entry, "target", "published", "protocol", "host_ip", "mode", "name", "app_protocol")
+        host = str(entry.get("published") or "")
+        result = Port(host, str(entry["target"]), entry.get("protocol") or "tcp", entry.get("host_ip") or "")
+    else:
+        text, _, protocol = str(entry).partition("/")
+        address, host, container = ["", "", *text.rsplit(":", 2)][-3:]
+        result = Port(host, container, protocol or "tcp", address.strip("[]"))
+    application_spec.devices([result])
+    return result
+
+
+def mount(entry: Json | str) -> Json:
+    """Return an entry of `volumes` in the long syntax."""
+    if isinstance(entry, dict):
+        only(entry, "type", "source", "target", "read_only", "bind", "volume", "tmpfs", "consistency")
+        only(entry.get("bind") or {}, "create_host_path", "selinux")
+        only(entry.get("volume") or {}, "nocopy", "subpath")
+        return entry
+    source, target, mode = [*entry.split(":"), ""][:3] if ":" in entry else ("", entry, "")
+    flags = dict.fromkeys(filter(None, mode.split(",")), True)
+    only(flags, "ro", "rw", "z", "Z", "nocopy", "cached", "delegated", "consistent")
+    kind = "bind" if source.startswith("/") else "volume"
+    volume = {"nocopy": "nocopy" in flags}
+    return {"type": kind, "source": source, "target": target, "read_only": "ro" in flags, "volume": volume}
+
+
+def tmpfs(entry: str) -> Tmpfs:
+    """Return an entry of `tmpfs`, such as `/run:size=1m,mode=755`."""
+    path, _, text = entry.partition(":")
+    options = {name: value or "true" for name, _, value in (one.partition("=") for one in text.split(",") if one)}
+    only(options, "size", "mode", "ro", "rw", "exec")
+    return Tmpfs(path, size(options.get("size", 0)), options.get("mode", ""), "ro" in options)
+
+
+def command(service: Json) -> Keys:
+    """Return the keys for `entrypoint` and `command`."""
+    entrypoint, arguments = (
+        shlex.join(shlex.split(value) if isinstance(value, str) else value or ())
+        for value in (service.get("entrypoint"), service.get("command"))
+    )
+    if service.get("entrypoint") in ("", [], [""]):
+        if not arguments:
+            raise ValueError("an empty entrypoint needs a command")
+        return {"oci.entrypoint": arguments}
+    return {key: value for key, value in (("oci.entrypoint", entrypoint), ("oci.command", arguments)) if value}
+
+
+def user(text: str, passwd: str | None, group: str | None) -> Keys:
+    """Return the keys for `user`. Names are looked up in the image's files, and are left out without those."""
+    keys = {}
+    for key, name, table in zip(("oci.uid", "oci.gid"), text.split(":"), (passwd, group), strict=False):
+        rows = (line.split(":") for line in (table or "").splitlines())
+        number = name if name.isdigit() else next((row[2] for row in rows if row[0] == name and row[2:]), "")
+        if name and not number and table is not None:
+            raise ValueError(f'the image has no user or group "{name}". Use a number')
+        if number:
+            keys[key] = number
+    return keys
+
+
+def restart(policy: str, *, is_job: bool) -> Keys:
+    """Return the keys for a restart policy, or for none if it is ""."""
+    name = policy.partition(":")[0]
+    if name and name not in _RESTARTS:
+        raise ValueError(f'unknown policy "{policy}". Use one of: {", ".join(_RESTARTS)}')
+    if is_job and _RESTARTS.get(name) == "true":
+        raise ValueError(f'another service waits for its completion, which "{policy}" prevents. Use "no"')
+    if is_job:
+        return {"boot.autorestart": _RESTARTS[name or "no"], "boot.autostart": "false"}
+    keys = {"boot.autorestart": _RESTARTS[name]} if name else {}
+    return keys | ({"boot.autostart": "true"} if name == "always" else {})
+
+
+def _healthcheck(check: Json) -> Keys:
+    only(check, "test", "disable", "interval", "timeout", "retries", "start_period", "start_interval")
+    test = ["CMD-SHELL", check["test"]] if isinstance(check.get("test"), str) else check.get("test") or []
+    if check.get("disable") or test[:1] == ["NONE"]:
+        return {"healthcheck": "false"}
+    keys = {}
+    if test:
+        keys["healthcheck.command"] = shlex.join(
+            ["/bin/sh", "-c", " ".join(test[1:])] if "SHELL" in test[0] else test[1:]
+        )
+    for name in ("interval", "timeout", "start_period"):
+        if check.get(name) and seconds(check[name]):
+            keys[f"healthcheck.{name}"] = str(min(seconds(check[name]), 3600))
+    if check.get("retries"):
+        keys["healthcheck.failure_count"] = str(check["retries"])
+    return keys
+
+
+def _cpus(count: object) -> Keys:
+    return {"limits.cpu.allowance": f"{math.ceil(round(float(str(count)) * 100, 3))}ms/100ms"}
+
+
+def _memory(limit: object) -> Keys:
+    return {"limits.memory": str(size(limit))}
+
+
+def _processes(limit: object) -> Keys:
+    return {} if str(limit) == "-1" else {"limits.processes": str(limit)}
+
+
+def _deploy(deploy: Json) -> Keys:
+    only(deploy, "resources", "replicas", "mode")
+    if deploy.get("replicas", 1) != 1 or deploy.get("mode", "replicated") != "replicated":
+        raise ValueError("a service has one instance. Remove replicas and mode")
+    resources = deploy.get("resources") or {}
+    only(resources, "limits")
+    limits = resources.get("limits") or {}
+    translations = {"cpus": _cpus, "memory": _memory, "pids": _processes}
+    only(limits, *translations)
+    return {key: text for name, value in limits.items() if value for key, text in translations[name](value).items()}
+
+
+def _ulimits(limits: Json) -> Keys:
+    keys = {}
+    for name, limit in limits.items():
+        pair = (limit["soft"], limit["hard"]) if isinstance(limit, dict) else (limit, limit)
+        keys[f"limits.kernel.{name}"] = ":".join("unlimited" if int(one) == -1 else str(one) for one in pair)
+    return keys
+
+
+def _capabilities(added: list[str]) -> Keys:
+    names = _HOST_CAPABILITIES & {name.upper().removeprefix("CAP_") for name in added}
+    only(dict.fromkeys(sorted(names), True))
+    return {}
+
+
+def _one_of(*allowed: object) -> Callable[[Any], Keys]:
+    def check(value: object) -> Keys:
+        if value not in allowed:
+            raise ValueError(f'"{value}" is not supported. Remove it')
+        return {}
+
+    return check
+
+
+def _prefixed(prefix: str) -> Callable[[Json], Keys]:
+    return lambda values: {prefix + name: str(value) for name, value in values.items() if value is not None}
+
+
+_TRANSLATIONS: dict[str, Callable[[Any], Keys]] = {
+    "cap_add": _capabilities,
+    "cpus": _cpus,
+    "cpuset": lambda cpus: {"limits.cpu": f"{cpus}-{cpus}" if str(cpus).isdigit() else cpus},
+    "deploy": _deploy,
+    "dns": lambda servers: {"oci.dns.nameservers": ",".join(listed(servers))},
+    "dns_search": lambda domains: {"oci.dns.search": ",".join(listed(domains))},
+    "environment": lambda values: application_spec.config(_prefixed("")(values)),
+    "healthcheck": _healthcheck,
+    "init": lambda _true: {"oci.init": "true"},
+    "labels": _prefixed("user.label."),
+    "logging": lambda logging: _one_of("json-file", "local")(logging.get("driver", "local")),
+    "mem_limit": _memory,
+    "pids_limit": _processes,
+    "pull_policy": _one_of("always", "missing", "if_not_present"),
+    "scale": _one_of(1),
+    "stop_grace_period": lambda duration: {GRACE: str(seconds(duration))},
+    "sysctls": _prefixed("linux.sysctl."),
+    "ulimits": _ulimits,
+    "working_dir": lambda path: {"oci.cwd": path},
+}
+_ELSEWHERE = """command configs container_name depends_on entrypoint extra_hosts hostname image links networks ports
+profiles restart secrets tmpfs user volumes""".split()
+_SATISFIED = ("expose", "shm_size", "stdin_open", "tty")
+"""A network reaches all ports, /dev/shm has no size of its own, and the console is a terminal."""
+DEFAULTS = {"oci.init": "false"}
+"""Docker's defaults, where the daemon has others."""
+
+
+def simple_settings(service: Json) -> Iterator[str]:
+    """Yield the names of a service's settings that `translate` is responsible for, including unknown ones."""
+    for name, value in service.items():
+        is_set = bool(value) or (name == "scale" and value == 0)
+        if is_set and name not in (*_ELSEWHERE, *_SATISFIED) and not name.startswith("x-"):
+            yield name
+
+
+def translate(name: str, value: Any) -> Keys:
+    """Return the keys for a setting that depends on nothing else."""
+    if name not in _TRANSLATIONS:
+        raise ValueError(f"not supported. {_REMEDIES.get(name, 'Remove it')}")
+    return _TRANSLATIONS[name](value)

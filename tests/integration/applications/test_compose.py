@@ -1,0 +1,163 @@
+"""`lxd-node compose` with real daemons, Debian's docker-compose and stand-in images."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.harness import failover
+from tests.harness.application_runs import run_in
+from tests.harness.compose import compose, fetch, write_stack
+from tests.harness.daemons import Cluster, within
+from tests.harness.external_addresses import Neighbor, wait_status
+from tests.harness.oci_images import entry, shell
+from tests.harness.registry import Registry
+from tests.harness.servers import PREFIX, PROFILE
+
+pytestmark = pytest.mark.release
+
+
+@pytest.fixture(scope="module")
+def cluster(directory: Path, image: bytes) -> Iterator[Cluster]:
+    with failover.failover_cluster(Cluster(directory / "c", 3, PREFIX + "c"), image, failover.PATIENT) as created:
+        yield created
+
+
+@pytest.fixture(scope="module")
+def shell_image(cluster_registry: Registry) -> str:
+    cluster_registry.push("shell:1", shell())
+    return f"{cluster_registry.address}/shell:1"
+
+
+@pytest.fixture(scope="module")
+def neighbor(cluster: Cluster) -> Neighbor:
+    return Neighbor(cluster)
+
+
+def names(cluster: Cluster, path: str) -> list[str]:
+    return sorted(one["name"] for one in cluster[1].get(f"/1.0/{path}?recursion=1"))
+
+
+@pytest.mark.parametrize("project", ["default", "guarded"])
+def test_protected_stack_serves_its_address_after_a_failover(
+    cluster: Cluster, cluster_registry: Registry, neighbor: Neighbor, shell_image: str, tmp_path: Path, project: str
+) -> None:
+    api = cluster[1]
+    address = f"{neighbor.host.address.rpartition('.')[0]}.{200 if project == 'default' else 201}"
+    if project != "default":
+        config = {"restricted": "true", "features.networks": "true", "restricted.networks.subnets": f"{address}/32"}
+        api.post("/1.0/projects", {"name": project, "config": config})
+        api.put(f"/1.0/profiles/default?project={project}", {"devices": {"root": PROFILE["devices"]["root"]}})
+        cluster_registry.login(api, project)
+    scope = f"--project={project}"
+    web = {"image": shell_image, "init": True, "ports": ["80:80"], "volumes": ["./site:/www"]}
+    path = write_stack(tmp_path / "safe", {"services": {"web": web}}, {"site/index.html": "copied"})
+    compose(cluster[2], path, "up", scope, "--protect", f"--address={address}")
+    within(30, "the address answers", lambda: fetch(neighbor.host, address) == "copied")
+    wait_status(api, address, "Protected")
+    assert "Nothing to change" in compose(cluster[3], path, "up", scope)
+
+    api.lxc("exec", scope, "safe-web", "--", "sh", "-c", "printf written >/www/index.html")
+    before = api.get(f"/1.0/instances/safe-web?project={project}")["location"]
+    within(60, "it has a replica", lambda: api.command("failover", "replicate", scope, "safe-web"))
+    api.command("failover", "force", scope, "safe-web", "--yes")
+    within(30, "the address answers again", lambda: fetch(neighbor.host, address) == "written")
+    (row,) = json.loads(compose(api, path, "ps", scope, "--format=json"))
+    assert row["location"] != before and row["ports"] == [f"tcp:{address}:80->80"]
+    assert "Nothing to change" in compose(api, path, "up", scope)
+    compose(api, path, "down", scope, "--volumes")
+    assert "Nothing to change" in compose(api, path, "down", scope, "--volumes")
+
+
+def test_shared_volume_and_several_networks(cluster: Cluster, shell_image: str, tmp_path: Path) -> None:
+    base = {"image": shell_image, "init": True}
+    services = {
+        "front": base | {"networks": ["outer"], "volumes": ["./app:/www:ro"]},
+        "app": base | {"networks": ["outer", "inner"], "volumes": ["./app:/www"], "extra_hosts": ["far:192.0.2.7"]},
+        "db": base | {"networks": ["inner"], "user": "postgres:www-data", "environment": {"EMPTY": ""}},
+    }
+    document = {"services": services, "networks": {"outer": None, "inner": {"internal": True}}}
+    path = write_stack(tmp_path / "tiers", document, {"app/index.html": "app"})
+    assert "app, front share the volume" in compose(cluster[1], path, "up", "--protect", succeeds=False)
+    assert not [name for name in names(cluster, "instances") + names(cluster, "networks") if "tiers" in name]
+    assert "as the image sets them: EMPTY" in compose(cluster[1], path, "up")
+    assert run_in(cluster[1], "tiers-app", "wget -qO- db; wget -qO- front; grep -c far /etc/hosts") == "shellapp1"
+    run_in(cluster[1], "tiers-app", "echo new >/www/index.html")
+    assert run_in(cluster[1], "tiers-front", "cat /www/index.html; ! wget -T 1 -qO- db") == "new"
+    config = cluster[1].get("/1.0/instances/tiers-db")["config"]
+    assert (config["oci.uid"], config["oci.gid"]) == ("999", "33")
+    assert "Nothing to change" in compose(cluster[2], path, "up")
+
+    # The data is found again, on whichever member has it.
+    compose(cluster[1], path, "down")
+    compose(cluster[3], path, "up")
+    assert run_in(cluster[1], "tiers-front", "wget -qO- app") == "new"
+    compose(cluster[1], path, "down", "--volumes")
+
+
+def test_failed_update_is_rolled_back_and_a_pulled_image_is_installed(
+    cluster: Cluster, cluster_registry: Registry, tmp_path: Path
+) -> None:
+    good = shell().with_files({}, entry("data")).with_config(Volumes={"/data": {}})
+    cluster_registry.push("moving:1", good)
+    check = {"test": "wget -qO- localhost", "interval": "1s"}
+    web = {"image": f"{cluster_registry.address}/moving:1", "init": True, "healthcheck": check}
+    path = write_stack(tmp_path / "roll", {"services": {"web": web}})
+    compose(cluster[1], path, "up")
+    run_in(cluster[1], "roll-web", "echo kept >/data/file")
+    assert "updates web" not in compose(cluster[1], path, "pull")
+
+    cluster_registry.push("moving:1", good.with_config(Cmd=["false"]))
+    assert "Nothing to change" in compose(cluster[1], path, "up")
+    assert "updates web" in compose(cluster[1], path, "pull")
+    assert "Failed to update instance roll-web" in compose(cluster[1], path, "up", succeeds=False)
+    within(30, "the old image runs", lambda: run_in(cluster[1], "roll-web", "wget -qO- localhost") == "shell")
+
+    cluster_registry.push("moving:1", good.with_files({"www/index.html": "fixed "}))
+    compose(cluster[1], path, "up")
+    assert run_in(cluster[1], "roll-web", "wget -qO- localhost; cat /data/file") == "fixed kept"
+    assert "Nothing to change" in compose(cluster[1], path, "up")
+    compose(cluster[1], path, "down", "--volumes")
+
+
+def test_up_continues_after_a_failed_job_and_reports_an_exit(
+    cluster: Cluster, shell_image: str, tmp_path: Path
+) -> None:
+    job = {"image": shell_image, "command": "sh /job", "volumes": ["./job:/job:ro", f"{tmp_path}/host:/host"]}
+    after: dict[str, Any] = {"job": {"condition": "service_completed_successfully"}}
+    web = {"image": shell_image, "command": ["sh", "-c", "exit 7"], "depends_on": after}
+    path = write_stack(tmp_path / "again", {"services": {"job": job, "web": web}}, {"job": "exit 3"})
+    assert '"job" has exited with status 3' in compose(cluster[2], path, "up", succeeds=False)
+    (path.parent / "job").write_text("echo ran >>/host/runs")
+    assert '"web" has exited with status 7' in compose(cluster[2], path, "up", succeeds=False)
+    web |= {"command": "true", "restart": "on-failure"}
+    write_stack(path.parent, {"services": {"job": job, "web": web}})
+    assert "web has ended" in compose(cluster[2], path, "up")
+    assert (tmp_path / "host/runs").read_text() == "ran\n"
+    assert len([name for name in names(cluster, "storage-volumes/custom") if "again" in name]) == 1
+    compose(cluster[1], path, "down")
+
+
+@pytest.mark.parametrize("has_networks", [False, True])
+def test_two_stacks_in_a_restricted_project(
+    cluster: Cluster, cluster_registry: Registry, shell_image: str, tmp_path: Path, has_networks: bool
+) -> None:
+    project = f"tenant{int(has_networks)}"
+    config = {"restricted": "true", "features.networks": str(has_networks).lower(), "limits.disk": "20GiB"}
+    cluster[1].post("/1.0/projects", {"name": project, "config": config | {"trash.retention": "1d"}})
+    devices = {"root": PROFILE["devices"]["root"] | {"size": "1GiB"}}
+    devices |= {} if has_networks else {"eth0": {"type": "nic", "network": "lxdbr0", "name": "eth0"}}
+    cluster[1].put(f"/1.0/profiles/default?project={project}", {"devices": devices})
+    cluster_registry.login(cluster[1], project)
+    base = {"image": shell_image, "init": True}
+    document = {"services": {"web": base, "my_db": base | {"volumes": ["./data:/www"]}}}
+    paths = [write_stack(tmp_path / name, document, {"data/index.html": name}) for name in ("one", "two")]
+    assert "--volume-size" in compose(cluster[1], paths[0], "up", f"--project={project}", succeeds=False)
+    for path in paths:
+        compose(cluster[1], path, "up", f"--project={project}", "--volume-size=100MiB")
+    for path in paths:
+        argv = ("exec", f"--project={project}", f"{path.parent.name}-web", "--", "wget", "-qO-", "my_db")
+        assert cluster[1].lxc(*argv).stdout.decode() == path.parent.name
+        compose(cluster[1], path, "down", f"--project={project}", "--volumes")

@@ -1,0 +1,325 @@
+"""From a normalized Compose document to a stack, and from that to a plan."""
+
+import io
+import json
+import tarfile
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lxdnode.node.cli.application_spec import Port
+from lxdnode.node.cli.client import ApiError
+from lxdnode.node.cli.compose import local_files, plan, settings
+from lxdnode.node.cli.compose.files import Files
+from lxdnode.node.cli.compose.local_files import Content, LocalFiles
+from lxdnode.node.cli.compose.model import IMAGE, PENDING, PULLED, Json, Options, Owner, Refused, Site, Stack
+from lxdnode.node.cli.compose.translation import translate
+from lxdnode.node.projects import restrictions
+from lxdnode.node.projects.records import Project
+
+OWNER = Owner("shop")
+NETWORK = OWNER.network_name("default")
+SITE = Site(
+    profile={"eth0": {"type": "nic", "network": "lxdbr0"}},
+    pool={"name": "fast", "driver": "btrfs", "config": {}},
+    networks={"lxdbr0": {"name": "lxdbr0", "type": "bridge", "config": {}}},
+    can_fail_over=True,
+    member="m1",
+)
+RESTRICTED = replace(SITE, project={"restricted": "true", "features.networks": "true"})
+AFTER_JOB = {"depends_on": {"job": {"condition": "service_completed_successfully"}}}
+
+
+class FakeFiles(LocalFiles):
+    """A path with a dot is a file, and any other a directory."""
+
+    def __init__(self, version: str = "1") -> None:
+        self._version = version
+
+    def kind(self, path: str) -> str:
+        return "file" if "." in path or "localtime" in path else "directory"
+
+    def version(self, content: Content) -> str:
+        return self._version
+
+
+def stack_of(services: Json, site: Site = SITE, top: Json | None = None, version: str = "1", **options: Any) -> Stack:
+    document = {"services": {name: {"image": "app"} | one for name, one in services.items()}} | (top or {})
+    return translate(document, replace(Options(owner=OWNER, directory="/shop"), **options), site, FakeFiles(version))
+
+
+def brought_up(stack: Stack, site: Site = SITE) -> Site:
+    """Return the site after a successful `up` on member m2."""
+    instances = {}
+    for service in stack.services:
+        instance = plan.merged(service, {"config": {IMAGE: service.image, "volatile.base_image": "a"}, "devices": {}})
+        state = {"status": "Stopped", "state": {"exit_status": 0}} if service.is_job else {"status": "Running"}
+        instances[service.instance] = instance | state | {"name": service.instance, "location": "m2"}
+    volumes = {
+        name: {"name": name, "pool": one.pool, "config": one.config, "location": "m2"}
+        for name, one in stack.volumes.items()
+    }
+    networks = {name: {"name": name, "type": "overlay", "config": config} for name, config in stack.networks.items()}
+    forwards = (stack.forward,) if stack.forward else ()
+    return replace(
+        site, instances=instances, volumes=volumes, networks={**site.networks, **networks}, forwards=forwards
+    )
+
+
+def outline(steps: list[plan.Step]) -> list[str]:
+    return [f"{step.action} {step.name if step.kind == 'instance' else step.kind}" for step in steps]
+
+
+def disks(stack: Stack, service: int = 0) -> dict[str, dict[str, str]]:
+    return {one["path"]: one for one in stack.services[service].devices.values() if one["type"] == "disk"}
+
+
+@pytest.mark.parametrize(
+    ("service", "keys"),
+    [
+        ({}, {"oci.init": "false", "boot.autorestart": None, "cluster.failover": None}),
+        ({"init": True}, {"oci.init": "true"}),
+        ({"command": "redis --save '1 2'"}, {"oci.command": "redis --save '1 2'", "oci.entrypoint": None}),
+        ({"entrypoint": ["a", "b c"], "command": ["d", ""]}, {"oci.entrypoint": "a 'b c'", "oci.command": "d ''"}),
+        ({"entrypoint": [], "command": ["d"]}, {"oci.entrypoint": "d", "oci.command": None}),
+        ({"environment": {"A": "1", "B": None}}, {"environment.A": "1", "environment.B": None}),
+        ({"user": "5:6"}, {"oci.uid": "5", "oci.gid": "6"}),
+        ({"restart": "always"}, {"boot.autorestart": "true", "boot.autostart": "true"}),
+        ({"restart": "unless-stopped"}, {"boot.autorestart": "true", "boot.autostart": None}),
+        ({"restart": "on-failure:3"}, {"boot.autorestart": "on-failure"}),
+        ({"restart": "no"}, {"boot.autorestart": "false"}),
+        ({"mem_limit": "1.5g", "cpus": 0.07}, {"limits.memory": "1610612736", "limits.cpu.allowance": "7ms/100ms"}),
+        ({"deploy": {"resources": {"limits": {"memory": "1M"}}}}, {"limits.memory": "1048576"}),
+        ({"cpuset": "1", "pids_limit": -1}, {"limits.cpu": "1-1", "limits.processes": None}),
+        ({"ulimits": {"nofile": {"soft": 1, "hard": -1}}}, {"limits.kernel.nofile": "1:unlimited"}),
+        ({"stop_grace_period": "1m30s"}, {"boot.host_shutdown_timeout": "90"}),
+        ({"healthcheck": {"test": "a || b"}}, {"healthcheck.command": "/bin/sh -c 'a || b'"}),
+        ({"healthcheck": {"test": ["CMD", "a"], "timeout": "1ms"}}, {"healthcheck.timeout": "1"}),
+        ({"healthcheck": {"test": ["NONE"]}}, {"healthcheck": "false"}),
+        ({"labels": {"compose.stack": "x"}}, {"user.label.compose.stack": "x", "user.compose.stack": "shop"}),
+        ({"privileged": False, "x-mine": 1, "cap_add": ["CHOWN"]}, {}),
+    ],
+)
+def test_settings_become_keys(service: Json, keys: dict[str, str | None]) -> None:
+    config = stack_of({"web": service}).services[0].config
+    assert {key: config.get(key) for key in keys} == keys
+
+
+@pytest.mark.parametrize(
+    ("entry", "port"),
+    [
+        ({"published": 81, "target": 80}, Port("81", "80")),
+        ({"published": "1", "target": 2, "host_ip": "::1", "mode": "ingress"}, Port("1", "2", "tcp", "::1")),
+        ("81:80/udp", Port("81", "80", "udp")),
+        ("::1:7:8/tcp", Port("7", "8", "tcp", "::1")),
+    ],
+)
+def test_ports_of_both_versions(entry: Any, port: Port) -> None:
+    assert settings.port(entry) == port
+
+
+@pytest.mark.parametrize(
+    ("service", "context", "message"),
+    [
+        ({"build": {"context": "."}}, {}, "web.build: not supported"),
+        ({"cap_add": ["SYS_MODULE"]}, {}, "SYS_MODULE"),
+        ({"deploy": {"replicas": 2}}, {}, "one instance"),
+        ({"scale": 0}, {}, "web.scale"),
+        ({"image": "UPPER"}, {}, "web.image"),
+        ({"ports": [{"target": 80}]}, {}, "random port"),
+        ({"volumes": ["/var/run/docker.sock:/s:ro"]}, {}, "Docker socket"),
+        ({"volumes": ["/proc:/host"]}, {}, "host's system"),
+        ({"volumes": ["/shop/a:/a:rshared"]}, {}, "rshared"),
+        ({"volumes": ["v:/a"]}, {"top": {"volumes": {"v": {"external": True}}}}, "volumes.v: it is external"),
+        ({"volumes": ["v:/a"]}, {"top": {"volumes": {"v": {"driver_opts": {"type": "nfs"}}}}}, "volumes.v: not sup"),
+        ({"networks": {"n": {"ipv4_address": "10.0.0.2"}}}, {}, "ipv4_address"),
+        ({"secrets": [{"source": "s"}]}, {"top": {"secrets": {"s": {"environment": "S"}}}}, "environment"),
+        ({"links": ["web"]}, {}, "cycle"),
+        ({"user": "bob"}, {"site": replace(SITE, accounts={("shop-web", "passwd"): ""})}, '"bob"'),
+        ({"ports": ["80:80"]}, {"site": RESTRICTED}, "Use --address"),
+        ({"volumes": ["/srv:/a"]}, {"site": RESTRICTED}, "cannot mount /srv"),
+        ({"volumes": ["/a"]}, {"site": replace(SITE, project={"limits.disk": "1GB"})}, "--volume-size"),
+        ({"volumes": ["/srv:/a"]}, {"protect": True}, "files of this host"),
+        ({"ports": ["10.0.0.1:80:80"]}, {"protect": True}, "would not follow"),
+        ({}, {"protect": True, "site": replace(SITE, can_fail_over=False)}, "three members"),
+        ({}, {"protect": True, "site": replace(SITE, pool=SITE.pool | {"driver": "dir"})}, "cannot be replicated"),
+        ({}, {"address": "192.0.2.1"}, "no service publishes"),
+    ],
+)
+def test_refusals(service: Json, context: Json, message: str) -> None:
+    with pytest.raises(Refused, match=message):
+        stack_of({"web": service}, **context)
+
+
+def test_all_problems_are_named_at_once() -> None:
+    services = {
+        "a_b": {"privileged": True, "network_mode": "host", "volumes": ["v:/v"], "ports": ["80:80"]},
+        "a-b": {"volumes": ["v:/v"], "ports": ["80:81"]},
+    }
+    with pytest.raises(Refused) as refusal:
+        stack_of(services, protect=True)
+    places = [problem.partition(":")[0] for problem in refusal.value.problems]
+    assert places == ["a_b.privileged", "a_b.network_mode", "a_b.ports", "a_b", "--protect"]
+
+
+def test_bind_mounts_within_a_writable_one_share_its_volume() -> None:
+    stack = stack_of({"a": {"volumes": ["/shop/app/static:/s:ro"]}, "b": {"volumes": ["/shop/app:/app"]}})
+    (volume,) = stack.volumes.values()
+    assert volume.content == Content("/shop/app")
+    assert disks(stack)["/s"]["source"] == f"custom/{volume.name}/static"
+    assert [one.name for one in plan.companions(stack, stack.services[0])] == ["a", "b"]
+
+
+def test_read_only_files_tie_nothing_together() -> None:
+    service = {"volumes": ["/shop/a.conf:/a:ro", "/etc/localtime:/etc/localtime"], "secrets": [{"source": "s"}]}
+    stack = stack_of({"a": service, "b": service}, top={"secrets": {"s": {"file": "/shop/s.txt"}}}, protect=True)
+    assert len(stack.volumes) == 6
+    assert {path: disk["readonly"] for path, disk in disks(stack).items()} == dict.fromkeys(
+        ("/a", "/etc/localtime", "/run/secrets/s"), "true"
+    )
+
+
+def test_volume_paths_of_the_image_get_volumes_unless_they_are_mounted() -> None:
+    config = {"image.oci.config": json.dumps({"Volumes": {"/data/": {}, "/data/sub": {}, "/www/cache": {}}})}
+    site = replace(SITE, instances={"shop-web": {"config": config}})
+    assert sorted(disks(stack_of({"web": {"volumes": ["v:/www"]}}, site))) == ["/data", "/www"]
+
+
+def test_address_takes_all_ports_but_those_for_another_address() -> None:
+    site = replace(SITE, addresses={(NETWORK, "shop-web"): ["10.0.0.2", "fd00::2"]})
+    stack = stack_of({"web": {"ports": ["81:80", "127.0.0.1:5:5"]}}, site, address="192.0.2.1", protect=True)
+    assert stack.forward and [(one["listen_port"], one["target_address"]) for one in stack.forward["ports"]] == [
+        ("81", "10.0.0.2")
+    ]
+    assert [one["listen"] for one in stack.services[0].devices.values() if "listen" in one] == ["tcp:127.0.0.1:5"]
+
+
+def test_project_without_networks_uses_names_of_its_own() -> None:
+    stack = stack_of({"my_db": {"container_name": "pg"}, "web": {}}, owner=Owner("shop", "blue"))
+    service = stack.services[0]
+    assert service.devices["eth0"]["dns.aliases"] == "my_db.shop.blue.internal,pg.shop.blue.internal"
+    assert (service.config["oci.dns.search"], stack.networks) == ("shop.blue.internal", {})
+    assert len(plan.companions(stack, service)) == 2
+
+
+@pytest.mark.parametrize(
+    ("web", "db", "line"),
+    [
+        ({}, {}, ""),
+        ({"dns": ["192.0.2.53"]}, {}, "10.0.0.2 shop-db db"),
+        ({"networks": {"default": None, "other": None}}, {}, "10.0.0.2 shop-db db"),
+        ({}, {"hostname": "db.example.com"}, "10.0.0.2 shop-db db db.example.com"),
+        ({"extra_hosts": ["far=::2"]}, {}, "::2 far"),
+    ],
+)
+def test_hosts_file_has_the_names_that_dns_lacks(web: Json, db: Json, line: str) -> None:
+    stack = stack_of({"web": web, "db": db}, replace(SITE, addresses={(NETWORK, "shop-db"): ["10.0.0.2"]}))
+    lines = [line for name in stack.services[1].volumes for line in stack.volumes[name].text.splitlines()]
+    assert line in lines if line else not lines
+    assert stack.services[0].devices["eth0"]["dns.aliases"] == "db"
+
+
+def test_restricted_project_gets_only_keys_that_it_permits() -> None:
+    stack = stack_of({"web": {"stop_grace_period": "1m", "healthcheck": {"interval": "1s"}}}, RESTRICTED)
+    restrictions.check_config(Project(name="blue", config=dict(RESTRICTED.project)), "web", stack.services[0].config)
+    assert len(stack.notes) == 2
+
+
+def test_first_plan_starts_services_in_their_order() -> None:
+    stack = stack_of({"app": AFTER_JOB | {"ports": ["1:1"], "volumes": ["v:/v"]}, "job": {}}, address="192.0.2.1")
+    assert outline(plan.up(stack, SITE)) == [
+        *("create network", "create shop-job", "create shop-app", "create volume"),
+        *("start shop-job", "start shop-app", "create forward"),
+    ]
+    assert plan.up(stack, brought_up(stack)) == []
+
+
+WEB = AFTER_JOB | {"environment": {"A": "1"}, "volumes": ["/shop/data:/data", "/shop/a.conf:/a:ro"]}
+
+
+@pytest.mark.parametrize(
+    ("web", "job", "version", "steps"),
+    [
+        ({"environment": {}}, {}, "1", ["change shop-web"]),
+        ({"image": "app:2"}, {}, "1", ["update shop-web"]),
+        ({"volumes": ["/shop/a.conf:/a:ro"]}, {}, "1", ["change shop-web"]),
+        ({}, {}, "2", ["create volume", "change shop-web", "delete volume"]),
+        ({}, {"command": "new"}, "1", ["change shop-job", "start shop-job"]),
+        ({}, {"image": "app:2"}, "1", ["update shop-job", "start shop-job"]),
+        ({}, {"mem_limit": "1g"}, "1", ["change shop-job"]),
+    ],
+)
+def test_only_what_differs_is_changed(web: Json, job: Json, version: str, steps: list[str]) -> None:
+    site = brought_up(stack_of({"web": WEB, "job": {}}))
+    assert outline(plan.up(stack_of({"web": WEB | web, "job": job}, site, version=version), site)) == steps
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "keys", "steps"),
+    [
+        ("shop-web", {"status": "Stopped"}, {}, ["start shop-web"]),
+        ("shop-web", {}, {"snapshots.schedule": "@daily"}, []),
+        ("shop-web", {}, {"environment.A": "2"}, ["change shop-web"]),
+        ("shop-web", {}, {PULLED: "b"}, ["update shop-web"]),
+        ("shop-web", {}, {PULLED: "a"}, []),
+        ("shop-job", {}, {PENDING: "true"}, ["start shop-job"]),
+        ("shop-job", {"state": {"exit_status": 1}}, {}, ["start shop-job"]),
+        ("shop-job", {"status": "Running", "state": {}}, {}, ["start shop-job"]),
+    ],
+)
+def test_plan_continues_from_any_state(name: str, fields: Json, keys: Json, steps: list[str]) -> None:
+    stack = stack_of({"web": WEB, "job": {}})
+    site = brought_up(stack)
+    site.instances[name].update(fields)
+    site.instances[name]["config"].update(keys)
+    assert outline(plan.up(stack, site)) == steps
+
+
+@pytest.mark.parametrize("keys", [{}, Owner("other").keys("shop-web"), OWNER.keys("original")])
+def test_objects_of_others_are_never_touched(keys: dict[str, str]) -> None:
+    stack = stack_of({"web": {"volumes": ["v:/v"]}})
+    site = brought_up(stack)
+    for one in (site.instances["shop-web"], site.volumes["shop_v"], site.networks[NETWORK]):
+        one["config"] = keys
+    with pytest.raises(Refused) as refusal:
+        plan.up(stack, site)
+    assert len(refusal.value.problems) == 3
+    assert plan.down(OWNER, site, with_data=True) == []
+
+
+def test_orphan_stays_with_what_it_uses_until_it_is_removed() -> None:
+    site = brought_up(stack_of({"web": {}, "old": {"volumes": ["/shop/a.conf:/a:ro", "v:/v"], "networks": {"n": {}}}}))
+    stack = stack_of({"web": {}}, site)
+    assert plan.up(stack, site) == []
+    assert outline(plan.up(stack, site, remove_orphans=True)) == ["delete shop-old", "delete volume", "delete network"]
+
+
+def test_services_go_where_their_data_is() -> None:
+    services = {"a": {"volumes": ["v:/v"]}, "b": {"volumes": ["v:/v"]}, "c": {"volumes": ["/srv:/srv"]}, "d": {}}
+    stack = stack_of(services)
+    site = replace(brought_up(stack), instances={})
+    assert [plan.members(stack, site, one) for one in stack.services] == [{"m2"}, {"m2"}, {"m1"}, set()]
+    with pytest.raises(Refused, match="c must be on one member"):
+        plan.up(stack, brought_up(stack))
+
+
+@pytest.mark.parametrize(("with_data", "volumes"), [(False, 1), (True, 2)])
+def test_down_keeps_data_unless_told(with_data: bool, volumes: int) -> None:
+    steps = plan.down(OWNER, brought_up(stack_of({"web": WEB, "job": {}})), with_data=with_data)
+    assert outline(steps) == ["delete shop-web", "delete shop-job", *["delete volume"] * volumes, "delete network"]
+
+
+def test_copy_does_not_follow_symlinks(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to("/etc")
+    (tmp_path / "a").write_text("a")
+    with tarfile.open(fileobj=io.BytesIO(local_files.pack(Content(str(tmp_path)), "v", {}))) as archive:
+        assert archive.getnames()[1:] == ["backup/volume", "backup/volume/a", "backup/volume/link"]
+
+
+def test_missing_program_is_named_with_its_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "compose.yaml").touch()
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(ApiError, match="apt install .*docker-compose"):
+        Files.find([f"{tmp_path}/compose.yaml"]).load("shop")
