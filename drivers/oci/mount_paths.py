@@ -17,6 +17,8 @@ _RUNTIME_DIRECTORIES = ("dev", "proc", "sys")
 """liblxc mounts these itself, and relies on them while it still has privileges."""
 _MAX_STEPS = 256
 _MAX_ROUNDS = 8
+_MAX_TARGET_BYTES = 512
+"""liblxc cuts a mount entry at 4096 bytes, and so loses its options. Escaping can make a path four times as long."""
 
 
 def normalize(path: str) -> str:
@@ -75,9 +77,13 @@ def _link_at(names: list[str], trees: Mapping[str, ReadLink]) -> str:
 
 
 def _checked(path: str, target: str) -> str:
+    if target == normalize(path):
+        return target
+    if not target.isprintable() or len(target.encode()) > _MAX_TARGET_BYTES:
+        raise InvalidSetting(f'A symlink leads from "{path}" to a path that is too long or unprintable. Use another')
     names = target.split("/")[1:]
     is_reserved = target == "/" or (names[0] in _RUNTIME_DIRECTORIES and names[:2] != ["dev", "shm"])
-    if is_reserved and target != normalize(path):
+    if is_reserved:
         raise InvalidSetting(
             f'A symlink leads from "{path}" to "{target}", where it may not put a disk. Use another path'
         )

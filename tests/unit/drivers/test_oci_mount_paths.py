@@ -63,3 +63,9 @@ def test_symlinks_of_the_host_are_not_read(tmp_path: Path) -> None:
     (tmp_path / "host").symlink_to("/secret")
     with Root(tmp_path / "image", ()) as image:
         assert mount_paths.resolve_in(image, "/out/host") == f"{tmp_path}/host"
+
+
+@pytest.mark.parametrize("target", ["/" + " " * 250 + "/" + " " * 250 + "/" + " " * 250, "/a\rb", "/\udcff"])
+def test_symlink_cannot_damage_the_mount_entry(target: str) -> None:
+    with pytest.raises(InvalidSetting, match="too long or unprintable"):
+        mount_paths.resolve_all(links({"/data": target}), {"/data": mount_paths.no_links})
