@@ -85,7 +85,9 @@ def main() -> None:
     try:
         sys.exit(lxd_node.main(prog_name="lxd-node", standalone_mode=False) or 0)
     except ApiError as error:
-        click.echo(f"Error: {error}", err=True)
+        from lxdnode.node.cli.output import escape_lines  # Not before, because it imports yaml.
+
+        click.echo(escape_lines(f"Error: {error}"), err=True)  # It may quote a file or an image.
         sys.exit(_EXIT_BEHIND if error.code == _PRECONDITION else _EXIT_FAILED)
     except click.ClickException as error:
         error.show()

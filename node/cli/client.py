@@ -69,7 +69,7 @@ class Client:
     def _envelope(self, method: str, path: str, body: object, if_match: str = "") -> Any:
         """Return the decoded response, with its ETag under `etag`."""
         data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
-        status, response, etag = self._exchange(method, path, data, if_match)
+        status, response, etag = self._exchange(method, path, data, [("If-Match", if_match)] if if_match else [])
         try:
             envelope = json.loads(response or b"{}")
         except json.JSONDecodeError as error:
@@ -78,14 +78,20 @@ class Client:
             raise ApiError(_error_text(envelope) or f"HTTP status {status}", status)
         return envelope | {"etag": etag}
 
-    def fetch(self, path: str) -> bytes:
-        """Send a GET request and return the raw response body."""
-        status, response, _etag = self._exchange("GET", path, None)
+    def fetch(self, path: str, limit: int = 0) -> bytes:
+        """Send a GET request and return the raw response body, or only the first `limit` bytes of a file."""
+        status, response, _etag = self._exchange(
+            "GET", path, None, [("Range", f"bytes=0-{limit - 1}")] if limit else []
+        )
+        if limit and status == 416:  # The file is empty.
+            return b""
         if status >= 400:
             raise ApiError(_error_text(json.loads(response)) or f"HTTP status {status}", status)
         return response
 
-    def _exchange(self, method: str, path: str, body: bytes | None, if_match: str = "") -> tuple[int, bytes, str]:
+    def _exchange(
+        self, method: str, path: str, body: bytes | None, headers: list[tuple[str, str]]
+    ) -> tuple[int, bytes, str]:
         import httpcore  # Imported here, so that commands that send no request do not wait for it.
 
         kind = "application/json" if body is None or body[:1] in (b"{", b"[") else "application/octet-stream"
@@ -94,7 +100,7 @@ class Client:
                 response = pool.request(
                     method,
                     httpcore.URL(scheme="http", host="lxd-node", target=path),
-                    headers=[("Content-Type", kind), *([("If-Match", if_match)] if if_match else [])],
+                    headers=[("Content-Type", kind), *headers],
                     content=body,
                     extensions={"timeout": dict.fromkeys(("connect", "read", "write"), self._timeout)},
                 )

@@ -10,7 +10,7 @@ import click
 from lxdnode.node.cli.arguments import project_option
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable
+from lxdnode.node.cli.output import escape_lines
 
 _RETRY_INTERVAL = 1.0
 
@@ -42,6 +42,6 @@ def read_output(client: Client, project: str, instance: str, *, follow: bool) ->
             return
         text = part["output"].replace("\r", "")
         if sys.stdout.isatty():  # The instance must not control the administrator's terminal.
-            text = "\n".join(map(escape_unprintable, click.unstyle(text).expandtabs().split("\n")))
+            text = escape_lines(click.unstyle(text))
         yield text
         cursor = part["cursor"]

@@ -11,7 +11,7 @@ from lxdnode.drivers.oci.reference import Reference
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import format_option, show
+from lxdnode.node.cli.output import escape_unprintable, format_option, show
 
 _CLEAR_LINE = "\r\x1b[K"
 
@@ -44,7 +44,7 @@ def image_source(text: str) -> dict[str, str]:
     try:
         return {"type": "image", "mode": "pull", "protocol": "oci", "alias": str(Reference.parse(text))}
     except InvalidSetting as error:
-        raise click.UsageError(str(error)) from None
+        raise click.UsageError(escape_unprintable(str(error))) from None
 
 
 def wait_with_progress(client: Client, operation: str) -> Any:

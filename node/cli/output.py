@@ -58,13 +58,18 @@ def escape_unprintable(text: str) -> str:
     return "".join(item if item.isprintable() else ascii(item)[1:-1] for item in text)
 
 
+def escape_lines(text: str) -> str:
+    """Like `escape_unprintable`, but keep line breaks, and expand tabs."""
+    return "\n".join(map(escape_unprintable, text.expandtabs().split("\n")))
+
+
 @contextmanager
 def progress(what: str) -> Iterator[Callable[[str], None]]:
     """Show a spinner with a message during the block if stderr is a terminal. Yield a function that adds a detail."""
     from rich.console import Console
     from rich.text import Text
 
-    with Console(stderr=True).status(Text(what)) as status:
+    with Console(stderr=True).status(Text(escape_unprintable(what))) as status:
         yield lambda detail: status.update(Text(escape_unprintable(f"{what}: {detail}" if detail else what)))
 
 

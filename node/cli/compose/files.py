@@ -18,6 +18,7 @@ import click
 import yaml
 
 from lxdnode.node.cli.client import ApiError
+from lxdnode.node.cli.output import escape_unprintable
 
 _NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
 _NAME_LINE = re.compile(r"""^name:[ \t]*["']?([^\s"']*).*$""", re.MULTILINE)
@@ -75,7 +76,7 @@ class Files:
             raise ApiError(f"docker-compose cannot read {self.paths[0]}:\n{done.stderr.strip()}")
         for line in done.stderr.splitlines():
             if "variable is not set" in line:  # Its other warnings are about what Docker would do.
-                click.echo(f"Warning: {line}", err=True)
+                click.echo(escape_unprintable(f"Warning: {line}"), err=True)
         document: dict[str, Any] = _unescape(yaml.safe_load(done.stdout))
         active = set(_setting(self.directory, "COMPOSE_PROFILES").split(","))
         services = {

@@ -39,6 +39,10 @@ class LocalFiles:
             return "directory"
         return "other" if Path(path).exists() else "missing"
 
+    def resolve(self, path: str) -> str:
+        """Return a path without symlinks and `..`. It need not exist."""
+        return os.path.realpath(path)
+
     def version(self, content: Content) -> str:
         """Return a text that changes with the content. It becomes part of a volume's name."""
         return _version(content)

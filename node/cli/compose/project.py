@@ -10,6 +10,8 @@ from lxdnode.node.cli.output import progress
 
 _DEFAULT_GRACE = 10
 _MIN_FAILOVER_MEMBERS = 3
+_MAX_ACCOUNTS_SIZE = 4 << 20
+"""Bytes to read of /etc/passwd and /etc/group, which a container can make larger than the host's memory."""
 
 
 class Project:
@@ -105,7 +107,8 @@ class Project:
 
     def _read(self, instance: str, path: str) -> str:
         try:
-            return self.client.fetch(self.url("instances", instance, "files", path=path)).decode(errors="replace")
+            url = self.url("instances", instance, "files", path=path)
+            return self.client.fetch(url, _MAX_ACCOUNTS_SIZE).decode(errors="replace")
         except ApiError as error:
             if error.code != 404:
                 raise

@@ -54,6 +54,10 @@ def _is_below(path: str, parent: str) -> bool:
     return PurePosixPath(path).is_relative_to(parent)
 
 
+def _is_of_kernel(path: str) -> bool:
+    return path == "/" or any(_is_below(path, parent) for parent in _KERNEL_PATHS)
+
+
 def _dependencies(service: Json) -> dict[str, str]:
     linked = {link.partition(":")[0]: "service_started" for link in service.get("links") or ()}
     return linked | {name: entry["condition"] for name, entry in (service.get("depends_on") or {}).items()}
@@ -320,7 +324,9 @@ class _Translation:
         for key, nic in inherited.items():
             network = self._site.networks.get(nic.get("network") or nic.get("parent", ""), {})
             if network.get("type") in ("bridge", "overlay"):
-                aliases = (f"{alias}.{self._owner.domain}" for alias in self._aliases(name, keys[0]))
+                aliases = [f"{alias}.{self._owner.domain}" for alias in self._aliases(name, keys[0])]
+                if any("," in alias for alias in aliases):  # Its first part would be outside of the stack's domain.
+                    raise ValueError(f'a host name or alias of "{name}" has a comma. Remove it')
                 return {key: nic | {"dns.aliases": ",".join(aliases)}}
         raise ValueError(f"the default profile has no NIC on a managed bridge or an overlay. {remedy}")
 
@@ -526,18 +532,31 @@ class _Translation:
         settings.only(definition, "name", "file")
         if self._files.kind(definition.get("file", "")) != "file":
             raise ValueError(f'"{entry["source"]}" has no file at {definition.get("file")}. Create it')
+        self._resolve(definition["file"])
         mode = entry.get("mode", 0o444)
         owner = (int(entry.get("uid", 0)), int(entry.get("gid", 0)), int(mode, 8) if isinstance(mode, str) else mode)
         content = Content(definition["file"], owner)
         target = str(PurePosixPath(parent, entry.get("target") or entry["source"]))
         return self._copy(name, target, self._files.version(content), content)
 
+    def _resolve(self, source: str) -> str:
+        """Return where a path leads, or raise ValueError if it only seems to be in the file's directory.
+
+        A downloaded directory can have a symlink to any file of the host, which its Compose file would not show.
+        """
+        real = self._files.resolve(source)
+        if _is_below(source, self._options.directory) and not _is_below(real, self._options.directory):
+            raise ValueError(f"{source} leads out of the file's directory, to {real}. If you mean that, name it there")
+        return real
+
     def _bind(self, name: str, source: str, target: str, read_only: bool) -> Mount | dict[str, str]:
         kind = self._files.kind(source)
         is_local = _is_below(source, self._options.directory)
         if PurePosixPath(source).name in ("docker.sock", "podman.sock"):
             raise ValueError(f"the Docker socket {source} is not supported, because there is no Docker. Remove it")
-        is_of_kernel = source == "/" or any(_is_below(source, parent) for parent in _KERNEL_PATHS)
+        real = self._resolve(source)
+        is_copied = kind == "file" and read_only  # Such as /etc/resolv.conf, which may be a symlink into /run.
+        is_of_kernel = _is_of_kernel(source) or (_is_of_kernel(real) and not is_copied)
         if kind == "other" or (is_of_kernel and not is_local):
             raise ValueError(f"{source} is a socket, a device or a part of the host's system. Remove it")
         writable = [
@@ -556,7 +575,8 @@ class _Translation:
             return self._copy(name, target, self._files.version(content) if content else "", content)
         if self._blocks("devices.disk"):
             raise ValueError(f"the project cannot mount {source} of the host. Use a named volume")
-        self._notes.append(f"{name}: {source} stays on this host, and is in no backup")
+        access = f"The service can {'read' if read_only else 'change'} it as root of this host"
+        self._notes.append(f"{name}: {source} stays on this host, and is in no backup. {access}")
         disk = {"type": "disk", "source": source, "path": target, "shift": "true"}
         return disk | ({"readonly": "true"} if read_only else {})
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from lxdnode.node import cli
 from lxdnode.node.cli.application_spec import Port
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import local_files, plan, settings
@@ -323,3 +324,55 @@ def test_missing_program_is_named_with_its_package(tmp_path: Path, monkeypatch: 
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ApiError, match="apt install .*docker-compose"):
         Files.find([f"{tmp_path}/compose.yaml"]).load("shop")
+
+
+def linked_stack(directory: Path, service: Json, secret: str = "") -> Stack:
+    (directory / "shop/real").mkdir(parents=True)
+    (directory / "private").mkdir()
+    (directory / "private/key").touch()
+    links = {"shop/out": "../private", "shop/key": "../private/key", "shop/in": "real", "kernel": "/proc"}
+    for name, target in links.items():
+        (directory / name).symlink_to(target)
+    document = {"services": {"web": {"image": "app"} | service}, "secrets": {"s": {"file": secret}}}
+    return translate(document, Options(owner=OWNER, directory=f"{directory}/shop"), SITE, LocalFiles())
+
+
+@pytest.mark.parametrize(
+    ("mount", "message"),
+    [
+        ("{}/shop/out:/a", "leads out of"),
+        ("{}/shop/out:/a:ro", "leads out of"),
+        ("{}/shop/out/key:/a:ro", "leads out of"),
+        ("{}/shop/../private:/a", "leads out of"),
+        ("{}/kernel:/a", "host's system"),
+        ("//proc:/a", "host's system"),
+    ],
+)
+def test_mount_cannot_hide_where_it_leads(tmp_path: Path, mount: str, message: str) -> None:
+    with pytest.raises(Refused, match=message):
+        linked_stack(tmp_path, {"volumes": [mount.format(tmp_path)]})
+
+
+def test_secret_cannot_hide_where_it_leads(tmp_path: Path) -> None:
+    with pytest.raises(Refused, match="leads out of .*private/key"):
+        linked_stack(tmp_path, {"secrets": [{"source": "s"}]}, f"{tmp_path}/shop/key")
+
+
+def test_symlink_within_the_directory_and_a_named_path_of_the_host_are_allowed(tmp_path: Path) -> None:
+    stack = linked_stack(tmp_path, {"volumes": [f"{tmp_path}/shop/in:/a", f"{tmp_path}/private:/b"]})
+    assert sorted(disks(stack)) == ["/a", "/b"]
+    assert "can change it as root of this host" in stack.notes[0]
+
+
+def test_alias_cannot_leave_the_domain_of_its_stack() -> None:
+    with pytest.raises(Refused, match="comma"):
+        stack_of({"web": {"hostname": "db.other.blue.internal,a"}}, owner=Owner("shop", "blue"))
+
+
+def test_refusal_cannot_control_the_terminal(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(cli.lxd_node, "main", lambda **_: stack_of({"web": {"restart": "\x1b]52;c;eA==\x07"}}))
+    with pytest.raises(SystemExit):
+        cli.main()
+    assert 'stack:\n  web.restart: unknown policy "\\x1b]52;c;eA==\\x07"' in capsys.readouterr().err
