@@ -19,7 +19,7 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers import sandbox
-from lxdnode.drivers.config import is_false
+from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.devices import disk, source_path
 from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.errors import DriverError
@@ -82,6 +82,11 @@ async def fill(target: Target, rootfs: Path, rootfs_map: IdMap) -> None:
                 await _remove_stage(top)
             raise
         await _conclude(top, target)
+
+
+def after_first_start(device: Device) -> Device:
+    """Return a disk as it applies once the container has run, and so could have put files of its own at the path."""
+    return {**device, "initial.copy": "false"} if is_true(device.get("readonly")) else device
 
 
 def is_due(volume: Path, device: Device) -> bool:
@@ -165,6 +170,9 @@ def _move_into_place(top: Path, target: Target) -> None:
             stage = _pinned(opened.enter_context(open_directory(top / STAGE)))
             files = _pinned(opened.enter_context(open_directory(stage / _COMMITTED)))
         except (FileNotFoundError, NotADirectoryError):
+            return
+        # Any user who can write to the volume could plant one, to become the owner of the top directory.
+        if stage.stat().st_uid not in (0, to_host(target.idmap, 0, 0)[0]):  # The volume may have been shifted since.
             return
         with suppress(OSError):  # Databases refuse a directory that has it. fsck creates it again.
             (top / LOST_AND_FOUND).rmdir()

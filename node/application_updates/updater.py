@@ -180,7 +180,8 @@ class Updater:
 
         def search() -> str:
             # The next start would copy the files to such a volume, but the update discards them before.
-            unfilled = {name for name, path in attached.items() if volume_fill.is_due(path, instance.devices[name])}
+            disks = {name: volume_fill.after_first_start(instance.devices[name]) for name in attached}
+            unfilled = {name for name, path in attached.items() if volume_fill.is_due(path, disks[name])}
             devices = {name: device for name, device in instance.devices.items() if name not in unfilled}
             with self.lifecycle.runner.driver(instance.type).open_files(instance, None) as root:
                 return first_unsaved(root, volumes, devices)

@@ -130,3 +130,12 @@ async def test_planted_stage_is_not_followed(rootfs: Path, volume: Path, tmp_pat
     await volume_fill.fill(Target(DISK, volume, ()), rootfs, ())
     assert names(volume) == NAMES
     assert (tmp_path / "host/committed/secret").exists()
+
+
+async def test_stage_of_an_unprivileged_user_does_not_give_away_the_volume(rootfs: Path, volume: Path) -> None:
+    run("chmod", "1777", str(volume))
+    (volume / "of-root").touch()
+    (volume / STAGE / "committed").mkdir(parents=True)
+    run("chown", "-R", "33:33", str(volume / STAGE))
+    await volume_fill.fill(Target(DISK, volume, ()), rootfs, ())
+    assert (run("stat", "-c", "%u:%a", str(volume)).strip(), names(volume)) == ("0:1777", ["of-root"])

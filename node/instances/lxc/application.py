@@ -91,6 +91,7 @@ class ApplicationStart:
         """Fill the empty custom volumes from the image. Their owners must have been shifted for the container."""
         idmap = self._instance.idmap
         devices = {name: one for name, one in self._instance.devices.items() if disk.attaches_volume(one)}
+        has_run = "volatile.last_state.power" in self._instance.status.volatile
         # A volume comes before its subpaths, whose creation would make it look used.
         for name, device in sorted(devices.items(), key=lambda item: (disk.subpath(item[1]), item[0])):
             try:
@@ -100,7 +101,8 @@ class ApplicationStart:
             if volume.is_block or not device.get("path") or not await trio.Path(path).exists():
                 continue
             is_mapped = idmap and volume.is_mapped and await trio.to_thread.run_sync(supports_idmapped_mount, path)
-            target = volume_fill.Target(device, path, () if is_mapped else idmap, _has_initial_owner(device, volume))
+            allowed = volume_fill.after_first_start(device) if has_run else device
+            target = volume_fill.Target(allowed, path, () if is_mapped else idmap, _has_initial_owner(device, volume))
             try:
                 async with locks.hold_named(f"fill:{path}", "fill a volume"):
                     await volume_fill.fill(target, self._rootfs, self._disk_map)

@@ -13,6 +13,9 @@ from typing import Any
 
 import pytest
 
+from lxdnode.node.cli import client as api_client
+from lxdnode.node.cli.compose.model import SERVICE, Owner
+from lxdnode.node.cli.compose.project import Project
 from tests.harness.application_runs import (
     addresses,
     change_state,
@@ -361,6 +364,24 @@ def test_volumes_are_filled_and_mounted_through_symlinks(server: Daemon, registr
     run_in(server, "filled", "test ! -e /late/v2; test ! -e /app/v2/logs/line")
     with pytest.raises(ApiError, match="may not put a disk"):
         server.patch("/1.0/instances/filled", {"devices": {"kernel": volume("code", "/kernel")}})
+
+
+@pytest.mark.slow
+def test_compose_reads_only_the_beginning_of_huge_account_files(server: Daemon, registry: Registry) -> None:
+    owner = Owner("huge")
+    launch(server, registry, "huge-web", shell(), config=owner.keys("huge-web") | {SERVICE: "web"})
+    run_in(server, "huge-web", "truncate -s 64M /etc/passwd; : >/etc/group")
+    accounts = Project(api_client.Client(server.directory), owner).observe(["web"]).accounts
+    assert [len(accounts["huge-web", table]) for table in ("passwd", "group")] == [4 << 20, 0]
+
+
+@pytest.mark.slow
+def test_container_cannot_write_to_a_read_only_volume_by_a_restart(server: Daemon, registry: Registry) -> None:
+    server.post(VOLUMES, {"name": "inbox"})
+    launch(server, registry, "reader", shell(), devices={"inbox": volume("inbox", "/srv/inbox", {"readonly": "true"})})
+    run_in(server, "reader", "mv /srv /old; mkdir -p /srv/inbox; touch /srv/inbox/planted")
+    server.lxc("restart", "--force", "reader")
+    assert run_in(server, "reader", "ls -A /srv/inbox") == ""
 
 
 @pytest.mark.release
