@@ -27,6 +27,8 @@ GRACE = "user.compose.stop_grace_period"
 """The seconds that a service gets to stop before it is killed."""
 COPY = "user.compose.copy"
 """Set on a volume that is a read-only copy of local files, and so holds no data of its own."""
+SOURCE = "user.compose.source"
+"""The path that the volume of a writable bind mount was copied from, relative to the directory of the Compose file."""
 
 
 class Refused(ApiError):

@@ -22,6 +22,7 @@ from lxdnode.node.cli.compose.model import (
     COPY,
     GRACE,
     SERVICE,
+    SOURCE,
     Json,
     Options,
     Refused,
@@ -85,6 +86,11 @@ class _Translation:
         self._forwarded: list[Json] = []
         self._ports = {name: self._read_ports(name) for name in self._services}
         self._entries = {name: self._read_mounts(name) for name in self._services}
+        self._copied = {
+            str(PurePosixPath(options.directory, one["config"][SOURCE])): name
+            for name, one in site.volumes.items()
+            if self._owner.owns(one) and SOURCE in one["config"]
+        }
         self._public_network = ""
         with self._at("--address"):
             self._public_network = self._choose_public_network()
@@ -560,14 +566,21 @@ class _Translation:
         if kind == "other" or (is_of_kernel and not is_local):
             raise ValueError(f"{source} is a socket, a device or a part of the host's system. Remove it")
         writable = [
-            entry["source"]
+            str(PurePosixPath(entry["source"]))
             for entries in self._entries.values()
             for entry in entries
-            if entry["type"] == "bind" and not entry.get("read_only") and _is_below(source, entry["source"])
+            if entry["type"] == "bind"
+            and not entry.get("read_only")
+            and _is_below(entry["source"], self._options.directory)
         ]
-        writable = [str(PurePosixPath(path)) for path in writable if _is_below(path, self._options.directory)]
-        if writable:
-            return self._writable_bind(min(writable, key=len), source, target, read_only)
+        outer = [path for path in writable if _is_below(source, path)]
+        if outer:
+            # The data is in the volume that it was first copied to, even if that mount has left the file.
+            outer += [path for path in self._copied if _is_below(source, path)]
+            return self._writable_bind(min(outer, key=len), source, target, read_only)
+        for path in writable:
+            if _is_below(path, source):
+                self._notes.append(f"{name}: {target} does not show what the services write to {path}")
         if kind == "missing" and source in _TIME_ZONE:
             raise ValueError(f"{source} does not exist. Set the variable TZ instead")
         if is_local or (kind == "file" and (read_only or source in _TIME_ZONE)):
@@ -584,11 +597,17 @@ class _Translation:
         """Return the mount of `source`, which is in the volume of the outermost writable bind mount, `top`."""
         relative = str(PurePosixPath(top).relative_to(self._options.directory))
         volume = self._derived_name(relative, relative)
+        for path, other in sorted(self._copied.items()):
+            if path != top and _is_below(path, top):
+                raise ValueError(
+                    f'a copy of {top} would hide the data of {path}, which is in the volume "{other}". '
+                    'Mount a directory beside it, or run "lxd-node compose down", save that data and delete the volume'
+                )
         kind = self._files.kind(top)
         # The volume remembers this, because the local file may be deleted once it has been copied.
         known = self._site.volumes.get(volume, {}).get("config", {})
         subpath = known.get("user.compose.file", "") if known else FILE if kind == "file" else ""
-        keys = {"user.compose.source": relative} | ({"user.compose.file": subpath} if subpath else {})
+        keys = {SOURCE: relative} | ({"user.compose.file": subpath} if subpath else {})
         self._add_volume(volume, keys, None if kind == "missing" else Content(top))
         if source != top:
             subpath = str(PurePosixPath(source).relative_to(top))

@@ -173,6 +173,21 @@ def test_bind_mounts_within_a_writable_one_share_its_volume() -> None:
     assert [one.name for one in plan.companions(stack, stack.services[0])] == ["a", "b"]
 
 
+def test_data_of_a_bind_mount_stays_in_use_when_the_outer_mount_is_removed() -> None:
+    services = {"db": {"volumes": ["/shop/data/db:/db"]}}
+    before = stack_of(services | {"tool": {"volumes": ["/shop/data:/data"]}})
+    assert disks(stack_of(services, brought_up(before))) == disks(before)
+
+
+def test_new_outer_bind_mount_does_not_replace_data_with_the_local_files() -> None:
+    services = {"db": {"volumes": ["/shop/data/db:/db"]}}
+    site = brought_up(stack_of(services))
+    with pytest.raises(Refused, match="would hide the data of /shop/data/db"):
+        stack_of(services | {"tool": {"volumes": ["/shop:/all"]}}, site)
+    (note,) = stack_of(services | {"backup": {"volumes": ["/shop/data:/all:ro"]}}, site).notes
+    assert note == "backup: /all does not show what the services write to /shop/data/db"
+
+
 def test_read_only_files_tie_nothing_together() -> None:
     service = {"volumes": ["/shop/a.conf:/a:ro", "/etc/localtime:/etc/localtime"], "secrets": [{"source": "s"}]}
     stack = stack_of({"a": service, "b": service}, top={"secrets": {"s": {"file": "/shop/s.txt"}}}, protect=True)
