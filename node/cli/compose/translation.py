@@ -20,6 +20,7 @@ from lxdnode.node.cli.compose import settings
 from lxdnode.node.cli.compose.local_files import FILE, Content, LocalFiles
 from lxdnode.node.cli.compose.model import (
     COPY,
+    DEVICES,
     GRACE,
     SERVICE,
     SOURCE,
@@ -460,11 +461,21 @@ class _Translation:
         if hosts:
             mounts.append(self._copy(name, "/etc/hosts", digest(hosts), text=hosts))
         paths = [mount.path for mount in mounts] + [disk["path"] for disk in host_disks.values()]
+        paths += self._added_paths(name)
         for path in self._image_volumes(name):
-            if not any(_is_below(path, parent) for parent in paths):
+            # A new mount above the path must not take the place of the data that is there.
+            has_data = self._anonymous_name(name, path) in self._site.volumes
+            if path not in paths and (has_data or not any(_is_below(path, parent) for parent in paths)):
                 mounts.append(self._anonymous(name, path))
                 paths.append(path)
         return mounts, host_disks
+
+    def _added_paths(self, name: str) -> list[str]:
+        """Return the paths of the disks that the user has added to a service's instance, other than its root."""
+        instance = self._site.instances.get(self._owner.instance_name(name), {})
+        managed = json.loads(instance.get("config", {}).get(DEVICES) or "[]")
+        added = (device for key, device in instance.get("devices", {}).items() if key not in managed)
+        return [str(PurePosixPath("/", one["path"])) for one in added if one.get("source") and one.get("path")]
 
     def _image_volumes(self, name: str) -> list[str]:
         config = self._site.instances.get(self._owner.instance_name(name), {}).get("config", {})
@@ -521,8 +532,11 @@ class _Translation:
     def _derived_name(self, label: str, *identity: str) -> str:
         return f"{self._owner.stack}_{re.sub('[^A-Za-z0-9]+', '-', label).strip('-')[:30]}_{digest(*identity)}"
 
+    def _anonymous_name(self, name: str, path: str) -> str:
+        return self._derived_name(f"{name}-{PurePosixPath(path).name}", name, path)
+
     def _anonymous(self, name: str, path: str) -> application_spec.Volume:
-        volume = self._derived_name(f"{name}-{PurePosixPath(path).name}", name, path)
+        volume = self._anonymous_name(name, path)
         self._add_volume(volume, {SERVICE: name})
         return application_spec.Volume(self._pool(volume), volume, path)
 

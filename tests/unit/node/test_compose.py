@@ -203,6 +203,23 @@ def test_volume_paths_of_the_image_get_volumes_unless_they_are_mounted() -> None
     assert sorted(disks(stack_of({"web": {"volumes": ["v:/www"]}}, site))) == ["/data", "/www"]
 
 
+def with_volume_path(site: Site, path: str) -> Site:
+    site.instances["shop-web"]["config"]["image.oci.config"] = json.dumps({"Volumes": {path: {}}})
+    return site
+
+
+def test_volume_path_keeps_its_data_below_a_new_mount() -> None:
+    before = stack_of({"web": {}}, with_volume_path(brought_up(stack_of({"web": {}})), "/app/data"))
+    after = stack_of({"web": {"volumes": ["v:/app"]}}, with_volume_path(brought_up(before), "/app/data"))
+    assert disks(after)["/app/data"] == disks(before)["/app/data"]
+
+
+def test_volume_path_with_a_disk_of_the_user_gets_no_other() -> None:
+    site = with_volume_path(brought_up(stack_of({"web": {}})), "/data")
+    site.instances["shop-web"]["devices"]["mine"] = {"type": "disk", "pool": "fast", "source": "mine", "path": "/data"}
+    assert plan.up(stack_of({"web": {}}, site), site) == []
+
+
 def test_address_takes_all_ports_but_those_for_another_address() -> None:
     site = replace(SITE, addresses={(NETWORK, "shop-web"): ["10.0.0.2", "fd00::2"]})
     stack = stack_of({"web": {"ports": ["81:80", "127.0.0.1:5:5"]}}, site, address="192.0.2.1", protect=True)
