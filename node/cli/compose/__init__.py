@@ -113,6 +113,10 @@ def up(
     if steps and not dry_run:
         executor.Executor(project, survey).up(stack, site, steps)
         report_change(f"Brought up {project.owner.stack}", project.owner.project)
+        stack, site, _steps = survey()
+    for name in plan.unused_volumes(stack, site):
+        remedy = f'"lxc storage volume delete {site.volumes[name]["pool"]} {name}" deletes it'
+        click.echo(escape_unprintable(f"Note: the volume {name} keeps its data, but no service mounts it. {remedy}"))
 
 
 def _check_copies(stack: Stack, site: Site) -> None:

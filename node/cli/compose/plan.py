@@ -198,6 +198,26 @@ def orphans(stack: Stack, site: Site) -> dict[str, Json]:
     return {name: one for name, one in owned_instances(stack.owner, site).items() if name not in wanted}
 
 
+def unused_volumes(stack: Stack, site: Site) -> list[str]:
+    """Return the stack's volumes with data that nothing mounts once the plan has been carried out."""
+    used = {name for service in stack.services for name in service.volumes}
+    for instance in site.instances.values():
+        # The devices that come from the file are about to be replaced.
+        service = next((one for one in stack.services if one.instance == instance["name"]), None)
+        devices = (merged(service, instance) if service else instance)["devices"]
+        used |= {part for device in devices.values() for part in device.get("source", "").split("/")}
+    # The VOLUME paths of these services are not known yet.
+    unborn = {service.name for service in stack.services if service.instance not in site.instances}
+    return sorted(
+        name
+        for name, one in site.volumes.items()
+        if stack.owner.owns(one)
+        and name not in used
+        and COPY not in one["config"]
+        and one["config"].get(SERVICE) not in unborn
+    )
+
+
 def _forward_steps(stack: Stack, site: Site) -> list[Step]:
     steps = []
     wanted = stack.forward

@@ -329,6 +329,19 @@ def test_orphan_stays_with_what_it_uses_until_it_is_removed() -> None:
     assert outline(plan.up(stack, site, remove_orphans=True)) == ["delete shop-old", "delete volume", "delete network"]
 
 
+def test_volumes_that_a_change_leaves_behind_are_named() -> None:
+    before = stack_of({"db": {"volumes": ["/data", "v:/v", "/shop/a.conf:/a:ro"]}})
+    site = brought_up(before)
+    anonymous = disks(before)["/data"]["source"]
+    assert plan.unused_volumes(before, site) == []
+    assert plan.unused_volumes(stack_of({"db": {"volumes": ["/data"]}}, site), site) == ["shop_v"]
+    renamed = stack_of({"pg": {"volumes": ["/data", "v:/v"]}}, site)
+    assert plan.unused_volumes(renamed, site) == []
+    after_down = replace(site, instances={})
+    assert plan.unused_volumes(renamed, after_down) == [anonymous]
+    assert plan.unused_volumes(stack_of({"db": {"volumes": ["v:/v"]}}), after_down) == []
+
+
 def test_services_go_where_their_data_is() -> None:
     services = {"a": {"volumes": ["v:/v"]}, "b": {"volumes": ["v:/v"]}, "c": {"volumes": ["/srv:/srv"]}, "d": {}}
     stack = stack_of(services)
