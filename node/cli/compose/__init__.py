@@ -144,7 +144,7 @@ def down(target: _Target, volumes: bool) -> None:
     """Stop and delete the stack's instances, networks and external address. Its volumes are kept."""
     owner = target.project.owner
     site = target.project.observe()
-    steps = plan.down(owner, site, with_data=volumes)
+    steps = plan.down(owner, site, with_data=volumes, external=_external_volumes(target) if volumes else ())
     _show_plan(steps)
     executor.carry_out(steps, partial(executor.delete, target.project, site))
     if steps:
@@ -152,6 +152,16 @@ def down(target: _Target, volumes: bool) -> None:
     kept = [name for name, one in site.volumes.items() if owner.owns(one) and COPY not in one["config"]]
     if kept and not volumes:
         click.echo(escape_unprintable(f"Kept the volumes {', '.join(sorted(kept))}. --volumes deletes them"))
+
+
+def _external_volumes(target: _Target) -> list[str]:
+    """Return the volumes that the Compose file calls external. A stack with --name needs no file."""
+    try:
+        files = target.files()
+    except ApiError:
+        return []
+    definitions = files.load(target.project.owner.stack).get("volumes") or {}
+    return [one.get("name") or key for key, one in definitions.items() if one and one.get("external")]
 
 
 @compose.command()

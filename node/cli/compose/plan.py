@@ -5,7 +5,8 @@ plan has exactly the steps that are left.
 """
 
 import json
-from dataclasses import dataclass
+from collections.abc import Collection
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from lxdnode.node.cli.compose.model import (
@@ -244,8 +245,12 @@ def _cleanup(owner: Owner, site: Site, *, with_data: bool) -> list[Step]:
     ]
 
 
-def down(owner: Owner, site: Site, *, with_data: bool) -> list[Step]:
-    """Return the steps that delete a stack, in their order. Volumes with data are deleted only `with_data`."""
+def down(owner: Owner, site: Site, *, with_data: bool, external: Collection[str] = ()) -> list[Step]:
+    """Return the steps that delete a stack, in their order.
+
+    Volumes with data are deleted only `with_data`, and never the `external` ones, even if the stack has created them.
+    """
+    site = replace(site, volumes={name: one for name, one in site.volumes.items() if name not in external})
     return [
         *(Step("delete", "forward", one["listen_address"]) for one in site.forwards if owner.owns(one)),
         *(Step("delete", "instance", name) for name in owned_instances(owner, site)),

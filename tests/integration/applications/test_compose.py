@@ -140,6 +140,16 @@ def test_up_continues_after_a_failed_job_and_reports_an_exit(
     compose(cluster[1], path, "down")
 
 
+def test_down_keeps_a_volume_that_has_become_external(cluster: Cluster, shell_image: str, tmp_path: Path) -> None:
+    services = {"db": {"image": shell_image, "init": True, "volumes": ["rows:/rows", "cache:/cache"]}}
+    path = write_stack(tmp_path / "dear", {"services": services, "volumes": {"rows": None, "cache": None}})
+    compose(cluster[1], path, "up")
+    volumes = {"rows": {"external": True, "name": "dear_rows"}, "cache": None}
+    write_stack(path.parent, {"services": services, "volumes": volumes})
+    compose(cluster[1], path, "down", "--volumes")
+    assert [name for name in names(cluster, "storage-volumes/custom") if "dear" in name] == ["dear_rows"]
+
+
 @pytest.mark.parametrize("has_networks", [False, True])
 def test_two_stacks_in_a_restricted_project(
     cluster: Cluster, cluster_registry: Registry, shell_image: str, tmp_path: Path, has_networks: bool
