@@ -248,6 +248,12 @@ def simple_settings(service: Json) -> Iterator[str]:
             yield name
 
 
+def without_effect(service: Json) -> list[str]:
+    """Return the settings of a service that are too common to refuse, although nothing corresponds to them."""
+    parts = (("logging", "options"), ("healthcheck", "start_interval"))
+    return [f"{name}.{part}" for name, part in parts if (service.get(name) or {}).get(part)]
+
+
 def translate(name: str, value: Any) -> Keys:
     """Return the keys for a setting that depends on nothing else."""
     if name not in _TRANSLATIONS:

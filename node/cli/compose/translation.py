@@ -208,6 +208,7 @@ class _Translation:
             config |= settings.restart(service.get("restart") or "", is_job=is_job)
         if ":" in (service.get("restart") or ""):
             self._notes.append(f"{name}: the number of restarts is not limited")
+        self._notes += [f"{name}: {setting} has no effect" for setting in settings.without_effect(service)]
         empty = [variable for variable, value in (service.get("environment") or {}).items() if value == ""]
         if empty:  # The API takes an empty value for the removal of a key.
             self._notes.append(f"{name}: empty variables stay unset, or as the image sets them: {', '.join(empty)}")
@@ -273,7 +274,10 @@ class _Translation:
         return "." not in alias or self._owner.project != "default"
 
     def _definition(self, section: str, key: str) -> Json:
-        return (self._document.get(section) or {}).get(key) or {}
+        definition = (self._document.get(section) or {}).get(key) or {}
+        if definition.get("labels"):
+            self._notes.append(f"{section}.{key}: labels have no effect")
+        return definition
 
     def _network(self, key: str) -> str:
         """Return the name of one of the file's networks, and add it to the stack unless it is external."""

@@ -154,6 +154,17 @@ def test_refusals(service: Json, context: Json, message: str) -> None:
         stack_of({"web": service}, **context)
 
 
+def test_settings_without_effect_are_named() -> None:
+    web = {"restart": "on-failure:3", "logging": {"options": {"max-size": "1m"}}, "volumes": ["v:/v"]}
+    web |= {"healthcheck": {"start_interval": "1s"}}
+    assert stack_of({"web": web}, top={"volumes": {"v": {"labels": {"a": "b"}}}}).notes == (
+        "web: the number of restarts is not limited",
+        "web: logging.options has no effect",
+        "web: healthcheck.start_interval has no effect",
+        "volumes.v: labels have no effect",
+    )
+
+
 def test_all_problems_are_named_at_once() -> None:
     services = {
         "a_b": {"privileged": True, "network_mode": "host", "volumes": ["v:/v"], "ports": ["80:80"]},
