@@ -56,6 +56,14 @@ def check_command(value: str) -> None:
         raise ValueError("The command is empty")
 
 
+def check_variable_names(value: str) -> None:
+    """Raise ValueError unless a value has names of variables, with a shell's quoting."""
+    if len(value) > _MAX_COMMAND_LENGTH or "\0" in value:
+        raise ValueError(f"The names can have at most {_MAX_COMMAND_LENGTH} characters, and no NUL")
+    if not all(name and "=" not in name for name in shlex.split(value)):
+        raise ValueError('A variable needs a name without "="')
+
+
 def check_directory(value: str) -> None:
     """Raise ValueError unless a value is an absolute path."""
     if value and (not value.startswith("/") or "\0" in value):
@@ -67,9 +75,17 @@ def _image(config: Mapping[str, str]) -> ImageConfig:
 
 
 def image_environment(config: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that the image sets. A system container has none."""
-    entries = (entry.partition("=") for entry in _image(config).env or () if "\0" not in entry)
-    return {name: value for name, _, value in entries if name}
+    """Return the variables that the image sets, and those of `oci.empty_variables`. A system container has none."""
+    image = application_of(config)
+    if image is None:
+        return {}
+    entries = (entry.partition("=") for entry in image.env or () if "\0" not in entry)
+    empty = config.get("oci.empty_variables", "")
+    try:
+        check_variable_names(empty)  # An import can bring any value.
+    except ValueError as error:
+        raise InvalidSetting(f"Invalid oci.empty_variables: {error}") from None
+    return {name: value for name, _, value in entries if name} | dict.fromkeys(shlex.split(empty), "")
 
 
 def arguments(config: Mapping[str, str]) -> list[str]:

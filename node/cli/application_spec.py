@@ -7,6 +7,7 @@ Rejected: `nat=true`, which overlays refuse, and a bridge's forward, which stays
 
 import hashlib
 import re
+import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -69,7 +70,10 @@ def devices(ports: Iterable[Port] = (), mounts: Iterable[Volume | Tmpfs] = ()) -
 
 def config(environment: Mapping[str, str], *, protect: bool = False) -> dict[str, str]:
     """Return the instance keys for variables and, with `protect`, for failover."""
-    keys = {f"environment.{name}": value for name, value in environment.items()}
+    keys = {f"environment.{name}": value for name, value in environment.items() if value}
+    empty = sorted(name for name, value in environment.items() if not value)
+    if empty:  # The API takes an empty value for the removal of a key.
+        keys["oci.empty_variables"] = shlex.join(empty)
     return keys | ({"cluster.failover": "true"} if protect else {})
 
 

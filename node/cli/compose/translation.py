@@ -209,9 +209,6 @@ class _Translation:
         if ":" in (service.get("restart") or ""):
             self._notes.append(f"{name}: the number of restarts is not limited")
         self._notes += [f"{name}: {setting} has no effect" for setting in settings.without_effect(service)]
-        empty = [variable for variable, value in (service.get("environment") or {}).items() if value == ""]
-        if empty:  # The API takes an empty value for the removal of a key.
-            self._notes.append(f"{name}: empty variables stay unset, or as the image sets them: {', '.join(empty)}")
         if service.get("hostname"):
             self._notes.append(f'{name}: "{service["hostname"]}" resolves to it, but its own host name is {instance}')
         if GRACE in config and not self._blocks("containers.lowlevel"):

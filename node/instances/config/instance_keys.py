@@ -32,7 +32,7 @@ from lxdnode.drivers.linux import seccomp_keys
 from lxdnode.drivers.linux.idmap import parse_raw
 from lxdnode.drivers.linux.limits import HUGE_PAGE_SIZES
 from lxdnode.drivers.network.keys import domain_name
-from lxdnode.drivers.oci.process import check_command, check_directory
+from lxdnode.drivers.oci.process import check_command, check_directory, check_variable_names
 from lxdnode.drivers.storage.keys import check_expiry
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, check_backup_schedule, check_pattern, check_schedule
 from lxdnode.node.instances.config import healthcheck_keys, ssh_keys
@@ -106,6 +106,11 @@ APPLICATION_KEYS = (
         doc="Comma-separated DNS servers of an application, instead of its networks'",
     ),
     _resolver_key("oci.dns.search", list_of(domain_name), doc="Comma-separated first search domains of an application"),
+    Key(
+        "oci.empty_variables",
+        check_variable_names,
+        doc="Space-separated variables of an application that are set but empty, unless `environment.*` has a value",
+    ),
     _process_key(
         "oci.entrypoint",
         check_command,

@@ -82,11 +82,12 @@ def test_keys_override_the_defaults_of_the_image(server: Daemon, registry: Regis
     change_state(server, "app", "stop")
     wait_for_exit(server, "app", 7)
 
-    keys = script(f"echo $(id -u) $(id -G) $PWD $$ $0 >/proc/1/fd/1; {IDLE}")
+    keys = script(f"echo $(id -u) $(id -G) $PWD $$ $0 ${{E+set}}$E >/proc/1/fd/1; {IDLE}")
+    keys["oci.empty_variables"] = "E"
     keys |= {"oci.uid": "5", "oci.gid": "6", "oci.cwd": "/tmp", "oci.command": "argument", "oci.init": "false"}
     server.patch("/1.0/instances/app", {"config": keys})
     change_state(server, "app", "start")
-    assert wait_for_output(server, "app", "ready", 2).endswith("\n5 6 /tmp 1 argument\nready\n")
+    assert wait_for_output(server, "app", "ready", 2).endswith("\n5 6 /tmp 1 argument set\nready\n")
     server.lxc("stop", "--force", "app")
     wait_for_exit(server, "app", 137)
 

@@ -71,3 +71,15 @@ def test_null_stands_for_an_absent_value() -> None:
 def test_groups_that_may_ping_are_mapped(size: int, raw: str, expected: str) -> None:
     idmap = insert(Range(100_000, size).full_map(), parse_raw(raw)) if size else ()
     assert network.sysctls(idmap)["net.ipv4.ping_group_range"] == expected
+
+
+def test_empty_variables_clear_those_of_the_image_and_leave_system_containers_alone() -> None:
+    keys = {"oci.empty_variables": "A C"}
+    assert process.image_environment(image(Env=["A=1", "B=2"]) | keys) == {"A": "", "B": "2", "C": ""}
+    assert process.image_environment(keys) == {}
+
+
+@pytest.mark.parametrize("value", ["A=1", "''", "'A", "A\0"])
+def test_invalid_names_of_empty_variables(value: str) -> None:
+    with pytest.raises(ValueError):
+        process.check_variable_names(value)

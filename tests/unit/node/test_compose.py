@@ -86,6 +86,7 @@ def disks(stack: Stack, service: int = 0) -> dict[str, dict[str, str]]:
         ({"entrypoint": ["a", "b c"], "command": ["d", ""]}, {"oci.entrypoint": "a 'b c'", "oci.command": "d ''"}),
         ({"entrypoint": [], "command": ["d"]}, {"oci.entrypoint": "d", "oci.command": None}),
         ({"environment": {"A": "1", "B": None}}, {"environment.A": "1", "environment.B": None}),
+        ({"environment": {"B": "", "A": "", "C": 0}}, {"oci.empty_variables": "A B", "environment.C": "0"}),
         ({"user": "5:6"}, {"oci.uid": "5", "oci.gid": "6"}),
         ({"restart": "always"}, {"boot.autorestart": "true", "boot.autostart": "true"}),
         ({"restart": "unless-stopped"}, {"boot.autorestart": "true", "boot.autostart": None}),
