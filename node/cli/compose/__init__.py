@@ -90,7 +90,7 @@ def up(
     if protect is None:
         protect = any("cluster.failover" in one["config"].get(KEYS, "") for one in target.instances(site))
     if address is None:
-        address = next((one["listen_address"] for one in site.forwards if project.owner.owns(one)), "")
+        address = plan.present_address(project.owner, site, document["services"])
     try:
         address = address and str(ip_address(address))
     except ValueError as error:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from lxdnode.node.cli.compose.model import (
+    ADDRESS,
     COPY,
     DEVICES,
     IMAGE,
@@ -52,6 +53,14 @@ def owned_instances(owner: Owner, site: Site) -> dict[str, Json]:
         key=lambda one: (-int(one["config"].get("boot.stop.priority") or 0), one["name"]),
     )
     return {one["name"]: one for one in found}
+
+
+def present_address(owner: Owner, site: Site, services: Collection[str]) -> str:
+    """Return the external address that a stack has, or that its `services` had when they were backed up, or ""."""
+    forwarded = [one["listen_address"] for one in site.forwards if owner.owns(one)]
+    configs = (one["config"] for one in owned_instances(owner, site).values())
+    recorded = [config.get(ADDRESS) for config in configs if config.get(SERVICE) in services]
+    return next(filter(None, forwarded + recorded), "")
 
 
 def merged(service: Service, instance: Json) -> Json:

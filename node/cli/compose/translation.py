@@ -19,6 +19,7 @@ from lxdnode.node.cli.application_spec import Devices, Port, Tmpfs
 from lxdnode.node.cli.compose import settings
 from lxdnode.node.cli.compose.local_files import FILE, Content, LocalFiles
 from lxdnode.node.cli.compose.model import (
+    ADDRESS,
     COPY,
     DEVICES,
     GRACE,
@@ -169,6 +170,8 @@ class _Translation:
                 self._problems.append(f'{name}.depends_on: "{other}" is not active. Set COMPOSE_PROFILES')
         config = self._config(name, is_job) | {"boot.autostart.priority": str(100 - depth)}
         config["boot.stop.priority"] = str(depth)
+        if any(map(self._is_forwarded, self._ports[name])):
+            config[ADDRESS] = self._options.address
         mounts, host_disks = self._mounts(name)
         devices = self._nics(name) | host_disks
         with self._at(name):

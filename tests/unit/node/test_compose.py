@@ -241,6 +241,14 @@ def test_address_takes_all_ports_but_those_for_another_address() -> None:
     assert [one["listen"] for one in stack.services[0].devices.values() if "listen" in one] == ["tcp:127.0.0.1:5"]
 
 
+def test_restored_instances_remember_the_address() -> None:
+    services = {"db": {"ports": ["5432:5432"]}}
+    restored = replace(brought_up(stack_of(services, address="192.0.2.1")), forwards=(), networks={})
+    assert plan.present_address(OWNER, restored, services) == "192.0.2.1"
+    assert plan.present_address(OWNER, restored, ["renamed"]) == ""
+    assert plan.present_address(OWNER, brought_up(stack_of(services)), services) == ""
+
+
 def test_project_without_networks_uses_names_of_its_own() -> None:
     stack = stack_of({"my_db": {"container_name": "pg"}, "web": {}}, owner=Owner("shop", "blue"))
     service = stack.services[0]
