@@ -140,10 +140,12 @@ class Executor:
 
     def _create_instance(self, stack: Stack, site: Site, service: Service) -> Json:
         _create_host_paths(service)
-        # Protection waits for the volumes too, so that the first replica is of use.
+        # Protection waits for the volumes too, so that the first replica is of use. And if `up` ends before they are
+        # attached, a reboot must not start the service without its data.
+        later = ("cluster.failover", "boot.autostart")
         bare = replace(
             service,
-            config={key: value for key, value in service.config.items() if key != "cluster.failover"},
+            config={key: value for key, value in service.config.items() if key not in later},
             devices={name: device for name, device in service.devices.items() if "pool" not in device},
         )
         body = plan.merged(bare, {"config": {IMAGE: service.image}, "devices": {}})

@@ -141,6 +141,17 @@ def test_up_continues_after_a_failed_job_and_reports_an_exit(
     compose(cluster[1], path, "down")
 
 
+def test_service_without_its_volumes_does_not_start_at_boot(cluster: Cluster, shell_image: str, tmp_path: Path) -> None:
+    db = {"image": shell_image, "init": True, "restart": "always", "volumes": ["/rows"]}
+    path = write_stack(tmp_path / "half", {"services": {"db": db, "web": {"image": f"{shell_image}-missing"}}})
+    assert "Failed to create instance half-web" in compose(cluster[1], path, "up", succeeds=False)
+    assert "boot.autostart" not in cluster[1].get("/1.0/instances/half-db")["config"]
+    write_stack(path.parent, {"services": {"db": db}})
+    compose(cluster[1], path, "up")
+    assert cluster[1].get("/1.0/instances/half-db")["config"]["boot.autostart"] == "true"
+    compose(cluster[1], path, "down", "--volumes")
+
+
 def test_down_keeps_a_volume_that_has_become_external(cluster: Cluster, shell_image: str, tmp_path: Path) -> None:
     services = {"db": {"image": shell_image, "init": True, "volumes": ["rows:/rows", "cache:/cache"]}}
     path = write_stack(tmp_path / "dear", {"services": services, "volumes": {"rows": None, "cache": None}})
