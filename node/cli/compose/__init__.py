@@ -115,8 +115,8 @@ def up(
         report_change(f"Brought up {project.owner.stack}", project.owner.project)
         stack, site, _steps = survey()
     for name in plan.unused_volumes(stack, site):
-        remedy = f'"lxc storage volume delete {site.volumes[name]["pool"]} {name}" deletes it'
-        click.echo(escape_unprintable(f"Note: the volume {name} keeps its data, but no service mounts it. {remedy}"))
+        command = f"lxc storage volume delete {site.volumes[name]['pool']} {name} --project {project.owner.project}"
+        click.echo(escape_unprintable(f'Note: no service mounts the volume {name}. "{command}" deletes its data'))
 
 
 def _check_copies(stack: Stack, site: Site) -> None:
