@@ -9,6 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from lxdnode.node.cli.application_spec import Devices
 from lxdnode.node.cli.compose.model import (
     ADDRESS,
     COPY,
@@ -142,6 +143,26 @@ def _conflicts(stack: Stack, site: Site) -> list[str]:
     return problems
 
 
+def _second_writers(stack: Stack, site: Site) -> list[str]:
+    """Return a problem for each new service that would write where an orphan does, as after a renaming.
+
+    A database does not notice the lock of a server in another container, and the two would corrupt its files.
+    """
+
+    def written(devices: Devices) -> set[tuple[str, str]]:
+        disks = (one for one in devices.values() if one.get("source", "tmpfs:") != "tmpfs:" and "path" in one)
+        return {(one["source"], one["path"]) for one in disks if one.get("readonly") != "true"}
+
+    return [
+        f"{service.name} would write to the data in {path} together with {name}, which is not in the file. "
+        "Pass --remove-orphans, or put that service back"
+        for service in stack.services
+        if service.instance not in site.instances
+        for name, orphan in orphans(stack, site).items()
+        for _source, path in sorted(written(service.devices) & written(orphan["devices"]))
+    ]
+
+
 def _service_steps(service: Service, instance: Json | None) -> list[Step]:
     if instance is None:
         return [Step("start", "instance", service.instance)]
@@ -169,9 +190,10 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
     """Return the steps that bring up a stack, in their order.
 
     Raises:
-        Refused: A name belongs to something else, or what must be on one member is on several.
+        Refused: A name belongs to something else, what must be on one member is on several, or an orphan has the
+            data of a new service.
     """
-    problems = _conflicts(stack, site)
+    problems = _conflicts(stack, site) + ([] if remove_orphans else _second_writers(stack, site))
     if problems:
         raise Refused(problems)
     owner = stack.owner

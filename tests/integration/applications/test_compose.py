@@ -152,10 +152,14 @@ def test_service_without_its_volumes_does_not_start_at_boot(cluster: Cluster, sh
     compose(cluster[1], path, "down", "--volumes")
 
 
-def test_down_keeps_a_volume_that_has_become_external(cluster: Cluster, shell_image: str, tmp_path: Path) -> None:
+def test_data_survives_a_renaming_and_down_once_it_is_external(
+    cluster: Cluster, shell_image: str, tmp_path: Path
+) -> None:
     services = {"db": {"image": shell_image, "init": True, "volumes": ["rows:/rows", "cache:/cache"]}}
     path = write_stack(tmp_path / "dear", {"services": services, "volumes": {"rows": None, "cache": None}})
     compose(cluster[1], path, "up")
+    write_stack(path.parent, {"services": {"pg": services["db"]}, "volumes": {"rows": None, "cache": None}})
+    assert "together with dear-db" in compose(cluster[1], path, "up", succeeds=False)
     volumes = {"rows": {"external": True, "name": "dear_rows"}, "cache": None}
     write_stack(path.parent, {"services": services, "volumes": volumes})
     compose(cluster[1], path, "down", "--volumes")

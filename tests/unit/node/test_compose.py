@@ -349,6 +349,17 @@ def test_orphan_stays_with_what_it_uses_until_it_is_removed() -> None:
     assert outline(plan.up(stack, site, remove_orphans=True)) == ["delete shop-old", "delete volume", "delete network"]
 
 
+@pytest.mark.parametrize("source", ["v", "/shop/data"])
+def test_renamed_service_does_not_run_beside_its_orphan_on_the_same_data(source: str) -> None:
+    service = {"volumes": [f"{source}:/data", "v:/ro:ro"], "tmpfs": "/tmp"}
+    site = brought_up(stack_of({"db": service}))
+    stack = stack_of({"pg": service}, site)
+    with pytest.raises(Refused, match="pg would write to the data in /data together with shop-db") as refusal:
+        plan.up(stack, site)
+    assert len(refusal.value.problems) == 1
+    assert outline(plan.up(stack, site, remove_orphans=True)) == ["delete shop-db", "create shop-pg", "start shop-pg"]
+
+
 def test_volumes_that_a_change_leaves_behind_are_named() -> None:
     before = stack_of({"db": {"volumes": ["/data", "v:/v", "/shop/a.conf:/a:ro"]}})
     site = brought_up(before)
