@@ -156,14 +156,14 @@ def test_data_survives_a_renaming_and_down_once_it_is_external(
     cluster: Cluster, shell_image: str, tmp_path: Path
 ) -> None:
     services = {"db": {"image": shell_image, "init": True, "volumes": ["rows:/rows", "cache:/cache"]}}
-    path = write_stack(tmp_path / "dear", {"services": services, "volumes": {"rows": None, "cache": None}})
+    path = write_stack(tmp_path / "book", {"services": services, "volumes": {"rows": None, "cache": None}})
     compose(cluster[1], path, "up")
     write_stack(path.parent, {"services": {"pg": services["db"]}, "volumes": {"rows": None, "cache": None}})
-    assert "together with dear-db" in compose(cluster[1], path, "up", succeeds=False)
-    volumes = {"rows": {"external": True, "name": "dear_rows"}, "cache": None}
+    assert "together with book-db" in compose(cluster[1], path, "up", succeeds=False)
+    volumes = {"rows": {"external": True, "name": "book_rows"}, "cache": None}
     write_stack(path.parent, {"services": services, "volumes": volumes})
     compose(cluster[1], path, "down", "--volumes")
-    assert [name for name in names(cluster, "storage-volumes/custom") if "dear" in name] == ["dear_rows"]
+    assert [name for name in names(cluster, "storage-volumes/custom") if "book" in name] == ["book_rows"]
 
 
 @pytest.mark.parametrize("has_networks", [False, True])
