@@ -22,6 +22,7 @@ from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.evacuation import db, plan, policy
 from lxdnode.node.evacuation.steps import EvacuationSteps, Relocation, Resumption
 from lxdnode.node.http.connection import ConnectionBroken
+from lxdnode.node.instances import groups
 from lxdnode.node.instances.failover_policy import is_protected
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import INSTANCES, STATUS, STOPPED, Expanded, expand
@@ -85,7 +86,7 @@ class Evacuations:
         def is_due(instance: Expanded) -> bool:
             return member in (instance.record.member, instance.status.stopped_for)
 
-        await self._run(job, "evacuate", is_due, plan.STOP_PRIORITY, self._evacuate_instance)
+        await self._run(job, "evacuate", is_due, groups.STOP_PRIORITY, self._evacuate_instance)
 
     async def restore(self, job: Job) -> None:
         """Put this member back into service, and bring back its instances in `boot.autostart.priority` order.
@@ -99,7 +100,7 @@ class Evacuations:
             related = (instance.record.member, instance.status.stopped_for, db.origin_of(instance))
             return job.mode != policy.SKIP and member in related
 
-        await self._run(job, "restore", is_due, "boot.autostart.priority", self._restore_instance)
+        await self._run(job, "restore", is_due, groups.START_PRIORITY, self._restore_instance)
 
     async def move_with_restart(self, job: Job, id: str, target: int, name: str, *, stateful: bool = False) -> None:
         """Stop an instance of this member, move it to the member `target`, and start it there under `name`.
@@ -176,7 +177,7 @@ class Evacuations:
             # An instance that was already on its way to this member shows up in a later round.
             while due := [instance for instance in self._instances(seen) if is_due(instance)]:
                 seen.update(instance.id for instance in due)
-                for instance in plan.in_order(due, priority):
+                for instance in groups.in_order(due, priority):
                     if failure := await self._attempt(job, instance, is_due, handle):
                         failures.append(f"\n - {_label(instance)}: {failure}")
             subject = "instances" if failures else "addresses"

@@ -9,7 +9,7 @@ import msgspec
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.evacuation import policy
 from lxdnode.node.failover.records import REPLICAS
-from lxdnode.node.instances.lifecycle.autostart import int_config
+from lxdnode.node.instances import groups
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.members.db import name_of
@@ -20,7 +20,6 @@ from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced
 
 FAIL = "fail"
-STOP_PRIORITY = "boot.stop.priority"
 
 
 @dataclass(frozen=True)
@@ -56,11 +55,6 @@ class PlannedInstance(msgspec.Struct):
     target: str
     volumes: list[str]
     reason: str
-
-
-def in_order(instances: Iterable[Expanded], priority: str) -> list[Expanded]:
-    """Sort instances by the configuration key `priority`, highest first."""
-    return sorted(instances, key=lambda one: (-int_config(one, priority), one.qualified_name))
 
 
 def decide(
@@ -125,14 +119,14 @@ async def preview(view: View, node: Node, member: int, override: str) -> list[Pl
     own = [expand(view, id) async for id, record in Sliced(view.all(INSTANCES)) if record.member == member]
     planned = list[tuple[int, placement.Workload]]()
     rows = []
-    async for instance in Sliced(in_order(own, STOP_PRIORITY)):
+    async for instance in Sliced(groups.in_order(own, groups.STOP_PRIORITY)):
         decision = decide(view, node, instance, override, planned)
         state = instance.status.state
         row = PlannedInstance(instance.name, instance.project, state, decision.mode, "", [], decision.reason)
         if decision.target:
             planned.append((decision.target, placement.Workload.of(instance)))
-            groups = volumes.carried(view, instance, decision.target)
-            located = (volumes_db.locate(view, group[-1].id) for group in groups)
+            carried = volumes.carried(view, instance, decision.target)
+            located = (volumes_db.locate(view, group[-1].id) for group in carried)
             row.volumes = sorted(f"{pool}/{volume.name}" for pool, volume in located)
             row.target = name_of(view, decision.target)
             if decision.mode == policy.AUTO or state == STOPPED:  # Only the attempt shows whether CRIU works.

@@ -22,7 +22,6 @@ from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.config.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.intents import has_replicated_move
-from lxdnode.node.instances.lifecycle.autostart import int_config
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import (
     INSTANCES,
@@ -30,6 +29,7 @@ from lxdnode.node.instances.records import (
     STATUS,
     STOPPED,
     expand,
+    int_config,
     local_instances,
     profile_users,
 )

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from lxdnode.drivers.config import is_true
+from lxdnode.drivers.config import is_true, parse_integer
 from lxdnode.drivers.devices.nic import guest_addresses
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, with_implied
 from lxdnode.drivers.images.architectures import host_architectures
@@ -358,6 +358,12 @@ def expand(view: View, id: str) -> Expanded:
     config, devices = apply_profiles(profile_records, local, instance.devices)
     names = [profile.name for profile in profile_records]
     return Expanded(id, instance, status, local, names, config, devices, inherited_settings(view, instance, devices))
+
+
+def int_config(instance: Expanded, key: str, default: int = 0) -> int:
+    """Return an integer key of an instance's expanded configuration."""
+    text = instance.config.get(key, "")
+    return parse_integer(text) if text else default
 
 
 def inherited_settings(view: View, instance: Instance, devices: Devices) -> Devices:

@@ -4,6 +4,7 @@ A disk device names a volume, but a name is unique only within a pool, a project
 deletion. Features therefore resolve a disk here, and compare volume IDs.
 """
 
+import operator
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
@@ -12,9 +13,10 @@ from lxdnode.drivers.devices.disk import attaches_volume, renamed_source, subpat
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid, NodeError, NotFound
-from lxdnode.node.instances.records import Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.locks import Action, Locks
 from lxdnode.node.members.db import name_of
+from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.records import KIND, POOLS
 from lxdnode.node.store.tables import View
@@ -96,10 +98,44 @@ def volume_ids(view: View, instance: Expanded) -> list[str]:
 def users(view: View, volume: str) -> Iterator[Expanded]:
     """Yield the instances that attach the custom volume with an ID, directly or through a profile."""
     pool, record = volumes_db.locate(view, volume)
-    for id, _record in volumes_db.potential_users(view, pool, record):
+    for id in _name_index.of(view).get((pool, record.name), ()):
         instance = expand(view, id)
         if volume in volume_ids(view, instance):
             yield instance
+
+
+class _NameIndex:
+    """The IDs of the instances whose own or inherited devices name a volume, by (pool name, volume name).
+
+    It is kept until an instance or a profile changes. Each replication would otherwise read all instances.
+    """
+
+    def __init__(self) -> None:
+        self._cached: tuple[tuple[object, object], dict[tuple[str, str], list[str]]] = ((None, None), {})
+
+    def of(self, view: View) -> Mapping[tuple[str, str], list[str]]:
+        sources = (view.raw_records(INSTANCES.name, ""), view.raw_records(PROFILES.name, ""))
+        known, index = self._cached  # One attribute, because slow transactions run in threads.
+        if not all(map(operator.is_, sources, known)):
+            index = self._build(view)
+            self._cached = (sources, index)
+        return index
+
+    @staticmethod
+    def _build(view: View) -> dict[tuple[str, str], list[str]]:
+        inherited = {id: _volume_names(profile.devices) for id, profile in view.all(PROFILES)}
+        index = dict[tuple[str, str], list[str]]()
+        for id, instance in view.all(INSTANCES):
+            for name in _volume_names(instance.devices).union(*(inherited.get(one, ()) for one in instance.profiles)):
+                index.setdefault(name, []).append(id)
+        return index
+
+
+_name_index = _NameIndex()
+
+
+def _volume_names(devices: Mapping[str, Mapping[str, str]]) -> set[tuple[str, str]]:
+    return {(device["pool"], volume_name(device)) for device in devices.values() if attaches_volume(device)}
 
 
 def other_users(view: View, instance: Expanded, volume: str) -> list[Expanded]:

@@ -8,17 +8,17 @@ from collections.abc import Callable
 import structlog
 import trio
 
-from lxdnode.drivers.config import is_false, is_true, parse_integer
+from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_exit import Exit
 from lxdnode.node.errors import error_message, is_internal_error
-from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.config.instance_keys import START_PROTECTION
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand, int_config
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.members.records import settings_of
@@ -77,9 +77,7 @@ class Autostart:
             and self._node.locks.holder(instance.id) is not Action.UPDATE_IMAGE  # Its recovery starts it.
         ]
         self._queued.update(instance.id for instance in due)
-        for instance in sorted(
-            due, key=lambda instance: (-int_config(instance, "boot.autostart.priority"), instance.qualified_name)
-        ):
+        for instance in groups.in_order(due, groups.START_PRIORITY):
             ended = trio.Event()
             self._node.jobs.start(_AUTOSTART, instance.id, self._start, instance, ended)
             with trio.move_on_after(_START_TIMEOUT):
@@ -141,14 +139,14 @@ class Autostart:
         with trio.move_on_after(_START_TIMEOUT):
             await self.may_start.wait()  # The shutdown request may itself have started the daemon, by its socket.
         view = self._node.store.view()
-        groups: dict[int, list[Expanded]] = {}
+        by_priority: dict[int, list[Expanded]] = {}
         starting = [id for id, work in self._node.locks.held.items() if work in _START_ACTIONS]
         for id in [id for id in {*self._instances.runner.all(), *starting} if view.get(INSTANCES, id) is not None]:
             instance = expand(view, id)
-            groups.setdefault(int_config(instance, "boot.stop.priority"), []).append(instance)
-        for _, group in sorted(groups.items(), reverse=True):
+            by_priority.setdefault(int_config(instance, groups.STOP_PRIORITY), []).append(instance)
+        for _, instances in sorted(by_priority.items(), reverse=True):
             async with trio.open_nursery() as nursery:
-                for instance in group:
+                for instance in instances:
                     nursery.start_soon(self._stop_and_log_errors, instance, on_stopped)
 
     async def _stop_all_without_database(self) -> None:
@@ -200,12 +198,6 @@ async def _shut_down(running: RunningInstance) -> None:
 def shutdown_timeout(instance: Expanded) -> int:
     """Return the seconds that an instance gets to shut down when its host shuts down or is evacuated."""
     return max(int_config(instance, "boot.host_shutdown_timeout", _DEFAULT_SHUTDOWN_TIMEOUT), 0)
-
-
-def int_config(instance: Expanded, key: str, default: int = 0) -> int:
-    """Return an integer key of an instance's expanded configuration."""
-    text = instance.config.get(key, "")
-    return parse_integer(text) if text else default
 
 
 def should_autostart(instance: Expanded) -> bool:
