@@ -144,11 +144,16 @@ class Locks:
                     await session.ended.wait()
                 yield
 
-    @asynccontextmanager
-    async def hold_named(self, name: str, purpose: Action | str) -> AsyncIterator[None]:
+    def hold_named(self, name: str, purpose: Action | str) -> AbstractAsyncContextManager[None]:
         """Hold any other lock, such as `cluster`, for the duration of the block. `held` reports its purpose."""
-        async with self._acquired([name]):
-            with self._shown_as_held([name], purpose):
+        return self.hold_all_named([name], purpose)
+
+    @asynccontextmanager
+    async def hold_all_named(self, names: Iterable[str], purpose: Action | str) -> AsyncIterator[None]:
+        """Hold several locks of `hold_named`. They are taken all at once, as by `hold_together`."""
+        unique = sorted(set(names))
+        async with self._acquired(unique):
+            with self._shown_as_held(unique, purpose):
                 yield
 
     def hold_briefly(self, id: str) -> AbstractAsyncContextManager[None]:

@@ -5,8 +5,12 @@ that shares nothing is a group of one. No record describes a group: it follows f
 group, which every change of a device, profile or volume would have to keep up to date.
 """
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.records import Expanded, int_config
 from lxdnode.node.storage import disks
 from lxdnode.node.store.tables import Tx, View
@@ -56,6 +60,30 @@ def _age(instance: Expanded) -> tuple[float, str]:
 def in_order(instances: Iterable[Expanded], priority: str) -> list[Expanded]:
     """Sort instances by the configuration key `priority`, highest first."""
     return sorted(instances, key=lambda one: (-int_config(one, priority), one.qualified_name))
+
+
+async def start_in_order(instances: Iterable[Expanded], start: Callable[[str], Awaitable[bool]]) -> None:
+    """Start instances by `boot.autostart.priority`, with the `boot.autostart.delay` of each before the next.
+
+    Args:
+        start: Starts the instance with an ID if it is due, and returns whether it was.
+
+    Raises:
+        NodeError, DriverError, OSError: The first error of `start`, after the other instances have had their turn.
+    """
+    errors = []
+    delay = 0
+    for instance in in_order(instances, START_PRIORITY):
+        if delay > 0:
+            await trio.sleep(delay)
+        delay = 0
+        try:
+            if await start(instance.id):
+                delay = int_config(instance, "boot.autostart.delay")
+        except (NodeError, DriverError, OSError) as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
 
 
 def names(instances: Iterable[Expanded], *, without: Expanded | None = None) -> str:

@@ -441,7 +441,7 @@ class Operations:
             charge.release()
             del self._results[id]
 
-    async def run_synchronous(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def run_synchronous(self, work: Callable[[], Awaitable[object]]) -> None:
         """Run the work of a synchronous request in the background, wait for it, and propagate its exception.
 
         Raises:

@@ -668,13 +668,34 @@ class Lifecycle:
         return live
 
     @asynccontextmanager
-    async def exclusive(self, id: str, action: Action, volumes: Collection[str] = ()) -> AsyncIterator[None]:
+    async def exclusive(
+        self, id: str, action: Action, volumes: Collection[str] = (), others: Collection[str] = ()
+    ) -> AsyncIterator[None]:
         """Lock an instance for the block. Fails instead of queueing if another operation holds the lock.
 
         Args:
             volumes: IDs of custom volumes to lock with it, as by `VolumeSnapshots.locked`. They are waited for, while
                 the instance remains free.
+            others: IDs of further instances to lock in the same way.
         """
+        ids = [id, *others]
+        for one in ids:
+            await self._check_idle(one, action)
+        may_wait = bool(volumes or others)
+        async with AsyncExitStack() as stack:
+            with interruptible() if may_wait else nullcontext():  # A backup can hold a volume's lock for long.
+                await stack.enter_async_context(self._node.locks.hold_together(ids, volumes, action))
+            for one in ids if may_wait else ():  # Other operations on the instance may have come first.
+                check_created(current(self._node, one))
+                self._check_available(one, action)
+            if volumes:
+                await self._storage.volumes.snapshots.prepare_locked(volumes, action)
+            for one in ids:
+                await self.renames.retry_rollback(one)
+            yield
+
+    async def _check_idle(self, id: str, action: Action) -> None:
+        """Raise NodeError if an instance is busy, after waiting for work that its clients cannot foresee."""
         await self._wait_for_recovery(id, action)
         with trio.move_on_after(_SCHEDULED_WAIT_TIMEOUT):
             # No client has asked for a scheduled snapshot or for the cleanup after an exit or a transfer, so none
@@ -690,15 +711,6 @@ class Lifecycle:
         if (holder := self._node.locks.other_holder(id)) is not None:
             raise instance_busy(holder.text)
         self._check_available(id, action)
-        async with AsyncExitStack() as stack:
-            with interruptible() if volumes else nullcontext():  # A backup can hold a volume's lock for long.
-                await stack.enter_async_context(self._node.locks.hold_together([id], volumes, action))
-            if volumes:  # Other operations on the instance may have come first.
-                check_created(current(self._node, id))
-                self._check_available(id, action)
-                await self._storage.volumes.snapshots.prepare_locked(volumes, action)
-            await self.renames.retry_rollback(id)
-            yield
 
     async def _wait_for_recovery(self, id: str, action: Action) -> None:
         """Keep an action from overtaking crash recovery. Stops and most starts must also work without quorum."""

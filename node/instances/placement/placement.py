@@ -5,7 +5,7 @@ waits for another member.
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import trio
@@ -175,6 +175,7 @@ def choose_member(
     planned: Iterable[tuple[int, Workload]] = (),
     preferred: Collection[int] = (),
     needs_memory: bool = True,
+    companions: Sequence[Workload] = (),
 ) -> int:
     """Return the ID of the best member for an instance.
 
@@ -190,6 +191,7 @@ def choose_member(
         planned: Instances that have been assigned to a member ID, but are not yet recorded there.
         preferred: IDs of the members that have a replica. They come first among those that the placement group leaves.
         needs_memory: Reject members with less available memory than `limits.memory`, instead of ranking them last.
+        companions: The instances that go to the same member. It must suit them too, and have the memory for all.
 
     Raises:
         NoMemberFits: No member can take the instance.
@@ -209,10 +211,10 @@ def choose_member(
         if number in exclude or (among is not None and number not in among):
             continue
         reason = (
-            unsuitable(view, member, workload)
+            _unsuitable_for_any(view, member, [workload, *companions])
             or unscheduled(view, number, group)
             or ("" if number in online else "is offline" if member.phase == "member" else "is joining or leaving")
-            or (_lacks_memory(workload, memory.get(number)) if needs_memory else "")
+            or (_lacks_memory([workload, *companions], memory.get(number)) if needs_memory else "")
             or (placement_groups.refusal(placement_group, peers, number) if placement_group and not workload.id else "")
         )
         if reason:
@@ -237,21 +239,30 @@ def _peers(view: View, group: PlacementGroup, workload: Workload, planned: list[
     return Counter(number for id, number in locations.items() if id != workload.id)
 
 
-def resolve_target(view: View, node: Node, workload: Workload, target: str, exclude: Collection[int] = ()) -> int:
+def resolve_target(
+    view: View,
+    node: Node,
+    workload: Workload,
+    target: str,
+    exclude: Collection[int] = (),
+    companions: Sequence[Workload] = (),
+) -> int:
     """Return the ID of the member that `?target=NAME` names, or of the best one for `?target=@GROUP`.
 
     A member that is named is used regardless of its memory and its `scheduler.instance`.
 
     Args:
         exclude: IDs of members not to choose from a group.
+        companions: As for `choose_member`.
 
     Raises:
         NodeError: The member or group does not exist, or cannot take the instance.
     """
     if target.startswith(GROUP_PREFIX):
-        return choose_member(view, node, workload, group=target.removeprefix(GROUP_PREFIX), exclude=exclude)
+        group = target.removeprefix(GROUP_PREFIX)
+        return choose_member(view, node, workload, group=group, exclude=exclude, companions=companions)
     number = check_target(view, workload.project, member_db.resolve_target(view, target))
-    if reason := unsuitable(view, member_db.get_by_name(view, target), workload):
+    if reason := _unsuitable_for_any(view, member_db.get_by_name(view, target), [workload, *companions]):
         raise Invalid(f"Cannot move the instance: {target} {reason}")
     return number
 
@@ -320,6 +331,10 @@ def unsuitable(view: View, member: Member, workload: Workload) -> str:
     return ""
 
 
+def _unsuitable_for_any(view: View, member: Member, workloads: Iterable[Workload]) -> str:
+    return next(filter(None, (unsuitable(view, member, workload) for workload in workloads)), "")
+
+
 def lacks_hypervisor(view: View, number: int, hypervisor: str) -> str:
     """Return why a member with the given `Member.hypervisor` cannot run virtual machines, or "" if it can."""
     if not hypervisor:
@@ -338,10 +353,11 @@ def unscheduled(view: View, number: int, group: str = "") -> str:
     return f"has {SCHEDULER}={mode}" if mode == "manual" or (mode == "group" and not group) else ""
 
 
-def _lacks_memory(workload: Workload, memory: Memory | None) -> str:
-    if memory is None or _limit_bytes(workload.memory, memory) <= memory.memory_available:
+def _lacks_memory(workloads: Sequence[Workload], memory: Memory | None) -> str:
+    limits = [workload.memory for workload in workloads if workload.memory]
+    if memory is None or sum(_limit_bytes(limit, memory) for limit in limits) <= memory.memory_available:
         return ""
-    return f"has {memory.memory_available >> 20}MiB of memory available, but {_LIMIT} is {workload.memory}"
+    return f"has {memory.memory_available >> 20}MiB of memory available, but {_LIMIT} is {' + '.join(limits)}"
 
 
 def _least_loaded(
@@ -368,7 +384,7 @@ def _least_loaded(
         is_low = own is not None and own.memory_available < own.memory_total * _LOW_MEMORY
         # Equal servers differ by a few megabytes, which must not outweigh the number of instances.
         room = round(uncommitted[number] / 2**26)
-        return -volumes[number], bool(_lacks_memory(workload, own)), is_low, -room, counts[number], number
+        return -volumes[number], bool(_lacks_memory([workload], own)), is_low, -room, counts[number], number
 
     return min(candidates, key=rank)
 
