@@ -1,6 +1,6 @@
 """The /1.0/instances endpoints. Any member serves them for the whole cluster."""
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -39,7 +39,7 @@ from lxdnode.node.evacuation.policy import LIVE_MIGRATE, announce_pause, live_ob
 from lxdnode.node.exports import importer
 from lxdnode.node.images.records import is_remote
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import name_reservations, snapshot_db, states
+from lxdnode.node.instances import groups, name_reservations, snapshot_db, states
 from lxdnode.node.instances.config import validation, volatile
 from lxdnode.node.instances.intents import wait_for_recovery
 from lxdnode.node.instances.lifecycle import creation
@@ -431,6 +431,10 @@ async def rename_or_move_instance(request: ApiRequest) -> Response:
     if overrides and not (body.migration and (body.pool or body.project or request.query.get("target"))):
         raise Invalid("Only a move to a member, pool or project can override settings. Update the instance instead")
     is_local_move = body.migration and (overrides or body.pool or body.project not in ("", request.project))
+    if body.with_group and (is_local_move or not (body.migration and request.query.get("target"))):
+        raise Invalid(
+            '"with_group" needs "migration" and a target member, and allows no other pool, project or setting'
+        )
     if (
         not is_local_move
         and body.migration
@@ -439,10 +443,11 @@ async def rename_or_move_instance(request: ApiRequest) -> Response:
     ):
         return taken
     instance = await find_local_instance(request)
+    others = _rest_of_group(request, instance) if body.with_group else []
     if is_local_move or (body.migration and body.project and not request.query.get("target")):
         return await _move_in_steps(request, instance, body, overrides)
     if body.migration and request.query.get("target"):
-        move = _plan_member_move(request, instance, body.name or instance.name, body.live)
+        move = _plan_member_move(request, instance, body.name or instance.name, body.live, others)
         return start_operation(request, "Moving instance", instance.name, move, deferred_cancel=True, heavy=True)
     if body.migration:
         live = request.services.instances.remote_copies.is_live(instance.id, body.live)
@@ -475,6 +480,14 @@ def _authorize_move(request: ApiRequest, body: InstancePost) -> None:
         request.require(Entitlement.CREATE, body.project)
         request.require(Entitlement.FILES, instance=name)
         request.require(Entitlement.DELETE, instance=name)
+
+
+def _rest_of_group(request: ApiRequest, instance: Expanded) -> list[Expanded]:
+    """Return the instances with which one shares local volumes, or raise Forbidden unless the client may move each."""
+    others = [one for one in groups.of(request.node.store.view(), instance) if one.id != instance.id]
+    for one in others:
+        request.require(Entitlement.EDIT, instance=one.name)
+    return others
 
 
 async def _move_in_steps(
@@ -581,20 +594,27 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
 
 
 def _plan_member_move(
-    request: ApiRequest, instance: Expanded, name: str, live: bool
+    request: ApiRequest, instance: Expanded, name: str, live: bool, others: Sequence[Expanded] = ()
 ) -> Callable[[Operation], Awaitable[None]]:
-    """Check a move to the member `target`, and return its work. A running instance restarts unless it moves `live`."""
+    """Check a move to the member `target`, and return its work. A running instance restarts unless it moves `live`.
+
+    Args:
+        others: The rest of its group, which moves with it by a restart.
+    """
+    group = [instance, *others]
+    live = live and not others
     view = request.node.store.view()
     requestor = request.caller.author
     own = request.services.instances
     # Clients ask for a live move by default, so only the instance's key says that a restart is not acceptable.
     if instance.config.get("cluster.evacuate") != LIVE_MIGRATE:
         live = live and own.runner.can_checkpoint(instance.type) and not needs_restart(view, instance)
-    obstacles = move_volumes.obstacles(view, instance)
+    obstacles = move_volumes.obstacles(view, group)
     workload = move_volumes.workload(view, instance, is_live=live)
+    companions = [move_volumes.workload(view, one, is_live=False) for one in others]
     try:
         target = placement.resolve_target(
-            view, request.node, workload, request.query["target"], exclude={request.node.member, *obstacles}
+            view, request.node, workload, request.query["target"], {request.node.member, *obstacles}, companions
         )
     except placement.NoMemberFits as error:
         raise NodeError(". ".join(dict.fromkeys([str(error), *obstacles.values()]))) from None
@@ -602,7 +622,7 @@ def _plan_member_move(
         raise Invalid(f"Instance {instance.name} is on member {request.query['target']} already")
     if target not in request.node.members.reachable():
         raise Invalid(with_remedy("Target node is offline", "Start that cluster member, or choose another target"))
-    is_running = instance.status.state != STOPPED
+    is_running = any(one.status.state != STOPPED for one in group)
     if target in obstacles:
         raise Invalid(obstacles[target])
     if is_running and live and not own.runner.can_checkpoint(instance.type):
@@ -613,17 +633,23 @@ def _plan_member_move(
     if is_running and live and (reason := live_obstacle(instance)):
         raise Invalid(f"{reason}. To restart it on the target instead, use --stateless")
     _check_new_name(view, instance, instance.project, name)
-    if backups := ", ".join(backup_db.names_preventing_move(view, instance.id)):
-        raise Invalid(f"Instance has backups, which a move would delete: download and delete them first ({backups})")
+    for one in group:
+        if backups := ", ".join(backup_db.names_preventing_move(view, one.id)):
+            which = f'Instance "{one.name}"' if others else "Instance"
+            raise Invalid(f"{which} has backups, which a move would delete: download and delete them first ({backups})")
+    ids = [one.id for one in others]
 
     async def move(operation: Operation) -> None:
         if is_running and (not live or moves_saved_state(view, instance)):
             if live:
                 operation.progress("move_progress")(announce_pause(view, instance))
             job = Job(requestor, lambda _text: None)
-            await own.evacuations.move_with_restart(job, instance.id, target, name, stateful=live)
+            await own.evacuations.move_with_restart(job, instance.id, target, name, stateful=live, others=ids)
         else:
-            await own.move_source.send(instance.id, target, name, operation.id, requestor, live_migration=is_running)
+            send = partial(own.move_source.send, instance.id, target, name, operation.id, requestor)
+            await send(live_migration=is_running, others=ids)
+        moved = sorted([name, *(one.name for one in others)])
+        operation.update(metadata={"instances": moved, "location": name_of(view, target)})
 
     return move
 

@@ -102,6 +102,7 @@ class InstancePost(msgspec.Struct):
 
     `live` (the default) includes the state of running processes. `pool` and `project` move it within this server.
     A move can override `config`, `devices` and `profiles`. Go clients send these three names capitalized.
+    `with_group` moves the instances with which it shares local volumes to the member `target` too, by a restart.
     """
 
     name: Name = ""
@@ -112,6 +113,7 @@ class InstancePost(msgspec.Struct):
     container_only: bool = False
     instance_only: bool = False
     allow_inconsistent: bool = False
+    with_group: bool = False
     target: Target | None = None
     config: dict[str, str] = {}
     devices: dict[str, dict[str, str]] = {}

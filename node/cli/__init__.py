@@ -31,6 +31,7 @@ _MODULES = {
     "launch": "launch",
     "load-balancer": "load_balancers",
     "logs": "logs",
+    "move": "moves",
     "notification": "notifications",
     "placement-group": "placement_groups",
     "pull": "oci_images",

@@ -134,7 +134,7 @@ async def _failover(node: Node) -> Protection:
     async for instance in Sliced(failover_status.requested(view)):
         current = failover_status.status_of(view, instance, node.members)
         states[current.status] += 1
-        if current.replica_interval and current.replica_interval > failover_status.interval(instance):
+        if current.replica_interval and current.replica_interval > failover_status.interval([instance]):
             lengthened.append(current.replica_interval)
     if not states:
         return Protection("Not set up", "No instance would fail over to another member.")

@@ -8,9 +8,9 @@ which a guest resets if it finishes its shutdown under the next daemon. Rejected
 move instances with nobody watching.
 """
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 import structlog
@@ -57,12 +57,14 @@ class Job:
         report: Receives progress messages.
         mode: Overrides `cluster.evacuate` unless it is "".
         on_stopped: Receives each instance that an evacuation leaves stopped, and the reason.
+        moved: IDs of the instances whose move has been attempted. A group is not restarted for each of them.
     """
 
     requestor: str
     report: Callable[[str], None]
     mode: str = ""
     on_stopped: Callable[[Expanded, str], None] = lambda _instance, _reason: None
+    moved: set[str] = field(default_factory=set)
 
 
 class Evacuations:
@@ -102,18 +104,22 @@ class Evacuations:
 
         await self._run(job, "restore", is_due, groups.START_PRIORITY, self._restore_instance)
 
-    async def move_with_restart(self, job: Job, id: str, target: int, name: str, *, stateful: bool = False) -> None:
+    async def move_with_restart(
+        self, job: Job, id: str, target: int, name: str, *, stateful: bool = False, others: Sequence[str] = ()
+    ) -> None:
         """Stop an instance of this member, move it to the member `target`, and start it there under `name`.
 
         Args:
             stateful: Keep the running state of a virtual machine for which `policy.moves_saved_state` holds.
+            others: IDs of the other instances of its group, which move with it.
 
         Raises:
             NodeError: The move or the start failed. The instance runs here again, unless the message says otherwise.
         """
+        ids = [id, *others]
         former = self._get(id).name
-        await self._relocate(job, id, target, policy.LIVE_MIGRATE if stateful else policy.MIGRATE, name)
-        await self._start_or_return(job, id, self._node.member, former)
+        await self._relocate(job, ids, target, policy.LIVE_MIGRATE if stateful else policy.MIGRATE, name)
+        await self._start_or_return(job, ids, self._node.member, former)
 
     def interrupted_moves(self, leaving: Collection[str]) -> list[str]:
         """Return the IDs of the instances that were stopped for a move which the previous daemon process left undone.
@@ -143,20 +149,23 @@ class Evacuations:
         job = Job(f"member:{self._node.member}", lambda _text: None)
         with suppress(NotFound):
             async with self._turn(id):
-                if id in self._unstarted and self._get(id).status.stopped_for:
-                    await self._restart(job, id)
+                group = groups.of(self._node.store.view(), self._get(id))
+                due = [one.id for one in group if one.id in self._unstarted and one.status.stopped_for]
+                await self._restart(job, due)
         self._unstarted.discard(id)
 
-    async def _restart(self, job: Job, id: str) -> None:
-        await self._wait_until_settled(id)
-        if self._get(id).record.member == self._node.member:
-            await self.steps.finish_stop(id, job.requestor)
-        if not self._node.shutdown.is_set():  # Otherwise the next daemon process starts it.
-            await self._start(job, id)
+    async def _restart(self, job: Job, ids: Sequence[str]) -> None:
+        for id in ids:
+            await self._wait_until_settled(id)
+            if self._get(id).record.member == self._node.member:
+                await self.steps.finish_stop(id, job.requestor)
+        if not self._node.shutdown.is_set():  # Otherwise the next daemon process starts them.
+            await self._start(job, ids)
 
     def _turn(self, id: str) -> AbstractAsyncContextManager[None]:
-        """Keep `finish_move` and an evacuation or restore from working on one instance at the same time."""
-        return self._node.locks.hold_briefly(f"{_LOCK}:{id}")
+        """Keep `finish_move` and an evacuation or restore from working on one group at the same time."""
+        oldest = groups.of(self._node.store.view(), self._get(id))[0]
+        return self._node.locks.hold_briefly(f"{_LOCK}:{oldest.id}")
 
     async def _run(
         self,
@@ -177,7 +186,7 @@ class Evacuations:
             # An instance that was already on its way to this member shows up in a later round.
             while due := [instance for instance in self._instances(seen) if is_due(instance)]:
                 seen.update(instance.id for instance in due)
-                for instance in groups.in_order(due, priority):
+                for instance in (one for one in groups.in_order(due, priority) if one.id not in job.moved):
                     if failure := await self._attempt(job, instance, is_due, handle):
                         failures.append(f"\n - {_label(instance)}: {failure}")
             subject = "instances" if failures else "addresses"
@@ -242,7 +251,9 @@ class Evacuations:
         member = self._node.member
         view = self._node.store.view()
         if instance.record.member != member:
-            await self._start_or_return(job, id, member)
+            ids = [id, *(one.id for one in volumes.must_move_with(view, instance, member))]
+            job.moved.update(ids)
+            await self._start_or_return(job, ids, member)
             return
         decision = plan.decide(view, self._node, instance, job.mode)
         if decision.mode == plan.FAIL:
@@ -252,12 +263,15 @@ class Evacuations:
         if not decision.target:
             await self._stop(job, instance, decision)
             return
-        job.report(f'Migrating {_label(instance)} to "{self._name(decision.target)}"')
-        # An instance that is here because another member was evacuated still returns to that member.
-        if db.origin_of(instance) not in (other.number for other in members(view)):
-            await self._set_origin(job, instance, member)
+        ids = [id, *decision.others]
+        job.moved.update(ids)
+        for one in map(self._get, ids):
+            job.report(f'Migrating {_label(one)} to "{self._name(decision.target)}"')
+            # An instance that is here because another member was evacuated still returns to that member.
+            if db.origin_of(one) not in (other.number for other in members(view)):
+                await self._set_origin(job, one, member)
         try:
-            await self._relocate(job, id, decision.target, decision.mode)
+            await self._relocate(job, ids, decision.target, decision.mode)
         except cancellation.OperationCancelled:
             raise
         except NodeError:
@@ -265,7 +279,7 @@ class Evacuations:
                 raise
             await self._evacuate_instance(job, self._get(id))  # The target's own evacuation has begun meanwhile.
         else:
-            await self._start_or_return(job, id, member)
+            await self._start_or_return(job, ids, member)
 
     async def _stop(self, job: Job, instance: Expanded, decision: plan.Decision) -> None:
         """Stop an instance. Raise NodeError unless that is what was asked for, because `lxc` shows only errors."""
@@ -287,26 +301,37 @@ class Evacuations:
             raise NodeError("It was shut down, because CRIU is missing or cannot checkpoint it. See the daemon's log")
 
     async def _restore_instance(self, job: Job, instance: Expanded) -> None:
-        id, member, source = instance.id, self._node.member, instance.record.member
-        is_returning = db.origin_of(instance) == member
-        if source != member and is_returning:
-            job.report(f'Migrating {_label(instance)} from "{self._name(source)}"')
-            view = self._node.store.view()
-            mode = policy.move_mode(view, instance, job.mode)
-            workload = volumes.workload(view, instance, is_live=mode == policy.LIVE_MIGRATE)
-            placement.resolve_target(view, self._node, workload, self._name(member))
-            volumes.carried(view, instance, member, needs_all=policy.requested_mode(instance, job.mode) == policy.AUTO)
-            relocate = partial(self._relocate, job, id, member, mode)
-            try:
-                await run_until(relocate, partial(self._abort_if_cancelled, job, id, source))
-            except Unavailable:
-                if self._get(id).record.member != member:  # Otherwise only the source's response is lost.
-                    raise
-            await self._start_or_return(job, id, source)
+        member = self._node.member
+        view = self._node.store.view()
+        needs_all = policy.requested_mode(instance, job.mode) == policy.AUTO
+        group = [instance]
+        if instance.record.member != member and db.origin_of(instance) == member:
+            group += volumes.must_move_with(view, instance, member, needs_all=needs_all)
+            job.moved.update(one.id for one in group)
+            await self._bring_back(job, group, needs_all=needs_all)
         else:
-            await self._start(job, id)
-        if is_returning:
-            await self._set_origin(job, instance, 0)
+            await self._start(job, [instance.id])
+        for one in (one for one in group if db.origin_of(one) == member):
+            await self._set_origin(job, one, 0)
+
+    async def _bring_back(self, job: Job, group: list[Expanded], *, needs_all: bool) -> None:
+        member = self._node.member
+        view = self._node.store.view()
+        ids = [one.id for one in group]
+        source = group[0].record.member
+        mode = policy.move_mode(view, group[0], job.mode) if len(group) == 1 else policy.MIGRATE
+        for one in group:
+            job.report(f'Migrating {_label(one)} from "{self._name(source)}"')
+            workload = volumes.workload(view, one, is_live=mode == policy.LIVE_MIGRATE)
+            placement.resolve_target(view, self._node, workload, self._name(member))
+        volumes.carried_by_all(view, group, member, needs_all=needs_all)
+        relocate = partial(self._relocate, job, ids, member, mode)
+        try:
+            await run_until(relocate, partial(self._abort_if_cancelled, job, ids[0], source))
+        except Unavailable:
+            if self._get(ids[0]).record.member != member:  # Otherwise only the source's response is lost.
+                raise
+        await self._start_or_return(job, ids, source)
 
     async def _abort_if_cancelled(self, job: Job, id: str, source: int) -> None:
         """Once a client cancels, roll back a move that the member `source` carries out. This never returns."""
@@ -317,43 +342,52 @@ class Evacuations:
             await self._transact(job, "cancel the move of an instance", lambda tx: db.abort_copy(tx, id, source))
         await trio.sleep_forever()
 
-    async def _start_or_return(self, job: Job, id: str, source: int, former_name: str = "") -> None:
-        """Start an instance that has been moved. If it cannot start there, move it back to `source` and start it."""
-        target = self._get(id).record.member
+    async def _start_or_return(self, job: Job, ids: list[str], source: int, former_name: str = "") -> None:
+        """Start instances that have been moved. If one cannot start there, move all back to `source` and start them."""
+        target = self._get(ids[0]).record.member
         try:
-            await self._start(job, id)
+            await self._start(job, ids)
         except Unavailable as error:
-            self._unstarted.add(id)
-            self.finish_move(id)
+            self._unstarted.update(ids)
+            for id in ids:
+                self.finish_move(id)
             raise Unavailable(f"{error}. The instance has moved, and starts when its member is back") from None
         except (NodeError, DriverError) as error:
             await self._node.store.confirm()
-            if self._get(id).record.member != target:  # Another request has moved it on, and that must stand.
-                await self._start(job, id)
+            if self._get(ids[0]).record.member != target:  # Another request has moved it on, and that must stand.
+                await self._start(job, ids)
                 return
-            failure = f"It does not start on {self._name(target)}: {error}"
+            subject = "It" if len(ids) == 1 else f"The group of {groups.names(map(self._get, ids))}"
+            failure = f"{subject} does not start on {self._name(target)}: {error}"
             try:
                 with cancellation.shielded():
-                    await self._relocate(job, id, source, policy.MIGRATE, former_name)
-                await self._start(job, id)
+                    await self._relocate(job, ids, source, policy.MIGRATE, former_name)
+                await self._start(job, ids)
             except (NodeError, DriverError) as second:
                 raise NodeError(f"{failure}. Returning it to {self._name(source)} failed too: {second}") from None
             raise NodeError(f"{failure}. It is running on {self._name(source)} again") from None
 
-    async def _relocate(self, job: Job, id: str, target: int, mode: str, name: str = "") -> None:
+    async def _relocate(self, job: Job, ids: list[str], target: int, mode: str, name: str = "") -> None:
+        id, *others = ids
         await self._check_reachable(target)
         new_name = "" if name == self._get(id).name else name
-        request = Relocation(self._node.member, target, mode, lifecycle_events.requestor_of(job.requestor), new_name)
+        requestor = lifecycle_events.requestor_of(job.requestor)
+        request = Relocation(self._node.member, target, mode, requestor, new_name, others)
         await self._on_owner(id, "relocate", request, partial(self.steps.relocate, id, request, job.requestor))
 
-    async def _start(self, job: Job, id: str) -> None:
-        instance = self._get(id)
-        if instance.status.stopped_for or (instance.status.state == STOPPED and policy.should_run(instance)):
-            job.report(f"Starting {_label(instance)}")
-            request = Resumption(lifecycle_events.requestor_of(job.requestor))
-            await self._on_owner(id, "resume", request, partial(self.steps.start, id, job.requestor))
+    async def _start(self, job: Job, ids: Sequence[str]) -> None:
+        await groups.start_in_order(map(self._get, ids), partial(self._start_one, job))
 
-    async def _on_owner(self, id: str, step: str, body: object, local: Callable[[], Awaitable[None]]) -> None:
+    async def _start_one(self, job: Job, id: str) -> bool:
+        instance = self._get(id)
+        if not (instance.status.stopped_for or (instance.status.state == STOPPED and policy.should_run(instance))):
+            return False
+        job.report(f"Starting {_label(instance)}")
+        request = Resumption(lifecycle_events.requestor_of(job.requestor))
+        await self._on_owner(id, "resume", request, partial(self.steps.start, id, job.requestor))
+        return True
+
+    async def _on_owner(self, id: str, step: str, body: object, local: Callable[[], Awaitable[object]]) -> None:
         """Run a step on the member that has an instance: call `local`, or send `body` to that member.
 
         Raises:

@@ -30,11 +30,13 @@ class Decision:
         mode: One of `policy.MODES`, or `FAIL` if the instance should move but cannot.
         target: ID of the member that it moves to, or 0.
         reason: Why it does not move, or why a virtual machine does not move live or is paused for long.
+        others: IDs of the instances that move with it, because they share volumes.
     """
 
     mode: str
     target: int = 0
     reason: str = ""
+    others: tuple[str, ...] = ()
 
 
 class PlannedInstance(msgspec.Struct):
@@ -45,7 +47,7 @@ class PlannedInstance(msgspec.Struct):
             that stays, and `fail` for one that should move but cannot.
         target: The member that it moves to, or "".
         volumes: The custom volumes that move with it, as POOL/NAME.
-        reason: Why it does not move, or why a virtual machine does not move live or is paused for long, or "".
+        reason: Why it does not move, moves with others, does not move live or is paused for long, or "".
     """
 
     name: str
@@ -73,8 +75,12 @@ def decide(
         return Decision(requested, reason=f"{'The mode' if override else 'cluster.evacuate'} is {requested}")
     if requested == policy.AUTO and (reason := policy.host_dependency(view, instance)):
         return Decision(policy.STOP, reason=reason)
-    obstacles = volumes.obstacles(view, instance, needs_all=requested == policy.AUTO)
-    mode = policy.move_mode(view, instance, override)
+    others = volumes.must_move_with(view, instance, needs_all=requested == policy.AUTO)
+    if others and (decision := _keep_group(view, instance, others, override)):
+        return decision
+    group = [instance, *others]
+    obstacles = volumes.obstacles(view, group, needs_all=requested == policy.AUTO)
+    mode = policy.MIGRATE if others else policy.move_mode(view, instance, override)
     workload = volumes.workload(view, instance, is_live=mode == policy.LIVE_MIGRATE)
     choose = partial(
         placement.choose_member,
@@ -83,7 +89,8 @@ def decide(
         exclude={instance.record.member, *obstacles},
         planned=list(planned),
         preferred={int(member) for member, one in view.all(REPLICAS, instance.id) if one.state != "discarded"},
-        needs_memory=instance.status.state != STOPPED or policy.should_run(instance),
+        needs_memory=any(one.status.state != STOPPED or policy.should_run(one) for one in group),
+        companions=[volumes.workload(view, one, is_live=False) for one in others],
     )
     live_obstacle = "" if instance.status.state == STOPPED else policy.live_obstacle(instance)
     try:
@@ -102,6 +109,9 @@ def decide(
         elif requested == policy.AUTO:
             return Decision(policy.STOP, reason=". ".join(reasons))
         return Decision(FAIL, reason=". ".join([*reasons, "To stop the instance instead, set cluster.evacuate=stop"]))
+    if others:
+        reason = f"It shares a volume with {groups.names(others)}, so they move together"
+        return Decision(mode, target, reason, tuple(one.id for one in others))
     is_live = requested == policy.LIVE_MIGRATE and instance.status.state != STOPPED
     if is_live and live_obstacle:
         return Decision(FAIL, reason=f"{live_obstacle}. To restart it instead, set cluster.evacuate=migrate")
@@ -114,18 +124,40 @@ def decide(
     return Decision(mode, target, live_obstacle if requested == policy.AUTO else "")
 
 
+def _keep_group(view: View, instance: Expanded, others: list[Expanded], override: str) -> Decision | None:
+    """Decide about an instance whose group cannot move by a restart. Return None if it can."""
+    for one in (instance, *others):
+        subject = "It" if one is instance else f'It shares a volume with "{one.name}", which'
+        mode = policy.requested_mode(one, override)
+        if mode in policy.STOP_MODES or (mode == policy.AUTO and policy.host_dependency(view, one)):
+            reason = f"{subject} stays on its member"
+            if policy.requested_mode(instance, override) == policy.AUTO:
+                return Decision(policy.STOP, reason=reason)
+            return Decision(FAIL, reason=f"{reason}. To stop the instance instead, set cluster.evacuate=stop")
+        if mode == policy.LIVE_MIGRATE and one.status.state != STOPPED:
+            reason = f"{subject} cannot be live-migrated with a shared volume"
+            return Decision(FAIL, reason=f"{reason}. To restart it instead, set cluster.evacuate=migrate")
+        if reason := policy.backup_obstacle(view, one.id):
+            return Decision(FAIL, reason=reason if one is instance else f"{subject} cannot move. {reason}")
+    return None
+
+
 async def preview(view: View, node: Node, member: int, override: str) -> list[PlannedInstance]:
     """Return what the evacuation of a member would do with its instances now, in order."""
     own = [expand(view, id) async for id, record in Sliced(view.all(INSTANCES)) if record.member == member]
     planned = list[tuple[int, placement.Workload]]()
+    targets = dict[str, int]()
     rows = []
     async for instance in Sliced(groups.in_order(own, groups.STOP_PRIORITY)):
         decision = decide(view, node, instance, override, planned)
+        if decision.target:  # The evacuation decides once for a group.
+            decision = replace(decision, target=targets.get(instance.id, decision.target))
+            targets |= dict.fromkeys(decision.others, decision.target)
         state = instance.status.state
         row = PlannedInstance(instance.name, instance.project, state, decision.mode, "", [], decision.reason)
         if decision.target:
             planned.append((decision.target, placement.Workload.of(instance)))
-            carried = volumes.carried(view, instance, decision.target)
+            carried = volumes.carried(view, instance, decision.target, group=(instance.id, *decision.others))
             located = (volumes_db.locate(view, group[-1].id) for group in carried)
             row.volumes = sorted(f"{pool}/{volume.name}" for pool, volume in located)
             row.target = name_of(view, decision.target)

@@ -1,7 +1,7 @@
 """The steps of an evacuation or restore that run on the member that has the instance: stop, move and start."""
 
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import msgspec
@@ -10,11 +10,11 @@ import structlog
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.evacuation import db, policy
-from lxdnode.node.instances import intents
+from lxdnode.node.instances import groups, intents
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.moves.db import MoveAborted
@@ -35,6 +35,7 @@ class Relocation(msgspec.Struct):
         mode: `auto`, `migrate` or `live-migrate`.
         requestor: The client that asked for the evacuation or restore, for the lifecycle events.
         name: The instance's name after the move, or "" to keep it.
+        others: IDs of the other instances of its group, which move with it. The mode must then be `migrate`.
     """
 
     member: int
@@ -42,6 +43,7 @@ class Relocation(msgspec.Struct):
     mode: str
     requestor: dict[str, str] = {}
     name: str = ""
+    others: list[str] = []
 
 
 class Resumption(msgspec.Struct):
@@ -111,28 +113,43 @@ class EvacuationSteps:
         try:
             await self._relocate(id, request, requestor)
         except (NodeError, DriverError, OSError) as error:
-            instance = self._get(id)
-            if instance.record.member == self._node.member and instance.status.stopped_for:
-                try:
-                    await self.start(id, requestor)
-                except (NodeError, DriverError) as second:
-                    raise NodeError(f"{error}. It could not be started again either: {second}") from None
+            group = self._existing([id, *request.others])
+            stopped = [one for one in group if one.record.member == self._node.member and one.status.stopped_for]
+            try:
+                await groups.start_in_order(stopped, partial(self.start, requestor=requestor))
+            except (NodeError, DriverError) as second:
+                raise NodeError(f"{error}. It could not be started again either: {second}") from None
             raise
 
+    async def _stop_group(self, member: int, requestor: str, running: Sequence[InstanceHandle]) -> None:
+        """Stop the locked instances of a move by `boot.stop.priority`."""
+        handles = {live.id: live for live in running}
+        ordered = groups.in_order(map(self._get, handles), groups.STOP_PRIORITY)
+        for later in (one for one in ordered[1:] if handles[one.id].running.alive):  # It may exit without its peer.
+            await self._transact(later.id, requestor, partial(db.set_stopped_for, id=later.id, member=member))
+        for instance in ordered:
+            await self._stop(instance.id, member, requestor, handles[instance.id])
+
     async def _relocate(self, id: str, request: Relocation, requestor: str) -> None:
-        stop = partial(self._stop, id, request.member, requestor)
-        async with self._node.locks.hold(id, Action.MOVE):
-            intents.current(self._node, id)
-            if reason := policy.backup_obstacle(self._node.store.view(), id):
-                raise NodeError(reason)
-            live, instance = self._runner.live(id), self._get(id)
-            if live is None and policy.should_run(instance):
-                await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=request.member))
-            elif live and (instance.status.stopped_for or self._needs_early_stop(id, request)):
-                await stop(live)
-            elif live and request.mode == policy.LIVE_MIGRATE:
-                await self._prepare_live_move(instance, live, request, requestor)
-        send = partial(self._moves.send, id, request.target, request.name or instance.name, requestor=requestor)
+        ids = [id, *request.others]
+        stop = partial(self._stop_group, request.member, requestor)
+        async with self._node.locks.hold_together(ids, (), Action.MOVE):
+            for one in ids:
+                intents.current(self._node, one)
+                if reason := policy.backup_obstacle(self._node.store.view(), one):
+                    raise NodeError(reason if one == id else f'"{self._get(one).name}" must move with it. {reason}')
+            for one in ids:
+                if self._runner.live(one) is None and policy.should_run(self._get(one)):
+                    await self._transact(one, requestor, partial(db.set_stopped_for, id=one, member=request.member))
+            running = [live for live in map(self._runner.live, ids) if live]
+            instance = self._get(id)
+            is_stopping = any(self._get(live.id).status.stopped_for for live in running)
+            if is_stopping or any(self._needs_early_stop(one, request) for one in ids):
+                await stop(running)
+            elif running and request.mode == policy.LIVE_MIGRATE:
+                await self._prepare_live_move(instance, running[0], request, requestor)
+        name = request.name or instance.name
+        send = partial(self._moves.send, id, request.target, name, requestor=requestor, others=request.others)
         if request.mode == policy.LIVE_MIGRATE:
             if self._runner.live(id):
                 self._runner.require_checkpoints(instance.type, "Unable to perform container live migration.")
@@ -170,8 +187,8 @@ class EvacuationSteps:
     def _may_checkpoint(self, live: InstanceHandle) -> bool:
         return self._runner.can_checkpoint(live.type) and not live.is_frozen
 
-    async def start(self, id: str, requestor: str) -> None:
-        """Start an instance if it was running before the evacuation or restore."""
+    async def start(self, id: str, requestor: str) -> bool:
+        """Start an instance if it was running before the evacuation or restore, and return whether it was due."""
         await self._node.wait_until_ready()
         async with self._node.locks.hold(id, Action.START):
             instance = intents.current(self._node, id)
@@ -181,10 +198,15 @@ class EvacuationSteps:
                 if instance.phase != "created":
                     raise NodeError("The outcome of its move is not known yet")
                 await self._runner.start(id, stateful=self._get(id).status.stateful)
+                return True
+        return False
 
     async def _transact(self, id: str, requestor: str, func: Callable[[Tx], None]) -> None:
         request = f"evacuate instance {self._reports.name(id)}"
         await self._node.store.transact(func, requestor=requestor, request=request)
+
+    def _existing(self, ids: Sequence[str]) -> list[Expanded]:
+        return [self._get(id) for id in ids if self._node.store.view().get(INSTANCES, id)]
 
     def _get(self, id: str) -> Expanded:
         return expand(self._node.store.view(), id)

@@ -2,7 +2,7 @@
 
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
@@ -25,7 +25,7 @@ from lxdnode.node.failover.records import (
     pending_handover,
     replicas_of,
 )
-from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.records import INSTANCES, Expanded
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
@@ -209,17 +209,16 @@ def _candidates(view: View, instance: Expanded, members: Members) -> list[tuple[
     if not failover_policy.needs_replica(view, instance):
         return []
     obstacles = db.standby_obstacles(view, instance, members)
-    replicas = [(member, one) for member, one in replicas_of(view, instance.id) if member != owner and one.copies]
-    if any(
-        member in reachable and not obstacles[member] and db.is_usable(view, instance, one) for member, one in replicas
-    ):
+    group = groups.of(view, instance)
+    replicas = [one for one in db.group_replicas(view, group) if one.replica.copies]
+    if any(one.member in reachable and not obstacles[one.member] and one.is_usable for one in replicas):
         return []
     found = [
         (entry.member, entry.key, describe(view, entry, members))
         for entry in _of_instance(view, instance.id)
         if entry.member != owner and entry.record.states  # Without states, a takeover had not finished there.
     ]
-    for member, replica in replicas:
+    for member, replica in ((one.member, one.replica) for one in replicas):
         location = name_of(view, member)
         problem = "" if member in reachable else f"{location} is offline"
         until = to_datetime(replica.taken_at)
@@ -228,11 +227,21 @@ def _candidates(view: View, instance: Expanded, members: Members) -> list[tuple[
         )
         found.append((member, OLD_REPLICA, copy))
     for member, choice, copy in (one for one in found if not one[2].problem):
-        if obstacles[member]:
-            copy.problem = f"{copy.location} {obstacles[member]}"
-        elif name := db.missing_volume(view, instance, db.data_to_start(view, instance.id, member, choice)):
-            copy.problem = f'it lacks the volume "{name}"'
+        obstacle = obstacles[member]
+        copy.problem = f"{copy.location} {obstacle}" if obstacle else _missing_data(view, group, member, choice)
     return sorted(found, key=lambda one: one[2].until, reverse=True)
+
+
+def _missing_data(view: View, group: list[Expanded], member: int, choice: str) -> str:
+    """Return what a member lacks to start a group from the copy `choice` of one of its instances, or ""."""
+    try:
+        for one in db.with_replica(view, group):
+            data = db.data_to_start(view, one.id, member, db.matching_copy(view, one, member, choice))
+            if name := db.missing_volume(view, one, data):
+                return f'it lacks the volume "{name}"'
+    except NodeError as error:
+        return str(error)
+    return ""
 
 
 def startable(view: View, instance: Expanded, members: Members) -> list[DataCopy]:
@@ -250,7 +259,7 @@ def choose(view: View, instance: Expanded, members: Members, name: str) -> tuple
     if not candidates:
         raise NodeError("a copy can be chosen only while its member is offline and no replica can take over")
     for member, choice, copy in (one for one in candidates if one[2].name == name):
-        if problem := copy.problem or failover_policy.volume_obstacle(view, instance):
+        if problem := copy.problem or failover_policy.group_obstacle(view, instance):
             raise NodeError(f'"{name}" cannot be started: {problem}')
         return member, choice
     raise NodeError(f'it has no copy "{name}". Choose one of {", ".join(one[2].name for one in candidates)}')
@@ -276,19 +285,20 @@ def pending(view: View, member: int, key: str) -> Divergence:
     return record
 
 
-def discard_unchanged(tx: Tx, member: int, key: str, compared: Divergence) -> None:
+def discard_unchanged(tx: Tx, member: int, compared: Mapping[str, Divergence]) -> None:
     """Record that nothing has diverged in the volumes that a member is setting aside, so that nothing was lost.
 
     Args:
-        compared: Their record before the comparison. A failover to an older copy since then voids the result.
+        compared: The records of a group before the comparison, by key. A failover to an older copy since then voids
+            the result.
     """
-    record = pending(tx, member, key)
-    if record != compared:
+    if any(pending(tx, member, key) != record for key, record in compared.items()):
         return
-    tx.put(DIVERGENCES, key, msgspec.structs.replace(record, is_discarded=True), str(member))
-    past = tx.get(FAILOVERS, record.container)
-    if past and record.states and (past.source, past.lost_since, past.copy) == (member, record.since, ""):
-        tx.put(FAILOVERS, record.container, msgspec.structs.replace(past, lost_since=0.0))
+    for key, record in compared.items():
+        tx.put(DIVERGENCES, key, msgspec.structs.replace(record, is_discarded=True), str(member))
+        past = tx.get(FAILOVERS, record.container)
+        if past and record.states and (past.source, past.lost_since, past.copy) == (member, record.since, ""):
+            tx.put(FAILOVERS, record.container, msgspec.structs.replace(past, lost_since=0.0))
 
 
 def record_kept(

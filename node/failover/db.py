@@ -3,8 +3,9 @@
 import calendar
 import time
 import uuid
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 import msgspec
 
@@ -29,12 +30,12 @@ from lxdnode.node.failover.records import (
     PastFailover,
     Replica,
     VolumeRef,
+    handed_over_with,
     pending_handover,
     replicas_of,
 )
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import failover_policy, snapshot_db
-from lxdnode.node.instances.config.instance_keys import FAILOVER_STANDBY
+from lxdnode.node.instances import failover_policy, groups, snapshot_db
 from lxdnode.node.instances.config.volatile import split
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import BACKUPS, INSTANCES, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
@@ -61,6 +62,8 @@ _FILE_KEYS = ("volatile.last_state.idmap", "volatile.apply_template")
 def volumes_of(view: View, instance: Expanded, *, incomplete: bool = False) -> Iterator[list[VolumeRef]]:
     """Yield an instance's root volume and each attached custom volume, as a list that starts with its snapshots.
 
+    A volume that several instances of a group attach is yielded for only one of them.
+
     Args:
         incomplete: Include the snapshots that are being created or deleted.
     """
@@ -75,7 +78,7 @@ def volumes_of(view: View, instance: Expanded, *, incomplete: bool = False) -> I
         VolumeRef(instance.id, pool, Kind.CONTAINER, name),
     ]
     attached = (disk.volume for disk in disks.of_instance(view, instance))
-    for volume_id in dict.fromkeys(filter(None, attached)):
+    for volume_id in (id for id in dict.fromkeys(filter(None, attached)) if groups.carries(view, instance, id)):
         pool, volume = volumes_db.locate(view, volume_id)
         of_volume = sorted(view.all(VOLUME_SNAPSHOTS, volume_id), key=lambda pair: pair[1].created_at)
         yield [
@@ -90,8 +93,18 @@ def volumes_of(view: View, instance: Expanded, *, incomplete: bool = False) -> I
 
 def replicated_volumes(view: View, instance: Expanded, *, incomplete: bool = False) -> list[list[VolumeRef]]:
     """Return the part of `volumes_of` that is not on shared storage."""
-    groups = volumes_of(view, instance, incomplete=incomplete)
-    return [group for group in groups if failover_policy.is_replicated(view, group[-1].pool)]
+    volumes = volumes_of(view, instance, incomplete=incomplete)
+    return [parts for parts in volumes if failover_policy.is_replicated(view, parts[-1].pool)]
+
+
+def replicated_together(view: View, instance: Expanded) -> list[Expanded]:
+    """Return an instance and those of its group that ask for failover. The first one's job replicates them all."""
+    return [one for one in groups.of(view, instance) if one is instance or failover_policy.is_eligible(view, one.id)]
+
+
+def with_replica(view: View, group: Sequence[Expanded]) -> list[Expanded]:
+    """Return the instances of a group that have volumes to replicate. The others are entirely on shared storage."""
+    return [one for one in group if replicated_volumes(view, one)]
 
 
 def file_state(view: View, instance: Expanded, volume: VolumeRef) -> dict[str, str]:
@@ -121,21 +134,61 @@ def missing_volume(view: View, instance: Expanded, replica: Replica) -> str:
     return next((group[-1].name for group in replicated_volumes(view, instance) if not copy_of(replica, group[-1])), "")
 
 
-def is_usable(view: View, instance: Expanded, replica: Replica) -> bool:
-    """Return whether an instance can fail over to a replica by itself, if the replica's member is available."""
-    return bool(replica.copies) and not replica.is_outdated and not missing_volume(view, instance, replica)
+@dataclass(frozen=True)
+class GroupReplica:
+    """The replicas that a member has of the instances of a group.
+
+    Attributes:
+        replica: All of them as one. It has no copies if any of them has none.
+        missing: The name of a volume that they lack, or "".
+    """
+
+    member: int
+    replica: Replica
+    missing: str
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the group can fail over to them by itself, if their member is available."""
+        return bool(self.replica.copies) and not self.replica.is_outdated and not self.missing
+
+
+def group_replicas(view: View, group: Sequence[Expanded]) -> list[GroupReplica]:
+    """Return the replicas of a group on other members than its own, in the order of `replicas_of`."""
+    instances = with_replica(view, group)
+    records = [dict(replicas_of(view, one.id)) for one in instances]
+    found = []
+    for member in dict.fromkeys(member for own in records for member in own if member != group[0].record.member):
+        parts = [own.get(member, Replica()) for own in records]
+        missing = (missing_volume(view, one, part) for one, part in zip(instances, parts, strict=True))
+        found.append(GroupReplica(member, merge(parts), next(filter(None, missing), "")))
+    return found
+
+
+def merge(parts: Sequence[Replica]) -> Replica:
+    """Return the replicas of several instances as one, which is empty if any of them is."""
+    if not (parts and all(part.copies for part in parts)):
+        return Replica()
+    copies = tuple(copy for part in parts for copy in part.copies)
+    is_outdated = any(part.is_outdated for part in parts)
+    return Replica(copies, min(part.taken_at for part in parts), parts[0].state, is_outdated)
 
 
 def standby_obstacles(view: View, instance: Expanded, states: Members) -> dict[int, str]:
-    """Return, by member ID, why each other member could not start an instance from a replica, or "" if it could."""
-    workload = failover_policy.workload(instance)
+    """Return, by member ID, why each other member could not start an instance's group from a replica, or ""."""
+    group = groups.of(view, instance)
 
-    def obstacle(member: Member) -> str:
-        if pool := failover_policy.failed_pool(instance, states, member.number):
+    def obstacle(member: Member, one: Expanded) -> str:
+        if pool := failover_policy.failed_pool(one, states, member.number):
             return f'has a failed storage pool "{pool}"'
-        return placement.unsuitable(view, member, workload) or _name_conflict(view, instance, member.number)
+        workload = failover_policy.workload(one)
+        return placement.unsuitable(view, member, workload) or _name_conflict(view, one, member.number)
 
-    return {member.number: obstacle(member) for member in members(view) if member.number != instance.record.member}
+    return {
+        member.number: next(filter(None, (obstacle(member, one) for one in group)), "")
+        for member in members(view)
+        if member.number != instance.record.member
+    }
 
 
 def _name_conflict(view: View, instance: Expanded, member: int) -> str:
@@ -221,7 +274,11 @@ def put_replica(tx: Tx, id: str, owner: int, standby: int, replica: Replica, mov
 
 def _is_returned_standby(view: View, id: str, member: int, replica: Replica) -> bool:
     """Return whether a replica is the one from which the configured standby is about to catch up."""
-    return replica.is_outdated and expand(view, id).config.get(FAILOVER_STANDBY) == name_of(view, member)
+    return replica.is_outdated and _is_configured_standby(view, expand(view, id), member)
+
+
+def _is_configured_standby(view: View, instance: Expanded, member: int) -> bool:
+    return failover_policy.configured_standby(groups.of(view, instance)) == name_of(view, member)
 
 
 def is_wanted_as_standby(view: View, id: str, member: int) -> bool:
@@ -231,7 +288,7 @@ def is_wanted_as_standby(view: View, id: str, member: int) -> bool:
     instance = expand(view, id)
     others = (replica for number, replica in replicas_of(view, id) if number != instance.record.member)
     has_standby = any(replica.copies and not replica.is_outdated for replica in others)
-    return not has_standby or instance.config.get(FAILOVER_STANDBY) == name_of(view, member)
+    return not has_standby or _is_configured_standby(view, instance, member)
 
 
 def common_copies(view: View, id: str) -> list[Copy]:
@@ -349,23 +406,42 @@ def handover_obstacle(view: View, id: str, source: int) -> str:
 
 
 def request_handover(tx: Tx, id: str, handover: Handover) -> None:
-    """Record a handover. Only one that accepts a loss replaces another that is pending.
+    """Record the handover of an instance's group. Only one that accepts a loss replaces another that is pending.
 
     Raises:
-        Invalid: The instance cannot be handed over.
+        NodeError: An instance cannot be handed over.
     """
-    name = expand(tx, id).name
-    if reason := handover_obstacle(tx, id, handover.source):
-        raise Invalid(f'Cannot fail over instance "{name}": {reason}')
-    if pending_handover(tx, id) and not handover.accepts_loss:
-        raise Invalid(f'Instance "{name}" is already failing over')
-    tx.put(HANDOVERS, id, handover)
+    for one in groups.of(tx, expand(tx, id)):
+        if reason := handover_obstacle(tx, one.id, handover.source):
+            raise Invalid(f'Cannot fail over instance "{one.name}": {reason}')
+        if pending_handover(tx, one.id) and not handover.accepts_loss:
+            raise Invalid(f'Instance "{one.name}" is already failing over')
+        copy = handover.copy if one.id == id else matching_copy(tx, one, handover.target, handover.copy)
+        tx.put(HANDOVERS, one.id, msgspec.structs.replace(handover, copy=copy))
 
 
-def abort_handover(tx: Tx, id: str, handover: Handover, error: str) -> None:
-    """Abort a handover if it is still pending. The instance's member may then start it again."""
-    if pending_handover(tx, id) == handover:
-        tx.put(HANDOVERS, id, msgspec.structs.replace(handover, error=error))
+def matching_copy(view: View, instance: Expanded, member: int, choice: str) -> str:
+    """Return the `copy` of an instance that is from the same moment as `choice`, which any of its group has there.
+
+    Raises:
+        NodeError: The member has no such copy.
+    """
+    chosen = view.get(DIVERGED, choice, str(member)) if choice else None
+    if chosen is None or chosen.container == instance.id:
+        return choice
+    if not replicated_volumes(view, instance):
+        return OLD_REPLICA
+    for key, left in view.all(DIVERGED, str(member)):
+        if (left.container, left.until) == (instance.id, chosen.until) and not left.is_discarded:
+            return key
+    raise NodeError(f'it lacks the data of "{instance.name}", which fails over with it')
+
+
+def abort_handover(tx: Tx, handover: Handover, error: str) -> None:
+    """Abort a handover if it is still pending. The member of its instances may then start them again."""
+    for id in handed_over_with(tx.peek, handover):
+        if (pending := pending_handover(tx, id)) and pending.token == handover.token:
+            tx.put(HANDOVERS, id, msgspec.structs.replace(pending, error=error))
 
 
 class Release(msgspec.Struct, frozen=True):
@@ -393,46 +469,87 @@ def _takeover_reason(view: View, id: str, member: int, release: Release | None) 
     raise NodeError("The instance no longer needs a failover, or is being moved")
 
 
+@dataclass(frozen=True)
+class _Takeover:
+    """What the failover of one instance is based on, from before any record of its group has changed.
+
+    Attributes:
+        choice: The `copy` of its handover, or "".
+        replica: The data that it starts from.
+        volumes: The result of `volumes_of`, with incomplete snapshots.
+        left: Those of them that stay on the old member.
+        is_complete: The replica has all of its data.
+    """
+
+    instance: Expanded
+    reason: str
+    choice: str
+    replica: Replica
+    volumes: list[list[VolumeRef]]
+    left: list[VolumeRef]
+    is_complete: bool
+
+
+def _plan_takeover(tx: Tx, id: str, member: int, release: Release | None) -> _Takeover:
+    reason = _takeover_reason(tx, id, member, release)
+    instance = expand(tx, id)
+    choice = requested_copy(tx, id, member)
+    replica = data_to_start(tx, id, member, choice)
+    if name := missing_volume(tx, instance, replica):
+        raise NodeError(f'The replica lacks the volume "{name}"')
+    volumes = list(volumes_of(tx, instance, incomplete=True))
+    left = [volume for parts in replicated_volumes(tx, instance, incomplete=True) for volume in parts]
+    is_final = 0 < _final_replica_time(tx, instance, release) <= replica.taken_at
+    is_complete = all(is_final and copy_of(replica, one) for parts in replicated_volumes(tx, instance) for one in parts)
+    if release and not is_complete and (handover := pending_handover(tx, id)) and not handover.accepts_loss:
+        raise NodeError("A snapshot was created after its last replication. Try again")
+    return _Takeover(instance, reason, choice, replica, volumes, left, is_complete)
+
+
 def take_over(
     tx: Tx, id: str, host: instance_db.Host, release: Release | None = None, report: Report | None = None
 ) -> None:
-    """Make an instance and its custom volumes belong to the member at `host`, which must then call `finish`.
+    """Make an instance's group and its custom volumes belong to the member at `host`, which must then call `finish`.
 
-    The records are rolled back to what the member's replica has, as far as they describe files.
+    The records are rolled back to what the member's replicas have, as far as they describe files.
 
     Args:
         release: The old member's confirmation. Without one, its lease must have expired.
         report: The old member's last one, which tells until when the replica was current.
 
     Raises:
-        NodeError: The instance's member is back, or the instance cannot be taken over.
+        NodeError: The instance's member is back, or an instance cannot be taken over.
     """
-    reason = _takeover_reason(tx, id, host.member, release)
-    instance = expand(tx, id)
-    choice = _choice(tx, id, host.member)
-    replica = data_to_start(tx, id, host.member, choice)
-    if name := missing_volume(tx, instance, replica):
-        raise NodeError(f'The replica lacks the volume "{name}"')
-    groups = list(volumes_of(tx, instance, incomplete=True))
-    left = [volume for group in replicated_volumes(tx, instance, incomplete=True) for volume in group]
-    is_final = 0 < _final_replica_time(tx, instance, release) <= replica.taken_at
-    is_complete = all(is_final and copy_of(replica, one) for group in replicated_volumes(tx, instance) for one in group)
-    if release and not is_complete and (handover := pending_handover(tx, id)) and not handover.accepts_loss:
-        raise NodeError("A snapshot was created after its last replication. Try again")
-    current_at = (report or Report()).current_at(replica)
-    _record_failover(tx, instance, host.member, reason, 0.0 if is_complete else current_at)
+    plans = [_plan_takeover(tx, one.id, host.member, release) for one in groups.of(tx, expand(tx, id))]
+    is_complete = all(plan.is_complete for plan in plans)
+    current_at = (report or Report()).current_at(merge([plan.replica for plan in plans if plan.left]))
+    now = time.time()
+    left = dict[str, Divergence]()
+    for plan in plans:
+        _record_failover(tx, plan, host.member, now, 0.0 if is_complete else current_at)
+        if divergence := _leave_behind(tx, plan, host.member, is_complete=is_complete):
+            left[str(uuid.uuid4())] = divergence
+    for key, divergence in left.items():
+        record = msgspec.structs.replace(divergence, group=tuple(left) if len(left) > 1 else ())
+        tx.put(DIVERGENCES, key, record, str(plans[0].instance.record.member))
+    for plan in plans:
+        _change_owner(tx, plan, host)
+        _add_events(tx, plan.instance, host.member, plan.reason, current_at)
+
+
+def _change_owner(tx: Tx, plan: _Takeover, host: instance_db.Host) -> None:
+    id = plan.instance.id
+    name = plan.instance.name
     is_fenced_member = is_fenced(tx, id)
-    _record_divergences(tx, instance, host.member, choice, replica, is_complete=is_complete)
     instance_db.transition(tx, id, STOPPED, stateful=False)
-    move_db.begin(tx, id, instance.name, FAILING_OVER, is_abandoned=is_fenced_member)
-    move_db.complete(tx, id, instance.name, FAILING_OVER, host)
-    move_db.begin(tx, id, instance.name, FAILING_OVER)
-    for *snapshots, volume in groups:
+    move_db.begin(tx, id, name, FAILING_OVER, is_abandoned=is_fenced_member)
+    move_db.complete(tx, id, name, FAILING_OVER, host)
+    move_db.begin(tx, id, name, FAILING_OVER)
+    for *snapshots, volume in plan.volumes:
         if volume.kind is Kind.CUSTOM and volumes_db.locate(tx, volume.id)[1].member != host.member:
             volumes_db.change_member(tx, tx.get_by_name(POOLS, volume.pool)[0], volume.id, host.member)
-        if volume in left:
-            _roll_back_to_replica(tx, replica, volume, snapshots)
-    _add_events(tx, instance, host.member, reason, current_at if left else 0.0)
+        if volume in plan.left:
+            _roll_back_to_replica(tx, plan.replica, volume, snapshots)
 
 
 def _final_replica_time(view: View, instance: Expanded, release: Release | None) -> float:
@@ -443,7 +560,7 @@ def _final_replica_time(view: View, instance: Expanded, release: Release | None)
     return lease.final_replicas.get(instance.id, 0.0) if lease else 0.0
 
 
-def _choice(view: View, id: str, member: int) -> str:
+def requested_copy(view: View, id: str, member: int) -> str:
     """Return the `copy` of the handover by which a member is to take over an instance, or ""."""
     handover = pending_handover(view, id)
     return handover.copy if handover and handover.target == member else ""
@@ -474,10 +591,15 @@ def data_to_start(view: View, id: str, member: int, choice: str) -> Replica:
     return Replica(tuple(Copy(volume, "", left.states.get(volume.id, {})) for volume in left.volumes), left.until)
 
 
-def _record_divergences(
-    tx: Tx, instance: Expanded, target: int, choice: str, replica: Replica, *, is_complete: bool
-) -> None:
-    """Record what a takeover leaves behind. Call it after `_record_failover`, and before anything is rolled back."""
+def _leave_behind(tx: Tx, plan: _Takeover, target: int, *, is_complete: bool) -> Divergence | None:
+    """Keep the older copies that a takeover passes over, and return the record for the old member's data, if any.
+
+    Call it after `_record_failover`, and before anything is rolled back.
+    """
+    instance = plan.instance
+    choice = plan.choice
+    replica = plan.replica
+    left = plan.left
     id = instance.id
     source = instance.record.member
     past = tx.get(FAILOVERS, id)
@@ -490,13 +612,12 @@ def _record_divergences(
         _keep_replicas(tx, instance, common)
     if not is_complete:
         _keep_newer_data(tx, id, common.taken_at, choice)
-    left = [volume for group in replicated_volumes(tx, instance, incomplete=True) for volume in group]
     backups = {key: backup.name for key, backup in tx.all(BACKUPS, id)}
     if not (left or backups):
-        return
+        return None
     lease = tx.get(LEASES, str(source))
     complete = [] if instance.record.operation == FAILING_OVER else left
-    divergence = msgspec.structs.replace(
+    return msgspec.structs.replace(
         _new_divergence(tx, id, instance.qualified_name, left, past.at),
         backups=backups,
         copies={volume.id: copy.name for volume in left if (copy := copy_of(common if chosen else replica, volume))},
@@ -506,7 +627,6 @@ def _record_divergences(
         common=common,
         transfer="replicated" if is_complete else "partial",
     )
-    tx.put(DIVERGENCES, str(uuid.uuid4()), divergence, str(source))
 
 
 def _keep_replicas(tx: Tx, instance: Expanded, common: Replica) -> None:
@@ -567,14 +687,15 @@ def _without_snapshots(replica: Replica) -> Replica:
     return Replica(tuple(copy for copy in replica.copies if not copy.volume.kind.is_snapshot), replica.taken_at)
 
 
-def _record_failover(tx: Tx, instance: Expanded, target: int, reason: str, lost_since: float) -> None:
+def _record_failover(tx: Tx, plan: _Takeover, target: int, at: float, lost_since: float) -> None:
+    instance = plan.instance
     previous = tx.get(FAILOVERS, instance.id)
     tried = unstarted_on(tx, instance)
     record = PastFailover(
         count=previous.count + 1 if previous else 1,
-        at=time.time(),
+        at=at,
         source=instance.record.member,
-        reason=reason,
+        reason=plan.reason,
         lost_since=lost_since,
         last_used_at=instance.status.last_used_at,
         tried=tuple(sorted({*tried, target})),
@@ -631,27 +752,39 @@ def _add_events(tx: Tx, instance: Expanded, target: int, reason: str, current_at
         tx.event("cluster-member-healed", lifecycle_events.url("cluster", "members", name_of(view, source)))
 
 
-def finish(tx: Tx, id: str, member: int, fetched: Divergence | None = None) -> None:
-    """Record that a member has the volumes of an instance that it has taken over, and no longer needs the replica.
+def failing_over_with(view: View, id: str, member: int) -> list[Expanded]:
+    """Return the instances of a group for which `is_failing_over` holds, given the ID of one."""
+    group = groups.of(view, expand(view, id)) if is_failing_over(view, id, member) else []
+    return [one for one in group if is_failing_over(view, one.id, member)]
+
+
+def finish(tx: Tx, ids: Collection[str], member: int, fetched: Collection[Divergence] = ()) -> None:
+    """Record that a member has the volumes of a group that it has taken over, and no longer needs the replicas.
 
     Args:
-        fetched: The former member's volumes, if their files have replaced those of the replica.
+        fetched: The former member's volumes, if their files have replaced those of the replicas.
 
     Raises:
-        NodeError: The instance has failed over again.
+        NodeError: The group has failed over again.
     """
-    if not is_failing_over(tx, id, member):
+    if not all(is_failing_over(tx, id, member) for id in ids):
         raise NodeError("The instance has failed over to another member")
-    _discard_started(tx, id, member)
-    move_db.roll_back(tx, id, member)
-    if fetched and (past := tx.get(FAILOVERS, id)):
-        if all(volume.id in fetched.copies for volume in fetched.volumes):  # Otherwise a snapshot is missing.
+    has_all_snapshots = all(volume.id in left.copies for left in fetched for volume in left.volumes)
+    for id in ids:
+        _discard_started(tx, id, member)
+        move_db.roll_back(tx, id, member)
+        _retire_replicas(tx, id, member)
+        if fetched and has_all_snapshots and (past := tx.get(FAILOVERS, id)):
             tx.put(FAILOVERS, id, msgspec.structs.replace(past, lost_since=0.0))
-            for key in [key for key, left in tx.peek.all(DIVERGENCES, str(past.source)) if left == fetched]:
-                tx.put(DIVERGENCES, key, msgspec.structs.replace(fetched, transfer="fetched"), str(past.source))
-        for volume in fetched.volumes:
-            if volume.id in fetched.states:
-                _set_file_state(tx, volume, fetched.states[volume.id])
+            for key, left in list(tx.peek.all(DIVERGENCES, str(past.source))):
+                if left.container == id and left in fetched:
+                    tx.put(DIVERGENCES, key, msgspec.structs.replace(left, transfer="fetched"), str(past.source))
+    for left in fetched:
+        for volume in (volume for volume in left.volumes if volume.id in left.states):
+            _set_file_state(tx, volume, left.states[volume.id])
+
+
+def _retire_replicas(tx: Tx, id: str, member: int) -> None:
     for other, replica in [*replicas_of(tx, id), *cached_replicas(tx, id)]:
         if other != member and replica.copies:
             tx.put(REPLICAS, str(other), msgspec.structs.replace(replica, is_outdated=True), id)

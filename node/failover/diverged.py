@@ -183,31 +183,52 @@ class DivergedData:
         await node.store.confirm()
         if (divergence := node.store.view().get(DIVERGENCES, key, str(node.member))) is None:
             return
-        id = divergence.container
-        is_taken_over = await self._wait_for_takeover(id)
-        async with self._replication.preempted(id), node.locks.hold(id, Action.MOVE):
+        is_taken_over = await self._wait_for_takeover(divergence.container)
+        keys = divergence.group or (key,)
+        ids = [one.container for one in self._pending(keys).values()]
+        async with self._replication.preempted(*ids), node.locks.hold_together(ids, (), Action.MOVE):
+            pending = self._pending(keys)
             if divergence.is_replica:
                 await self._set_replica_aside(key, divergence)
-            else:
-                await self._set_volumes_aside(key, is_taken_over=is_taken_over)
-        instance = node.store.view().get(INSTANCES, id)
-        if instance is None or instance.member != node.member:
-            await self._replication.forget(id)
+            elif pending:
+                await self._set_group_aside(pending, is_taken_over=is_taken_over, is_whole=len(pending) == len(keys))
+        for id in ids:
+            instance = node.store.view().get(INSTANCES, id)
+            if instance is None or instance.member != node.member:
+                await self._replication.forget(id)
 
-    async def _set_volumes_aside(self, key: str, *, is_taken_over: bool) -> None:
+    def _pending(self, keys: Collection[str]) -> dict[str, Divergence]:
+        records = self._node.store.view().all(DIVERGENCES, str(self._node.member))
+        return {key: record for key, record in records if key in keys}
+
+    async def _set_group_aside(self, pending: dict[str, Divergence], *, is_taken_over: bool, is_whole: bool) -> None:
+        """Keep the volumes of all instances of a group if any has diverged, so that they can be started together.
+
+        Args:
+            is_whole: None of them has been set aside yet.
+        """
         node = self._node
-        divergence = copies.pending(node.store.view(), node.member, key)
-        id = divergence.container
         await intents.drop_taken_over_intents(node.local_state, node.store.view(), node.member)
-        volumes = [volume for volume in divergence.volumes if self._is_left(volume)]
-        for volume in volumes:
-            if volume.kind is Kind.CONTAINER:
-                await self._runner.kill_by_name(volume.name)
-        may_delete = is_taken_over and not divergence.is_discarded
-        if may_delete and (divergence.transfer == "fetched" or await self._is_unchanged(volumes, divergence)):
+        left = {key: list(filter(self._is_left, one.volumes)) for key, one in pending.items()}
+        for volume in (volume for volumes in left.values() for volume in volumes if volume.kind is Kind.CONTAINER):
+            await self._runner.kill_by_name(volume.name)
+        undecided = {key: one for key, one in pending.items() if not one.is_discarded}
+        is_spare = is_taken_over and is_whole and bool(undecided)
+        for key, one in undecided.items():
+            is_spare = is_spare and (one.transfer == "fetched" or await self._is_unchanged(left[key], one))
+        if is_spare:
             # Committed first, because the next steps take away what an attempt after a crash would compare.
-            verdict = partial(copies.discard_unchanged, member=node.member, key=key, compared=divergence)
-            await self._transact(verdict, f"find that no data of instance {divergence.name} has diverged")
+            verdict = partial(copies.discard_unchanged, member=node.member, compared=undecided)
+            names = ", ".join(one.name for one in undecided.values())
+            await self._transact(verdict, f"find that no data of instance {names} has diverged")
+        for key, one in pending.items():
+            await self._set_volumes_aside(key, one, left[key], is_compared=is_taken_over and key in undecided)
+
+    async def _set_volumes_aside(
+        self, key: str, divergence: Divergence, volumes: list[VolumeRef], *, is_compared: bool
+    ) -> None:
+        node = self._node
+        id = divergence.container
         is_discarded = copies.pending(node.store.view(), node.member, key).is_discarded
         async with node.locks.hold_named(RECEIVED + id, "failover"):
             replica = await self._keep_common(key, divergence, volumes)
@@ -217,7 +238,7 @@ class DivergedData:
                 name = db.diverged_name(Kind.CONTAINER, divergence.name, id, divergence.suffix)
                 kept = backup_paths.set_aside(node.directory, divergence.backups, name)
                 logger.warning("keeping the backups of an instance that has failed over", path=str(kept))
-            await self._record_kept(key, divergence, replica, is_compared=may_delete)
+            await self._record_kept(key, divergence, replica, is_compared=is_compared)
 
     async def _keep_common(self, key: str, divergence: Divergence, volumes: list[VolumeRef]) -> Replica | None:
         """Make a replica from the last state that was replicated. Return None if this member has one already."""

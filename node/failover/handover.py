@@ -1,8 +1,8 @@
-"""Fail over one instance while its member may still be running (doc/failover.md, "Handovers")."""
+"""Fail over one group of instances while their member may still be running (doc/failover.md, "Handovers")."""
 
 import uuid
 from collections.abc import Collection
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 import msgspec
@@ -14,10 +14,10 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.evacuation import db as evacuation_db
 from lxdnode.node.failover import copies, db
-from lxdnode.node.failover.records import HANDOVERS, Handover, has_diverged, pending_handover
+from lxdnode.node.failover.records import HANDOVERS, Handover, handed_over_with, has_diverged, pending_handover
 from lxdnode.node.failover.replication import Replication, host_volume
 from lxdnode.node.failover.targets import choose_target, why_left_behind
-from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
@@ -86,15 +86,17 @@ async def request(node: Node, id: str, handover: Handover, requestor: str) -> No
     await node.store.transact(write, requestor=requestor, request=description)
 
 
-async def abort(node: Node, id: str, handover: Handover, error: str) -> None:
+async def abort(node: Node, handover: Handover, error: str) -> None:
     """Abort a handover for the reason `error`, if it is still pending. Raises NodeError."""
-    logger.warning("aborting the failover of an instance", id=id, error=error)
-    write = partial(db.abort_handover, id=id, handover=handover, error=error)
+    logger.warning(
+        "aborting the failover of an instance", ids=handed_over_with(node.store.view(), handover), error=error
+    )
+    write = partial(db.abort_handover, handover=handover, error=error)
     await node.store.transact(write, requestor=f"member:{node.member}", request="abort the failover of an instance")
 
 
 async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
-    """Wait until an instance has been handed over, and runs if it should.
+    """Wait until an instance has been handed over with its group, and those run that should.
 
     Raises:
         NodeError: The handover was aborted, or the instance does not start.
@@ -102,7 +104,8 @@ async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
     view = node.store.view
 
     def is_started() -> bool:
-        return view().get(INSTANCES, id) is None or not db.unstarted_on(view(), expand(view(), id))
+        group = groups.of(view(), expand(view(), id)) if view().get(INSTANCES, id) else []
+        return not any(db.unstarted_on(view(), one) for one in group)
 
     await node.log.wait_until(lambda: not pending_handover(view(), id))
     name = expand(view(), id).name
@@ -132,15 +135,20 @@ async def leave(node: Node, id: str) -> None:
     if handover is None:
         handover = plan(node, id, "its host was shut down", accepts_loss=False)
         await request(node, id, handover, f"member:{node.member}")
+    ids = handed_over_with(view(), handover)
     with trio.move_on_after(scaled_timeout(_LEAVE_TIMEOUT)):
         await node.log.wait_until(lambda: not pending_handover(view(), id) or node.members.has_lost_quorum())
     if pending_handover(view(), id) and not node.members.has_lost_quorum():
-        await abort(node, id, handover, f"{name_of(view(), handover.target)} did not take over in time")
+        await abort(node, handover, f"{name_of(view(), handover.target)} did not take over in time")
     unfinished = view().get(HANDOVERS, id)
     if unfinished:
         raise NodeError(unfinished.error or "The cluster has lost its quorum")
+
+    def is_cleaned_up() -> bool:
+        return not any(has_diverged(view(), node.member, one) for one in ids) or node.members.has_lost_quorum()
+
     with trio.move_on_after(scaled_timeout(_CLEANUP_TIMEOUT)):
-        await node.log.wait_until(lambda: not has_diverged(view(), node.member, id) or node.members.has_lost_quorum())
+        await node.log.wait_until(is_cleaned_up)
 
 
 async def obtain_release(node: Node, id: str, handover: Handover) -> db.Release | None:
@@ -193,7 +201,7 @@ class Releases:
         self._replication = replication
 
     async def release(self, id: str, handover: Handover) -> db.Release:
-        """Stop an instance and replicate it. If that is impossible and the handover accepts a loss, kill it.
+        """Stop an instance's group and replicate it. If that is impossible and the handover accepts a loss, kill it.
 
         Raises:
             NodeError, DriverError, OSError: The instance may still be running.
@@ -201,13 +209,13 @@ class Releases:
         runner = self._instances.runner
         await runner.wait_until_discovered()
         await self._node.store.confirm()
-        instance = self._pending(id, handover)
+        group = self._pending(id, handover)
         await self._node.watermark.advance()
         if not handover.accepts_loss:
             return db.Release(handover.token, await self._release_cleanly(id, handover))
         results: list[float] = []
         done = trio.Event()
-        deadline = trio.current_time() + scaled_timeout(_CLEAN_TIMEOUT) + shutdown_timeout(instance)
+        deadline = trio.current_time() + scaled_timeout(_CLEAN_TIMEOUT) + sum(map(shutdown_timeout, group))
 
         async def attempt() -> None:
             try:
@@ -222,41 +230,55 @@ class Releases:
             await done.wait()
         if results:
             return db.Release(handover.token, results[0])
-        await self._lease.kill(self._pending(id, handover), runner.live(id))
+        for instance in self._pending(id, handover):
+            await self._lease.kill(instance, runner.live(instance.id))
         return db.Release(handover.token)
 
-    def _pending(self, id: str, handover: Handover) -> Expanded:
-        """Return the instance of a handover, or raise NodeError if the handover is no longer pending."""
+    def _pending(self, id: str, handover: Handover) -> list[Expanded]:
+        """Return the instances of a handover in the order of their stop, or raise NodeError unless it is pending."""
         view = self._node.store.view()
-        if pending_handover(view, id) != handover or db.handover_obstacle(view, id, self._node.member):
+        ids = handed_over_with(view, handover)
+        if id not in ids or any(db.handover_obstacle(view, one, self._node.member) for one in ids):
             raise NodeError("The failover has been aborted")
-        return expand(view, id)
+        return groups.in_order((expand(view, one) for one in ids), groups.STOP_PRIORITY)
 
     async def _release_cleanly(self, id: str, handover: Handover) -> float:
-        """Shut an instance down, and return the result of `_flush`."""
+        """Shut a group down, and return the result of `_flush`."""
         runner = self._instances.runner
-        if failure := await self._instances.pool_failure(id):
-            raise NodeError(failure)
-        if runner.live(id):  # This shortens the outage, and causes none if the replication does not work.
+        ids = sorted(one.id for one in self._pending(id, handover))
+        for one in ids:
+            if failure := await self._instances.pool_failure(one):
+                raise NodeError(failure)
+        if any(map(runner.live, ids)):  # This shortens the outage, and causes none if the replication does not work.
             await self._flush(id, handover)
-        async with self._instances.queued(id, Action.STOP):
-            instance = self._pending(id, handover)
-            check_created(instance.record)
-            if live := runner.live(id):
-                with suppress(Unavailable):  # It tells the next daemon process that the guest did not stop by itself.
-                    mark = partial(evacuation_db.set_stopped_for, id=id, member=self._node.member)
-                    await self._reports.transact(f"release instance {instance.qualified_name}", mark)
-                with trio.CancelScope(shield=True):  # A guest that stops later would count as shut down from inside.
-                    await self._instances.stop_temporarily(id, live, shutdown_timeout(instance))
-                    await self._lease.kill(instance, None)  # It then starts again if the handover is aborted.
+        async with AsyncExitStack() as locked:
+            for one in ids:
+                await locked.enter_async_context(self._instances.queued(one, Action.STOP))
+            await self._stop(self._pending(id, handover))
         return await self._flush(id, handover)
 
+    async def _stop(self, group: list[Expanded]) -> None:
+        for instance in group:
+            check_created(instance.record)
+        running = [(instance, live) for instance in group if (live := self._instances.runner.live(instance.id))]
+        # This tells the next daemon process that a guest did not stop by itself. It may also exit without its peer.
+        for instance, _live in running:
+            with suppress(Unavailable):
+                mark = partial(evacuation_db.set_stopped_for, id=instance.id, member=self._node.member)
+                await self._reports.transact(f"release instance {instance.qualified_name}", mark)
+        with trio.CancelScope(shield=True):  # A guest that stops later would count as shut down from inside.
+            for instance, live in running:
+                if live.running.alive:
+                    await self._instances.stop_temporarily(instance.id, live, shutdown_timeout(instance))
+                await live.ended.wait()
+                await self._lease.kill(instance, None)  # It then starts again if the handover is aborted.
+
     async def _flush(self, id: str, handover: Handover) -> float:
-        """Make an instance's data available to the target. Return the replica's `taken_at`, or 0 if it needs none."""
+        """Make a group's data available to the target. Return the `taken_at` of its replicas, or 0 if it needs none."""
         view = self._node.store.view()
-        instance = self._pending(id, handover)
-        for *_snapshots, volume in db.volumes_of(view, instance):
+        group = self._pending(id, handover)
+        for volume in (parts[-1] for instance in group for parts in db.volumes_of(view, instance)):
             driver = self._storage.driver(volume.pool)
             if driver.is_shared and await trio.Path(path := driver.path(host_volume(volume))).exists():
                 await fsutil.sync(path)
-        return await self._replication.replicate(id) if failover_policy.needs_replica(view, instance) else 0.0
+        return await self._replication.replicate(id) if failover_policy.needs_replica(view, group[0]) else 0.0

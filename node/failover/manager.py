@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 
 import structlog
 import trio
@@ -17,7 +18,7 @@ from lxdnode.node.failover.records import DIVERGED, DIVERGENCES, HANDOVERS, LEAS
 from lxdnode.node.failover.replication import Interrupted, ReplicaRequest, Replication
 from lxdnode.node.failover.standby import Standby
 from lxdnode.node.failover.takeover import Takeovers
-from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.config.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.instances.fencing.lease import LeaseHolder
@@ -28,6 +29,7 @@ from lxdnode.node.instances.records import (
     SNAPSHOTS,
     STATUS,
     STOPPED,
+    Expanded,
     expand,
     int_config,
     local_instances,
@@ -101,6 +103,8 @@ class Failover:
         self._jobs: WorkQueue | None = None
         self._eligible: dict[str, object] = {}
         """This member's instances that can fail over, each with the facts whose change calls for a replication."""
+        self._groups: dict[str, list[str]] = {}
+        """The IDs of the instances with which each of those was last replicated, including its own."""
         self._requested: set[str] = set()
         """This member's instances that ask for failover or are failing over. Membership concerns no others."""
         self._moved: set[str] = set()
@@ -147,7 +151,7 @@ class Failover:
             ]
             handed = (id for id, one in view.all(HANDOVERS) if one.target == member and not one.error)
             assigned += [id for id in handed if view.get(INSTANCES, id)]
-            for id in sorted(assigned, key=lambda id: -int_config(expand(view, id), "boot.autostart.priority")):
+            for id in sorted(assigned, key=lambda id: -int_config(expand(view, id), groups.START_PRIORITY)):
                 jobs.request(_TAKE_OVER, id, self._take_over)
         if DIVERGENCES.name in tables:
             for key, _divergence in view.all(DIVERGENCES, str(member)):
@@ -187,14 +191,20 @@ class Failover:
         if is_requested and failover_policy.is_eligible(view, id):
             if self._eligible.get(id) != (facts := _facts(view, id, self._node.members)):
                 self._eligible[id] = facts
-                jobs.request(_REPLICATE, id, self._replicate)
+                self._regroup(jobs, id, [one.id for one in db.replicated_together(view, expand(view, id))])
         elif self._eligible.pop(id, None) is not None:
-            jobs.request(_REPLICATE, id, self._replicate)
+            self._regroup(jobs, id, [])
         if is_failing_over and not jobs.has(_TAKE_OVER, id):
             jobs.request(_TAKE_OVER, id, self._take_over)
         if self.standby.is_obsolete(view, id):
             jobs.request(_DELETE_REPLICA, id, self._dispose)
         self._follow_move(jobs, view, id)
+
+    def _regroup(self, jobs: WorkQueue, id: str, group: list[str]) -> None:
+        """Have an instance replicated with its new `group`, and the rest of its old one without it."""
+        for one in dict.fromkeys([id, *self._groups.pop(id, ()), *group]):
+            jobs.request(_REPLICATE, one, self._replicate)
+        self._groups |= dict.fromkeys(group, group)
 
     def _follow_move(self, jobs: WorkQueue, view: View, id: str) -> None:
         """Have the replicas and parent copies of a move deleted when they are no longer useful."""
@@ -212,12 +222,14 @@ class Failover:
 
     def _on_fenced(self, id: str) -> None:
         if self._jobs and not self._jobs.has(_START, id):
-            self._jobs.request(_START, id, self._takeovers.start)
+            is_due = partial(self._jobs.has, _START)
+            self._jobs.request(_START, id, partial(self._takeovers.start, is_due=is_due))
 
     async def receive(self, id: str, request: ReplicaRequest) -> None:
         """Update this member's replica of an instance. Raises NodeError or DriverError."""
         await self._node.wait_until_ready()
-        await self.move_recovery.finish_departure(id)
+        for one in (id, *request.companions):
+            await self.move_recovery.finish_departure(one)
         await self.standby.receive(id, request)
 
     async def _dispose(self, id: str) -> None:
@@ -227,11 +239,14 @@ class Failover:
     async def _take_over(self, id: str) -> None:
         if self._jobs:
             self._jobs.request(_SETTLE, id, self._end_settling, _SETTLE_TIME)
-        await self.move_recovery.finish_departure(id)
+        view = self._node.store.view()
+        group = groups.of(view, expand(view, id)) if view.get(INSTANCES, id) else []
+        for one in {id, *(one.id for one in group)}:
+            await self.move_recovery.finish_departure(one)
         async with self._limiter:
-            is_taken = await self._takeovers.take_over(id)
-        if is_taken:
-            self._on_fenced(id)
+            taken = await self._takeovers.take_over(id)
+        for one in taken:
+            self._on_fenced(one)
 
     def _is_replicated(self, id: str) -> bool:
         view = self._node.store.view()
@@ -247,20 +262,31 @@ class Failover:
         if not self._is_replicated(id):
             await self.replication.forget(id)
             return None
-        started, instance = trio.current_time(), expand(self._node.store.view(), id)
+        view = self._node.store.view()
+        started = trio.current_time()
+        group = db.replicated_together(view, expand(view, id))
+        if group[0].id == id and not await self._refresh(group):
+            return _FIRST_RETRY
+        return max(freshness.next_due(started, status.interval(group)) - trio.current_time(), _FIRST_RETRY)
+
+    async def _refresh(self, group: list[Expanded]) -> bool:
+        """Bring the replicas of a group up to date. Return False if that has to wait for a moment."""
+        id = group[0].id
         if db.awaits_other_starts(self._node.store.view(), id, time.time()):
-            return _FIRST_RETRY
-        if pool := failover_policy.failed_pool(instance, self._node.members, self._node.member):  # It may hang.
-            raise NodeError(f'Storage pool "{pool}" has failed')
+            return False
+        for instance in group:
+            if pool := failover_policy.failed_pool(instance, self._node.members, self._node.member):  # It may hang.
+                raise NodeError(f'Storage pool "{pool}" has failed')
         if self.lease.is_handing_over(id):  # The release replicates, and the target must get exactly that replica.
-            return _FIRST_RETRY
-        if instance.record.phase == "created":  # Otherwise the end of its move calls for the next replication.
-            await self.diverged.keep_parents(id)  # On btrfs, doing so later would replace the newer parents.
+            return False
+        if all(one.record.phase == "created" for one in group):  # Otherwise the end of a move calls for the next one.
+            for instance in group:
+                await self.diverged.keep_parents(instance.id)  # On btrfs, doing so later would replace newer parents.
             try:
                 await self.replication.refresh(id)
             except Interrupted:
-                return _FIRST_RETRY
-        return max(freshness.next_due(started, status.interval(instance)) - trio.current_time(), _FIRST_RETRY)
+                return False
+        return True
 
     async def _sweep(self, _id: str) -> None:
         for id in await self.replication.cached():
@@ -343,14 +369,21 @@ class Failover:
             await self.lease.announce_stop(self._with_newer_data())
         final_replicas: dict[str, float] = {}
         remaining = set(self._eligible)
+        running = set(filter(self._runner.live, remaining))
         async with trio.open_nursery() as nursery:
 
             def on_stopped(id: str) -> None:
-                if id in remaining:
-                    remaining.remove(id)
-                    nursery.start_soon(self._leave, id, final_replicas)
+                running.discard(id)
+                view = self._node.store.view()
+                if id not in remaining or view.get(INSTANCES, id) is None:
+                    return
+                group = [one.id for one in db.replicated_together(view, expand(view, id))]
+                if running.isdisjoint(group):
+                    remaining.difference_update(group)
+                    nursery.start_soon(self._leave, id, group, final_replicas)
 
             await stop_all(on_stopped)
+            running.clear()
             for id in list(remaining):
                 on_stopped(id)
         if self.lease.listed():
@@ -359,15 +392,15 @@ class Failover:
         if self._runner.discovered.is_set() and not any(self._runner.live(id) for id in self.lease.fence.registered()):
             self.lease.stop()
 
-    async def _leave(self, id: str, final_replicas: dict[str, float]) -> None:
-        """Replicate a stopped instance, add the result to `final_replicas`, and hand the instance over if possible."""
+    async def _leave(self, id: str, group: list[str], final_replicas: dict[str, float]) -> None:
+        """Replicate an instance's stopped group, add the result to `final_replicas`, and hand it over if possible."""
         try:
             if self._is_replicated(id):
                 with trio.fail_after(_SHUTDOWN_TIMEOUT):
-                    failure = await self._instances.pool_failure(id)
-                    if failure:
-                        raise NodeError(failure)
-                    final_replicas[id] = await self.replication.replicate(id)
+                    for one in group:
+                        if failure := await self._instances.pool_failure(one):
+                            raise NodeError(failure)
+                    final_replicas.update(dict.fromkeys(group, await self.replication.replicate(id)))
             await handover.leave(self._node, id)
         except (NodeError, DriverError, OSError, trio.TooSlowError) as error:
             reason = "Its last replication took too long" if isinstance(error, trio.TooSlowError) else str(error)
@@ -378,6 +411,7 @@ def _facts(view: View, id: str, members: Members) -> object:
     """Return what makes an instance's replica incomplete or misplaced when it changes, and whether it is stopped."""
     instance = expand(view, id)
     volumes = db.replicated_volumes(view, instance)
-    settings = (instance.config.get(FAILOVER_STANDBY), status.interval(instance))
+    settings = (instance.config.get(FAILOVER_STANDBY), status.interval([instance]))
     standbys = db.standby_obstacles(view, instance, members)
-    return volumes, settings, standbys, instance.record.phase, instance.status.state == STOPPED
+    group = [one.id for one in db.replicated_together(view, instance)]
+    return volumes, group, settings, standbys, instance.record.phase, instance.status.state == STOPPED

@@ -20,7 +20,7 @@ from lxdnode.node.failover.records import (
     pending_handover,
 )
 from lxdnode.node.failover.targets import choose_target, why_left_behind
-from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.fencing import lease_db
 from lxdnode.node.instances.fencing.lease import SILENT_AFTER
 from lxdnode.node.instances.records import INSTANCES, Expanded, expand
@@ -136,17 +136,22 @@ def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease
     targets, problems = dict(lease.targets), dict[str, str]()
     for id in lease.containers:
         record = view.get(INSTANCES, id)
-        if record is None or record.member != member or targets.get(id) in reachable:
+        if record is None or record.member != member:
+            continue
+        instance = expand(view, id)
+        group = groups.of(view, instance)
+        if targets.get(id) in reachable and all(targets.get(one.id) == targets[id] for one in group):
             continue
         targets.pop(id, None)
         if failover_policy.is_protected(view, id):
-            instance = expand(view, id)
             try:
                 target = choose_target(node, instance, targets)
             except NodeError as error:
                 problems[id] = f"{error}{copies.advice(view, instance)}"
                 continue
-            if reason := _reason_to_wait(node, instance, lease, cold_start):
+            if unfenced := groups.names(one for one in group if one.id not in lease.containers):
+                problems[id] = f"{unfenced} of its group may still run, for lack of a lease. Start that member"
+            elif reason := _reason_to_wait(node, instance, lease, cold_start):
                 force = copies.command(f"force {instance.name}", instance.project)
                 problems[id] = f"{reason}. Start that member, or run {force}"
             else:
@@ -163,7 +168,7 @@ def _reason_to_wait(node: Node, instance: Expanded, lease: Lease, cold_start: Co
         return reason
     if not failover_policy.needs_replica(view, instance):
         return ""
-    if instance.id in lease.awaited:
+    if any(one.id in lease.awaited for one in groups.of(view, instance)):
         return "its daemon was stopped on purpose, and the replica lacks the latest writes"
     if cold_start.is_awaited(member, trio.current_time(), node.settings.number(HEALING_BOOT_GRACE)):
         return f"it may still be booting, and {HEALING_BOOT_GRACE} has not passed"
@@ -174,14 +179,16 @@ async def _abort_stranded_handovers(node: Node) -> None:
     """Abort the handovers that their targets cannot finish, so that the instances can start again."""
     view = node.store.view()
     for id, pending in [(id, record) for id, record in view.all(HANDOVERS) if not record.error]:
+        if not pending_handover(node.store.view(), id):
+            continue  # It was aborted with another instance of its group.
         if node.log.liveness().get(pending.target, math.inf) > OFFLINE_AFTER:
-            await handover.abort(node, id, pending, f"{name_of(view, pending.target)} is offline")
+            await handover.abort(node, pending, f"{name_of(view, pending.target)} is offline")
         elif pending.target in node.log.stuck_members():
-            await handover.abort(node, id, pending, f"{name_of(view, pending.target)} cannot write to its disk")
+            await handover.abort(node, pending, f"{name_of(view, pending.target)} cannot write to its disk")
         elif reason := db.handover_obstacle(view, id, pending.source):
-            await handover.abort(node, id, pending, reason)
+            await handover.abort(node, pending, reason)
         elif pending.copy and _is_back(node, pending.source):
-            await handover.abort(node, id, pending, f"{name_of(view, pending.source)} is back, and has newer data")
+            await handover.abort(node, pending, f"{name_of(view, pending.source)} is back, and has newer data")
 
 
 def _is_back(node: Node, member: int) -> bool:

@@ -1,7 +1,7 @@
 """Replicate an instance to the target of its move, and then reverse the direction (see `moves/replicator.py`)."""
 
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from functools import partial
 
 import msgspec
@@ -37,21 +37,29 @@ class PlannedMoves:
         self._storage = storage
         self._replication = replication
 
-    async def send(self, id: str, target: int, operation: str, volumes: Collection[str]) -> float:
+    async def send(self, ids: Sequence[str], target: int, operation: str, volumes: Collection[str]) -> float:
         store = self._node.store
-        send = partial(self._replication.replicate_for_move, id, target, operation, volumes)
-        before = store.view().get(REPLICAS, str(target), id)
+        send = partial(self._replication.replicate_for_move, ids, target, operation, volumes)
+        before = {id: replica for id in ids if (replica := store.view().get(REPLICAS, str(target), id))}
+
+        def reset(tx: Tx) -> None:
+            for id in before:
+                db.put_replica(tx, id, self._node.member, target, Replica(), operation)
+
         try:
             return await send()
         except NodeError as error:
             await store.barrier()
-            if before and before.state == "cached" and not isinstance(error, Unavailable):
+            is_cached = any(replica.state == "cached" for replica in before.values())
+            emptied = (id for id in before if store.view().get(REPLICAS, str(target), id) == Replica())
+            if is_cached and not isinstance(error, Unavailable):
                 # The cached replica may be damaged, or may have filled the pool.
-                logger.warning("incremental transfer failed, sending everything", id=id, error=str(error))
-                put = partial(db.put_replica, id=id, owner=self._node.member, standby=target, move=operation)
-                await store.transact(partial(put, replica=Replica()), requestor=REPLICATION, request="reset a replica")
-            elif not (before and before.copies and store.view().get(REPLICAS, str(target), id) == Replica()):
+                logger.warning("incremental transfer failed, sending everything", id=ids[0], error=str(error))
+                await store.transact(reset, requestor=REPLICATION, request="reset a replica")
+            elif not any(before[id].copies for id in emptied):
                 raise
+            elif len(before) > 1:  # The target reports only the first replica that it lacks.
+                await store.transact(reset, requestor=REPLICATION, request="reset a replica")
         return await send()  # The target's replica is unusable or missing, so it starts from nothing.
 
     async def promote(self, id: str, name: str, taken_at: float, *, snapshots: bool) -> None:

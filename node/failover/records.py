@@ -55,7 +55,7 @@ class Handover(Record, frozen=True):
     """Database record of the request to fail over one instance, whatever its member's lease, keyed by instance ID.
 
     While it is pending, the member `source` does not start the instance. The member `target` takes over once `source`
-    has confirmed the kill, or its lease has expired.
+    has confirmed the kill, or its lease has expired. Each instance of a group has a record, with the same `token`.
 
     Attributes:
         token: Random value that identifies this request. A confirmation is valid for no other.
@@ -128,7 +128,8 @@ class Copy(Record, frozen=True):
 class Replica(Record, frozen=True):
     """Database record of an instance's replica on a standby member, keyed by instance ID and member ID.
 
-    It can outlive the instance's record.
+    It can outlive the instance's record. The replicas of a group are written in one transaction, and a shared volume is
+    in only one of them (see `groups.carries`).
 
     Attributes:
         copies: The last complete set of volumes and snapshots, or none during the first transfer.
@@ -168,6 +169,7 @@ class Divergence(Record, frozen=True):
         transfer: Whether the new member got all of their data, by a final replication or by fetching the files.
         is_replica: They are yet to be created from the member's replica, which a forced failover has passed over.
         is_discarded: They are to be deleted. This is final.
+        group: The keys of the records that the same failover has left for all instances of a group, or none.
     """
 
     container: str
@@ -185,6 +187,7 @@ class Divergence(Record, frozen=True):
     transfer: Literal["partial", "replicated", "fetched"] = "partial"
     is_replica: bool = False
     is_discarded: bool = False
+    group: tuple[str, ...] = ()
 
 
 LEASES = Table("leases", Lease)
@@ -199,6 +202,11 @@ def pending_handover(view: View, id: str) -> Handover | None:
     """Return an instance's handover, unless there is none or it was aborted."""
     handover = view.get(HANDOVERS, id)
     return handover if handover and not handover.error else None
+
+
+def handed_over_with(view: View, handover: Handover) -> list[str]:
+    """Return the IDs of the instances for which a handover is pending."""
+    return [id for id, other in view.all(HANDOVERS) if other.token == handover.token and not other.error]
 
 
 def replicas_of(view: View, id: str) -> Iterator[tuple[int, Replica]]:

@@ -8,8 +8,8 @@ import math
 import time
 import uuid
 from collections import Counter, defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Set
-from contextlib import aclosing, asynccontextmanager, nullcontext
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence, Set
+from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -38,7 +38,7 @@ from lxdnode.node.members.records import settings_of
 from lxdnode.node.operations import turns
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.store.tables import View
+from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import run_until
 
 SENT = "sent-"
@@ -63,17 +63,19 @@ class ReplicaRequest(msgspec.Struct):
         parents: The copies that it must fetch, in order, each with the name of its parent or "". Without any, it only
             checks that it has the replica.
         move: The operation of the move that this is a pass of, or "".
+        companions: The requests for the other instances of its group, by ID.
     """
 
     member: int
     replica: Replica
     parents: dict[str, str]
     move: str = ""
+    companions: dict[str, "ReplicaRequest"] = {}
 
 
 @dataclass
 class _Progress:
-    """What this daemon process knows about an instance's replication beyond the database.
+    """What this daemon process knows about a group's replication beyond the database.
 
     Attributes:
         confirmed: The key of the replica that was last found to be current, and the Unix time of that.
@@ -114,7 +116,10 @@ async def prune_all(storage: Storage, set_name: str, kept: Callable[[str], Colle
 
 
 class Replication:
-    """The sending side of replication. Methods take instance IDs, and raise NodeError or DriverError."""
+    """The sending side of replication. Methods take instance IDs, and raise NodeError or DriverError.
+
+    An instance is always replicated with its group. Its `_Progress` is that of the group's first instance.
+    """
 
     def __init__(self, node: Node, storage: Storage, runner: Runner, reports: StatusWriter) -> None:
         self._node = node
@@ -122,7 +127,7 @@ class Replication:
         self._storage = storage
         self._runner = runner
         self._queue = turns.Queue(turns.SCHEDULED)
-        self._offered: dict[str, tuple[ReplicaRequest, Sender]] = {}
+        self._offered: dict[str, tuple[ReplicaRequest, Sender, _Progress]] = {}
         self._running: dict[str, trio.CancelScope] = {}
         self._changes = ChangeDetector()
         self._progress = defaultdict[str, _Progress](_Progress)
@@ -136,114 +141,157 @@ class Replication:
         durations = {id: math.ceil(one.duration) for id, one in self._progress.items() if one.duration > one.interval}
         return msgspec.msgpack.encode(freshness.Report(since, confirmed, durations))
 
+    def _group(self, id: str) -> list[Expanded]:
+        group = db.replicated_together(self._node.store.view(), self._reports.expand_with_pending(id))
+        return [self._reports.expand_with_pending(one.id) for one in group]
+
     async def refresh(self, id: str) -> None:
-        """Like `replicate`, but only confirm the replica if the instance has not changed. That locks nothing."""
+        """Like `replicate`, but only confirm the replicas if the group has not changed. That locks nothing."""
         view = self._node.store.view()
-        instance = self._reports.expand_with_pending(id)
-        progress = self._progress[id]
-        progress.interval = status.interval(instance)
-        standby = _standby_of(view, id)
-        replica = view.get(REPLICAS, str(standby), id)
+        group = self._group(id)
+        progress = self._progress[group[0].id]
+        progress.interval = status.interval(group)
+        standby = _standby_of(view, group)
+        replicas = {
+            one.id: view.get(REPLICAS, str(standby), one.id) or Replica() for one in db.with_replica(view, group)
+        }
+        key = freshness.key_of(db.merge(list(replicas.values())))
         now = time.time()
-        if replica is None or not await self._is_current(view, instance, replica):
+        if progress.outdated == key or not self._has_all_volumes(view, group, replicas):
             await self.replicate(id)
             return
-        progress.confirmed = (freshness.key_of(replica), int(now))
+        if not await self._has_all_writes(replicas):
+            progress.outdated = key  # The retries for an offline standby need not ask again.
+            await self.replicate(id)
+            return
+        progress.confirmed = (key, int(now))
         progress.duration = 0.0
         is_due = trio.current_time() - progress.verified > _VERIFY_AFTER and standby in self._node.members.reachable()
-        if is_due or self._choose_standby(view, instance, standby) != standby:
-            await self.replicate(id, replica)
+        if is_due or self._choose_standby(view, group, standby) != standby:
+            await self.replicate(id, replicas)
 
-    async def _is_current(self, view: View, instance: Expanded, replica: Replica) -> bool:
-        """Return whether a replica has all of an instance's volumes and snapshots, with every write until now."""
-        progress = self._progress[instance.id]
-        volumes = [volume for group in db.replicated_volumes(view, instance) for volume in group]
-        wanted = {volume: db.file_state(view, instance, volume) for volume in volumes}
-        present = {copy.volume: copy.state for copy in replica.copies}
-        if replica.is_outdated or progress.outdated == freshness.key_of(replica) or wanted != present:
-            return False
-        by_pool = defaultdict[str, set[Captured]](set)
-        for copy in (copy for copy in replica.copies if not copy.volume.kind.is_snapshot):
-            by_pool[copy.volume.pool].add(Captured(SENT + instance.id, copy.name, host_volume(copy.volume)))
-        for pool, copies in by_pool.items():
-            if not await self._changes.is_unchanged(pool, replicas_in(self._storage, pool), copies):
-                progress.outdated = freshness.key_of(replica)  # The retries for an offline standby need not ask again.
+    def _has_all_volumes(self, view: View, group: Sequence[Expanded], replicas: Mapping[str, Replica]) -> bool:
+        """Return whether the replicas of a group, by instance ID, have all of its volumes and snapshots."""
+        for instance in (one for one in group if one.id in replicas):
+            replica = replicas[instance.id]
+            volumes = [volume for parts in db.replicated_volumes(view, instance) for volume in parts]
+            wanted = {volume: db.file_state(view, instance, volume) for volume in volumes}
+            present = {copy.volume: copy.state for copy in replica.copies}
+            if replica.is_outdated or replica.state != "current" or wanted != present:
                 return False
         return True
 
-    async def replicate(self, id: str, current: Replica | None = None) -> float:
-        """Bring an instance's replica up to date, choosing a standby if necessary. Return its new `taken_at`.
+    async def _has_all_writes(self, replicas: Mapping[str, Replica]) -> bool:
+        """Return whether replicas, by instance ID, have every write to their volumes until now."""
+        by_pool = defaultdict[str, set[Captured]](set)
+        for id, replica in replicas.items():
+            for copy in (copy for copy in replica.copies if not copy.volume.kind.is_snapshot):
+                by_pool[copy.volume.pool].add(Captured(SENT + id, copy.name, host_volume(copy.volume)))
+        for pool, copies in by_pool.items():
+            if not await self._changes.is_unchanged(pool, replicas_in(self._storage, pool), copies):
+                return False
+        return True
+
+    async def replicate(self, id: str, current: Mapping[str, Replica] | None = None) -> float:
+        """Bring the replicas of an instance's group up to date, choosing a standby if necessary.
 
         Args:
-            current: A replica that is known to be up to date. If the standby has that one, nothing is transferred.
+            current: Replicas that are known to be up to date, by instance ID. If the standby has those, nothing is
+                transferred.
+
+        Returns:
+            Their `taken_at`.
         """
         node = self._node
-        async with node.locks.hold_named(SENT + id, "replicate"):
-            if not intents.has_replicated_move(node.local_state, id):
-                progress = self._progress[id]
+        ids = [one.id for one in self._group(id)]
+        async with node.locks.hold_all_named((SENT + one for one in ids), "replicate"):
+            if not any(intents.has_replicated_move(node.local_state, one) for one in ids):
+                progress = self._progress[ids[0]]
                 progress.started = trio.current_time()
                 try:
-                    with self._running.setdefault(id, trio.CancelScope()):
+                    with trio.CancelScope() as scope:
+                        self._running |= dict.fromkeys(ids, scope)
                         project = expand(node.store.view(), id).project
                         async with self._queue.turn(project, is_tenant=turns.is_tenant(node.store.view(), project)):
-                            taken_at = await self._replicate(id, current)
+                            taken_at = await self._replicate(ids, current)
                         progress.verified = trio.current_time()
                         progress.duration = progress.verified - progress.started
                         return taken_at
                 finally:
                     progress.started = math.inf
-                    del self._running[id]
+                    for one in ids:
+                        del self._running[one]
         raise Interrupted("The instance is being moved")
 
-    async def _replicate(self, id: str, current: Replica | None) -> float:
+    async def _replicate(self, ids: list[str], current: Mapping[str, Replica] | None) -> float:
         node = self._node
         await node.store.confirm()
-        standby = await self._assign_standby(id)
-        previous = db.current_replica(node.store.view(), id, node.member, standby)
-        await self._prune(id, previous)
+        standby = await self._assign_standby(self._unchanged_group(ids))
+        view = node.store.view()
+        sent = db.with_replica(view, self._unchanged_group(ids))
+        previous = {one.id: db.current_replica(view, one.id, node.member, standby) for one in sent}
+        for id, replica in previous.items():
+            await self._prune(id, replica)
         if previous == current:
-            await self._request(id, standby, ReplicaRequest(node.member, previous, {}))
-            return previous.taken_at
-        async with self._locked(id):
-            request = await self._capture(id, previous)
-        with node.locks.session(id, _CONFLICTS):
+            checks = {id: ReplicaRequest(node.member, replica, {}) for id, replica in previous.items()}
+            await self._request(ids, standby, checks)
+            return db.merge(list(previous.values())).taken_at
+        async with self._locked(ids):
+            requests = await self._capture(ids, previous)
+        with ExitStack() as stack:
+            for id in ids:
+                stack.enter_context(node.locks.session(id, _CONFLICTS))
             try:
-                await self._request(id, standby, request)
+                await self._request(ids, standby, requests)
             except Unavailable as error:  # That would be retried without a backoff, each time with a new capture.
                 raise NodeError(str(error)) if standby in node.members.reachable() else error from None
-            await self._prune(id, request.replica)
-            return request.replica.taken_at
+            for id, request in requests.items():
+                await self._prune(id, request.replica)
+            return _taken_at(requests)
         raise Interrupted("The transfer was aborted for another operation on the instance")
 
+    def _unchanged_group(self, ids: list[str]) -> list[Expanded]:
+        """Return the instances with these IDs, or raise Interrupted if they are no longer a group."""
+        view = self._node.store.view()
+        first = next((id for id in ids if view.get(INSTANCES, id)), ids[0])
+        group = self._group(first)
+        if [one.id for one in group] != ids:
+            raise Interrupted("The instances that share its volumes have changed. Try again")
+        return group
+
     @asynccontextmanager
-    async def preempted(self, id: str) -> AsyncIterator[None]:
-        """Lock the parent copies of an instance that is leaving. A replication may have them, and wait for that."""
-        if scope := self._running.get(id):
+    async def preempted(self, *ids: str) -> AsyncIterator[None]:
+        """Lock the parent copies of instances that are leaving. A replication may have them, and wait for that."""
+        for scope in filter(None, map(self._running.get, ids)):
             scope.cancel()
-        async with self._node.locks.hold_named(SENT + id, "move"):
+        async with self._node.locks.hold_all_named((SENT + id for id in ids), "move"):
             yield
 
-    async def replicate_for_move(self, id: str, target: int, move: str, volumes: Collection[str]) -> float:
+    async def replicate_for_move(self, ids: Sequence[str], target: int, move: str, volumes: Collection[str]) -> float:
         """Like `replicate`, but to the target of the operation `move`, which has locked the volumes with these IDs."""
         node = self._node
-        async with self.preempted(id):
+        async with self.preempted(*ids):
             await node.store.catch_up()
-            if _standby_of(node.store.view(), id) != target:
-                await self._set_standby(id, target, move)
-            previous = db.current_replica(node.store.view(), id, node.member, target, move)
-            if self._runner.live(id):  # Otherwise its users are waiting.
-                await self._prune(id, previous)
-            request = await self._capture(id, previous, volumes)
-            await self._request(id, target, msgspec.structs.replace(request, move=move))
-            return request.replica.taken_at
+            await self._set_standby(ids, target, move)
+            previous = {id: db.current_replica(node.store.view(), id, node.member, target, move) for id in ids}
+            for id in ids if any(map(self._runner.live, ids)) else ():  # Otherwise their users are waiting.
+                await self._prune(id, previous[id])
+            requests = await self._capture(ids, previous, volumes)
+            passes = {id: msgspec.structs.replace(request, move=move) for id, request in requests.items()}
+            await self._request(ids, target, passes)
+            return _taken_at(requests)
 
-    async def _request(self, id: str, standby: int, request: ReplicaRequest) -> None:
+    async def _request(self, ids: Sequence[str], standby: int, requests: Mapping[str, ReplicaRequest]) -> None:
+        """Have the standby of the group `ids` carry out the requests for its instances, by ID."""
         peers = self._node.peers
-        send = partial(peers.request, standby, "POST", f"/internal/containers/{id}/replica", request)
+        companions = dict(requests)
+        first = next(iter(requests))
+        request = msgspec.structs.replace(companions.pop(first), companions=companions)
+        send = partial(peers.request, standby, "POST", f"/internal/containers/{first}/replica", request)
         role = "target member" if request.move else "the standby"
         lost = f"Lost contact with {role} {member_db.name_of(self._node.store.view(), standby)}"
         sender = Sender()
-        self._offered[id] = (request, sender)
+        self._offered |= {id: (own, sender, self._progress[ids[0]]) for id, own in requests.items()}
         try:
             response = await run_until(send, partial(peers.wait_offline, standby))
         except ConnectionBroken:
@@ -251,7 +299,8 @@ class Replication:
         except NodeError as error:
             raise Unavailable(f"{lost}: {error}") from None
         finally:
-            del self._offered[id]
+            for id in requests:
+                del self._offered[id]
         if response is None:
             raise Unavailable(lost)
         await sender.check(response)
@@ -261,10 +310,9 @@ class Replication:
         offer = self._offered.get(id)
         if offer is None or name not in offer[0].parents:
             raise NodeError("This replication was aborted")
-        request, sender = offer
+        request, sender, progress = offer
         pool = next(copy.volume.pool for copy in request.replica.copies if copy.name == name)
         blocks = replicas_in(self._storage, pool).send(SENT + id, name, request.parents[name])
-        progress = self._progress[id]
         with sender.sending():
             async with aclosing(blocks):
                 async for block in blocks:
@@ -321,93 +369,117 @@ class Replication:
             await replicas_in(self._storage, pool).prune(SENT + id, kept | self._cached_parents(id, pool))
 
     @asynccontextmanager
-    async def _locked(self, id: str) -> AsyncIterator[None]:
-        """Lock an instance and its replicated volumes."""
+    async def _locked(self, ids: list[str]) -> AsyncIterator[None]:
+        """Lock the instances of a group and their replicated volumes."""
         while True:
-            volumes = self._custom_volumes(id)
-            async with self._node.locks.hold_together([id], volumes, Action.REPLICATE):
-                check_created(intents.readable(self._node, id))
-                if volumes == self._custom_volumes(id):  # Otherwise its disks have changed during the wait.
+            volumes = self._custom_volumes(ids)
+            async with self._node.locks.hold_together(ids, volumes, Action.REPLICATE):
+                if volumes == self._custom_volumes(ids):  # Otherwise their disks have changed during the wait.
+                    for id in ids:
+                        check_created(intents.readable(self._node, id))
                     await self._storage.volumes.snapshots.prepare_locked(volumes, Action.REPLICATE)
                     yield
                     return
 
-    def _custom_volumes(self, id: str) -> list[str]:
+    def _custom_volumes(self, ids: list[str]) -> list[str]:
         view = self._node.store.view()
-        groups = db.replicated_volumes(view, expand(view, id))
-        return [group[-1].id for group in groups if group[-1].kind is Kind.CUSTOM]
+        volumes = (parts[-1] for one in self._unchanged_group(ids) for parts in db.replicated_volumes(view, one))
+        return [volume.id for volume in volumes if volume.kind is Kind.CUSTOM]
 
-    async def _capture(self, id: str, previous: Replica, only: Collection[str] | None = None) -> ReplicaRequest:
-        """Capture a locked instance's volumes at one instant, and the snapshots that the replica `previous` lacks.
+    async def _capture(
+        self, ids: Sequence[str], previous: Mapping[str, Replica], only: Collection[str] | None = None
+    ) -> dict[str, ReplicaRequest]:
+        """Capture the volumes of a locked group at one instant, and the snapshots that its replicas lack.
 
         Args:
+            previous: The present replicas, by the ID of each instance that has volumes to replicate.
             only: IDs of the volumes to capture, if not all.
         """
+        plans = {id: await self._plan_copies(id, replica, only) for id, replica in previous.items()}
+        new = [(id, copy) for id, (copies, parents) in plans.items() for copy in copies if copy.name in parents]
+        volumes = [(id, copy) for id, copy in new if not copy.volume.kind.is_snapshot]
+        await self._capture_each((id, copy) for id, copy in new if copy.volume.kind.is_snapshot)
+        # One volume needs no freeze: its copy is what a power cut would leave. Nor does a copy that is never started.
+        needs_freeze = len(volumes) > 1 and failover_policy.is_eligible(self._node.store.view(), ids[0])
+        freezers = [freezer for id in ids if needs_freeze and (freezer := freezer_for(self._runner.live(id)))]
+        for pool in {copy.volume.pool for _id, copy in volumes} if freezers else ():  # This shortens the freeze.
+            await replicas_in(self._storage, pool).flush()
+        async with AsyncExitStack() as frozen:
+            for freezer in freezers:
+                await frozen.enter_async_context(freezer())
+            taken_at = time.time()
+            await self._capture_each(volumes)
+        return {
+            id: ReplicaRequest(self._node.member, Replica(tuple(copies), taken_at), parents)
+            for id, (copies, parents) in plans.items()
+        }
+
+    async def _plan_copies(
+        self, id: str, previous: Replica, only: Collection[str] | None
+    ) -> tuple[list[Copy], dict[str, str]]:
+        """Return the copies of an instance's next replica, and the `parents` of the request for it."""
         view = self._node.store.view()
         instance = self._reports.expand_with_pending(id)
-        groups = [group for group in db.replicated_volumes(view, instance) if only is None or group[-1].id in only]
         copies = list[Copy]()
         parents = dict[str, str]()
-        for group in groups:
-            parent = db.copy_of(previous, group[-1])
-            for volume in group:
+        for parts in (parts for parts in db.replicated_volumes(view, instance) if only is None or parts[-1].id in only):
+            parent = db.copy_of(previous, parts[-1])
+            for volume in parts:
                 if volume.kind.is_snapshot and (known := db.copy_of(previous, volume)):
                     copies.append(Copy(volume, known.name))
                     continue
                 copies.append(Copy(volume, uuid.uuid4().hex, db.file_state(view, instance, volume)))
                 parents[copies[-1].name] = parent.name if parent else ""
                 if volume.kind.is_snapshot and await replicas_in(self._storage, volume.pool).can_be_parent(
-                    host_volume(volume), host_volume(group[-1])
+                    host_volume(volume), host_volume(parts[-1])
                 ):
                     parent = copies[-1]
-        new = [copy for copy in copies if copy.name in parents]
-        await self._capture_each(id, (copy for copy in new if copy.volume.kind.is_snapshot))
-        # One volume needs no freeze: its copy is what a power cut would leave. Nor does a copy that is never started.
-        needs_freeze = len(groups) > 1 and failover_policy.is_eligible(view, id)
-        freezer = freezer_for(self._runner.live(id)) if needs_freeze else None
-        for pool in {group[-1].pool for group in groups} if freezer else ():  # This shortens the freeze.
-            await replicas_in(self._storage, pool).flush()
-        async with freezer() if freezer else nullcontext():
-            taken_at = time.time()
-            await self._capture_each(id, (copy for copy in new if not copy.volume.kind.is_snapshot))
-        return ReplicaRequest(self._node.member, Replica(tuple(copies), taken_at), parents)
+        return copies, parents
 
-    async def _capture_each(self, id: str, copies: Iterable[Copy]) -> None:
-        for copy in copies:
+    async def _capture_each(self, copies: Iterable[tuple[str, Copy]]) -> None:
+        for id, copy in copies:
             await replicas_in(self._storage, copy.volume.pool).capture(SENT + id, copy.name, host_volume(copy.volume))
 
-    async def _assign_standby(self, id: str) -> int:
+    async def _assign_standby(self, group: list[Expanded]) -> int:
         node, view = self._node, self._node.store.view()
-        current = _standby_of(view, id)
-        standby = self._choose_standby(view, expand(view, id), current)
-        if standby != current:
-            await self._set_standby(id, standby)
+        standby = self._choose_standby(view, group, _standby_of(view, group))
+        await self._set_standby([one.id for one in db.with_replica(view, group)], standby)
         if standby not in node.members.reachable():
             raise Unavailable(f"The standby {member_db.name_of(view, standby)} is offline")
         return standby
 
-    async def _set_standby(self, id: str, standby: int, move: str = "") -> None:
+    async def _set_standby(self, ids: Sequence[str], standby: int, move: str = "") -> None:
+        """Make a member the standby of those instances of which it is not yet."""
         node = self._node
-        member = member_db.name_of(node.store.view(), standby)
-        name = self._reports.name(id)
+        view = node.store.view()
+        changed = [id for id in ids if _standby_of(view, [expand(view, id)]) != standby]
+        if not changed:
+            return
+
+        def assign(tx: Tx) -> None:
+            for id in changed:
+                db.assign_standby(tx, id, node.member, standby, move)
+
+        member = member_db.name_of(view, standby)
+        name = ", ".join(map(self._reports.name, changed))
         await node.store.transact(
-            partial(db.assign_standby, id=id, owner=node.member, standby=standby, move=move),
+            assign,
             requestor=f"member:{node.member}",
             request=f"send instance {name} to {member}" if move else f"make {member} the standby of {name}",
         )
 
-    def _choose_standby(self, view: View, instance: Expanded, current: int | None) -> int:
+    def _choose_standby(self, view: View, group: list[Expanded], current: int | None) -> int:
         """Return the configured standby if it is usable, or else the current one, or else the best other member."""
+        instance = next(iter(db.with_replica(view, group)), group[0])
         node, workload = self._node, failover_policy.workload(instance)
         obstacles = db.standby_obstacles(view, instance, node.members)
-        tried = db.unstarted_on(view, instance)
+        tried = {member for one in group for member in db.unstarted_on(view, one)}
         if any(not obstacles[number] for number in (node.members.reachable() & obstacles.keys()).difference(tried)):
             obstacles |= dict.fromkeys(obstacles.keys() & tried, "has failed to start it")
         usable = {number: member_db.name_of(view, number) for number, reason in obstacles.items() if not reason}
         reachable = (node.members.reachable() - node.members.stopping()) & usable.keys()
-        configured = next(
-            (number for number in reachable if usable[number] == instance.config.get(FAILOVER_STANDBY)), 0
-        )
+        name = failover_policy.configured_standby(group)
+        configured = next((number for number in reachable if usable[number] == name), 0)
         if configured:
             return configured
         if returned := _returned_standby(view, instance, reachable):
@@ -465,8 +537,13 @@ def _preferred_standbys(view: View, instance: Expanded, candidates: Set[int], *,
     return set(placement_groups.best_members(group, peers, scheduled or candidates))
 
 
-def _standby_of(view: View, id: str) -> int | None:
-    return next((member for member, replica in replicas_of(view, id) if replica.state == "current"), None)
+def _standby_of(view: View, group: Iterable[Expanded]) -> int | None:
+    replicas = (pair for one in group for pair in replicas_of(view, one.id))
+    return next((member for member, replica in replicas if replica.state == "current"), None)
+
+
+def _taken_at(requests: Mapping[str, ReplicaRequest]) -> float:
+    return next(iter(requests.values())).replica.taken_at
 
 
 def host_volume(volume: VolumeRef) -> Volume:

@@ -33,47 +33,67 @@ class Standby:
         self._storage = storage
 
     async def receive(self, id: str, request: ReplicaRequest) -> None:
-        """Fetch the new copies of an instance's volumes, and then record them as its replica.
+        """Fetch the new copies of the volumes of an instance and its companions, and record them as their replicas.
 
-        Until that commit, the previous replica stays complete.
+        That is one commit, so the replicas of a group are from one moment. Until then, the previous ones stay complete.
         """
         node = self._node
-        async with node.locks.hold_named(RECEIVED + id, "replicate"):
+        requests = {id: request} | request.companions
+
+        async def fetch_all() -> bool:
+            for one, own in requests.items():
+                await self._fetch(one, own)
+            return True
+
+        def is_lost() -> bool:
+            return not all(db.may_replicate(node.store.view(), one, request.member, request.move) for one in requests)
+
+        def put_all(tx: Tx) -> None:
+            for one, own in requests.items():
+                db.put_replica(tx, one, request.member, node.member, own.replica, request.move)
+
+        async with node.locks.hold_all_named((RECEIVED + one for one in requests), "replicate"):
             await (node.store.catch_up() if request.move else node.store.confirm())
-            if has_diverged(node.store.view(), node.member, id):  # That may need the same set of copies.
-                raise Unavailable(f"{name_of(node.store.view(), node.member)} has yet to set its old data aside")
-            previous = db.current_replica(node.store.view(), id, request.member, node.member, request.move)
-            if not request.move:
-                _check_interfaces(node, expand(node.store.view(), id))
-            pools = {copy.volume.pool for copy in (*previous.copies, *request.replica.copies)}
-            pools = {pool for pool in pools if failover_policy.is_replicated(node.store.view(), pool)}
-            present = await self._names(id, pools)
-            put = partial(db.put_replica, id=id, owner=request.member, standby=node.member, move=request.move)
-            reused = {copy.name for copy in request.replica.copies} - request.parents.keys()
-            if not (reused | set(request.parents.values())) - {"", *request.parents} <= present:
-                await self._transact(partial(put, replica=Replica()))
-                raise NodeError(f"The replica is missing on {name_of(node.store.view(), node.member)}: starting again")
+            pools = {one: await self._prepare(one, own) for one, own in requests.items()}
             if not request.parents:
                 return
-            if present - {copy.name for copy in previous.copies}:
-                # An earlier commit with an unknown outcome may name these copies. Now it can no longer succeed.
-                await self._transact(partial(_put_unchanged, id=id, put=put, member=node.member, replica=previous))
-            await self._prune(id, pools, previous)
-            is_lost = partial(
-                node.log.wait_until, lambda: not db.may_replicate(node.store.view(), id, request.member, request.move)
-            )
             is_offline = partial(node.peers.wait_offline, request.member)
-            if not await run_until(partial(self._fetch, id, request), is_offline, is_lost):
+            if not await run_until(fetch_all, is_offline, partial(node.log.wait_until, is_lost)):
                 raise Unavailable("The instance's member is offline, or no longer has the instance")
-            await self._transact(partial(put, replica=request.replica))
+            await self._transact(put_all)
             await node.watermark.advance()
-            await self._prune(id, pools, request.replica)
+            for one, own in requests.items():
+                await self._prune(one, pools[one], own.replica)
+
+    async def _prepare(self, id: str, request: ReplicaRequest) -> set[str]:
+        """Check that the copies which a request builds on are here, and delete others. Return the pools concerned."""
+        node = self._node
+        if has_diverged(node.store.view(), node.member, id):  # That may need the same set of copies.
+            raise Unavailable(f"{name_of(node.store.view(), node.member)} has yet to set its old data aside")
+        previous = db.current_replica(node.store.view(), id, request.member, node.member, request.move)
+        if not request.move:
+            _check_interfaces(node, expand(node.store.view(), id))
+        pools = {copy.volume.pool for copy in (*previous.copies, *request.replica.copies)}
+        pools = {pool for pool in pools if failover_policy.is_replicated(node.store.view(), pool)}
+        present = await self._names(id, pools)
+        put = partial(db.put_replica, id=id, owner=request.member, standby=node.member, move=request.move)
+        reused = {copy.name for copy in request.replica.copies} - request.parents.keys()
+        if not (reused | set(request.parents.values())) - {"", *request.parents} <= present:
+            await self._transact(partial(put, replica=Replica()))
+            raise NodeError(f"The replica is missing on {name_of(node.store.view(), node.member)}: starting again")
+        if not request.parents:
+            return pools
+        if present - {copy.name for copy in previous.copies}:
+            # An earlier commit with an unknown outcome may name these copies. Now it can no longer succeed.
+            await self._transact(partial(_put_unchanged, id=id, put=put, member=node.member, replica=previous))
+        await self._prune(id, pools, previous)
+        return pools
 
     def _owner(self, id: str) -> int | None:
         instance = self._node.store.view().get(INSTANCES, id)
         return instance.member if instance else None
 
-    async def _fetch(self, id: str, request: ReplicaRequest) -> bool:
+    async def _fetch(self, id: str, request: ReplicaRequest) -> None:
         for copy in (copy for copy in request.replica.copies if copy.name in request.parents):
             url = f"/internal/containers/{id}/replica?copy={copy.name}"
             async with self._node.peers.exchange(request.member, "GET", url) as exchange:
@@ -81,7 +101,6 @@ class Standby:
                     raise NodeError(f"The instance's member returned HTTP status {exchange.status} for {url}")
                 replicas = replicas_in(self._storage, copy.volume.pool)
                 await replicas.receive(RECEIVED + id, copy.name, request.parents[copy.name], exchange.chunks())
-        return True
 
     async def _names(self, id: str, pools: Iterable[str]) -> set[str]:
         return {name for pool in pools for name in await replicas_in(self._storage, pool).names(RECEIVED + id)}

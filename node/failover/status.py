@@ -2,7 +2,7 @@
 
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import datetime
 
 import msgspec
@@ -17,9 +17,8 @@ from lxdnode.node.failover.records import (
     LEASES,
     Replica,
     pending_handover,
-    replicas_of,
 )
-from lxdnode.node.instances import failover_policy, failures
+from lxdnode.node.instances import failover_policy, failures, groups
 from lxdnode.node.instances.config.healthcheck_keys import check_of
 from lxdnode.node.instances.config.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER_INTERVAL
 from lxdnode.node.instances.records import HEALTH, INSTANCES, STOPPED, UNHEALTHY, Expanded, expand
@@ -57,6 +56,7 @@ class FailoverStatus(msgspec.Struct):
         status: `Protected`, `Degraded` if its replica is late, `Unprotected` or `Failing over`. One that would fail
             over, but does not serve where it is, is `Down`, `Restarting` or `Unhealthy`.
         message: Why it is not `Protected`, or that slow transfers lengthen its interval.
+        group: The other instances that share local volumes with it, and so fail over with it.
         standby: The member that has or receives the replica. It is "" on shared storage.
         replica_taken_at: When the newest complete replica was last known to have all writes, or null. It advances
             without a transfer while the instance does not change.
@@ -75,6 +75,7 @@ class FailoverStatus(msgspec.Struct):
     location: str
     status: str = "Protected"
     message: str = ""
+    group: list[str] = []
     standby: str = ""
     replica_taken_at: datetime | None = None
     replica_age: int | None = None
@@ -86,10 +87,10 @@ class FailoverStatus(msgspec.Struct):
     copies: list[DataCopy] = []
 
 
-def interval(instance: Expanded) -> int:
-    """Return the seconds between an instance's replications."""
-    value = instance.config.get(FAILOVER_INTERVAL, "")  # Anything, if it was imported before the key existed.
-    return int(value) if re.fullmatch("[0-9]{1,9}", value) else DEFAULT_FAILOVER_INTERVAL
+def interval(group: Iterable[Expanded]) -> int:
+    """Return the seconds between the replications of a group: the shortest interval of its instances."""
+    values = (one.config.get(FAILOVER_INTERVAL, "") for one in group)  # Anything, if imported before the key existed.
+    return min(int(value) if re.fullmatch("[0-9]{1,9}", value) else DEFAULT_FAILOVER_INTERVAL for value in values)
 
 
 def requested(view: View, member: int | None = None) -> Iterator[Expanded]:
@@ -107,13 +108,14 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     """Return the protection of an instance that asks for failover."""
     owner = instance.record.member
     status = FailoverStatus(instance.name, instance.project, name_of(view, owner))
-    replicas = [(member, replica) for member, replica in replicas_of(view, instance.id) if member != owner]
-    complete = [pair for pair in replicas if db.is_usable(view, instance, pair[1])]
-    for member, replica in complete[:1]:
-        _describe_replica(status, instance, replica, freshness.report_of(members, owner))
-        status.standby = name_of(view, member)
-    if replicas and not complete:
-        status.standby = name_of(view, replicas[0][0])
+    group = groups.of(view, instance)
+    status.group = sorted(one.name for one in group if one is not instance)
+    replicas = db.group_replicas(view, group)
+    complete = [found for found in replicas if found.is_usable]
+    for found in (complete or replicas)[:1]:
+        status.standby = name_of(view, found.member)
+    for found in complete[:1]:
+        _describe_replica(status, group, found.replica, freshness.report_of(members, owner))
     if past := view.get(FAILOVERS, instance.id):
         lost_since = to_datetime(past.lost_since) if past.lost_since else None
         source = name_of(view, past.source)
@@ -124,7 +126,7 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     if progress := _progress(view, instance):
         status.status = "Failing over"
         status.message = progress
-    elif reason := _why_unprotected(view, instance, [member for member, _replica in complete], members):
+    elif reason := _why_unprotected(view, instance, [found.member for found in complete], members):
         status.status = "Unprotected"
         status.message = f"{failure}, but {reason}" if failure else reason
     elif failure:
@@ -139,11 +141,13 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     return status
 
 
-def _describe_replica(status: FailoverStatus, instance: Expanded, replica: Replica, report: freshness.Report) -> None:
+def _describe_replica(
+    status: FailoverStatus, group: list[Expanded], replica: Replica, report: freshness.Report
+) -> None:
     now = time.time()
     current_at = report.current_at(replica)
-    configured = interval(instance)
-    duration = report.durations.get(instance.id, 0)
+    configured = interval(group)
+    duration = report.durations.get(group[0].id, 0)
     status.replica_taken_at = to_datetime(current_at)
     status.replica_age = max(round(now - current_at), 0)
     status.replica_interval = max(configured, duration)
@@ -222,7 +226,7 @@ def _why_unprotected(view: View, instance: Expanded, standbys: list[int], member
         return f"its failover was aborted: {aborted.error}"
     if reason := failover_policy.obstacle(view, instance) or failover_policy.cluster_obstacle(view, instance):
         return reason
-    if reason := failover_policy.volume_obstacle(view, instance):
+    if reason := failover_policy.group_obstacle(view, instance):
         return reason
     if not failover_policy.threshold(view):
         return f"{HEALING_THRESHOLD} is not set"
@@ -235,4 +239,5 @@ def _why_unprotected(view: View, instance: Expanded, standbys: list[int], member
         obstacles |= dict.fromkeys(set(standbys) - {member.number for member in members.online()}, "is offline")
         if all(obstacles.get(member) for member in standbys):
             return f"its standby {name_of(view, standbys[0])} {obstacles[standbys[0]]}"
-    return "" if lease and instance.id in lease.containers else "its member has no lease for it yet"
+    is_listed = lease is not None and all(one.id in lease.containers for one in groups.of(view, instance))
+    return "" if is_listed else "its member has no lease for it yet"

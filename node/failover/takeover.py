@@ -16,7 +16,7 @@ from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.records import OLD_REPLICA, Divergence, Handover, pending_handover
 from lxdnode.node.failover.replication import host_volume
 from lxdnode.node.failover.standby import Standby
-from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
@@ -62,91 +62,114 @@ class Takeovers:
         self._differences = differences
         self._failed_starts = Counter[str]()
 
-    async def take_over(self, id: str) -> bool:
-        """Take over an instance that has been assigned to this member. Return False if it no longer is."""
+    async def take_over(self, id: str) -> list[str]:
+        """Take over the group of an instance that is assigned to this member. Return its IDs, or none if it is not."""
         node = self._node
         view = node.store.view()
+        locked = groups.of(view, expand(view, id)) if view.get(INSTANCES, id) else []
+        ids = {id, *(one.id for one in locked)}
         # The volumes are this member's before their data is here. An expiry would then delete only a record.
-        volumes = disks.volume_ids(view, expand(view, id)) if view.get(INSTANCES, id) else []
-        async with node.locks.hold_together([id], volumes, Action.MOVE):
+        volumes = [volume for one in locked for volume in disks.volume_ids(view, one)]
+        async with node.locks.hold_together(ids, volumes, Action.MOVE):
             await node.store.catch_up()  # Many takeovers at once make a barrier slow.
             if db.is_assigned(node.store.view(), id, node.member):
-                await self._standby.check_promotable(expand(node.store.view(), id))
+                await self._check_promotable(id)
                 await self._commit(id, None)
             elif (pending := pending_handover(node.store.view(), id)) and pending.target == node.member:
                 await (self._take_with_copy if pending.copy else self._take_from_member)(id, pending)
-            if not db.is_failing_over(node.store.view(), id, node.member):
-                return False
+            group = db.failing_over_with(node.store.view(), id, node.member)
+            if not group:
+                return []
+            if not all(one.id in ids for one in group):
+                raise Unavailable("The instance's group has changed during its failover")
             await node.watermark.advance()
-            instance = expand(node.store.view(), id)
-            await self._instances.root_volumes.remove_stale_logs(instance.qualified_name)
-            choice = db.chosen_copy(node.store.view(), id, node.member)
-            fetched = await (self._create_from_copy(instance, choice) if choice else self._create_volumes(instance))
-            await self._provide_volumes(instance)
-            finish = partial(db.finish, id=id, member=node.member, fetched=fetched)
-            await self._transact(finish, f"finish the failover of instance {instance.qualified_name}", waits=True)
+            fetched = await self._create_volumes(group)
+            for instance in group:
+                await self._provide_volumes(instance)
+            finish = partial(db.finish, ids=[one.id for one in group], member=node.member, fetched=fetched)
+            await self._transact(finish, f"finish the failover of instance {_qualified_names(group)}", waits=True)
             await node.watermark.advance()
-        self._maas.schedule_sync(instance)
-        return True
+        for instance in group:
+            self._maas.schedule_sync(instance)
+        return [one.id for one in group]
+
+    async def _check_promotable(self, id: str) -> None:
+        """Check that the data from which an instance's group is to start is here, and that its names are free."""
+        view = self._node.store.view()
+        for instance in groups.of(view, expand(view, id)):
+            choice = db.requested_copy(view, instance.id, self._node.member)
+            if choice in ("", OLD_REPLICA):
+                await self._standby.check_promotable(instance)
+            else:
+                await self._diverged.check_startable(instance, choice)
 
     async def _take_from_member(self, id: str, pending: Handover) -> None:
         try:
-            await self._standby.check_promotable(expand(self._node.store.view(), id))
+            await self._check_promotable(id)
             await self._commit(id, await handover.obtain_release(self._node, id, pending))
         except (NodeError, DriverError, OSError) as error:
             if pending.accepts_loss and isinstance(error, Unavailable):
                 raise  # It is repeated until the old member responds or its lease expires.
-            await handover.abort(self._node, id, pending, error_message(error))
+            await handover.abort(self._node, pending, error_message(error))
 
     async def _take_with_copy(self, id: str, pending: Handover) -> None:
         """Commit a takeover with the copy that an administrator has chosen, once the instance is fenced."""
-        view = self._node.store.view()
-        if not db.is_fenced(view, id):
+        if not db.is_fenced(self._node.store.view(), id):
             return  # The expiry of the lease calls for this again.
-        instance = expand(view, id)
         try:
-            if pending.copy == OLD_REPLICA:
-                await self._standby.check_promotable(instance)
-            else:
-                await self._diverged.check_startable(instance, pending.copy)
+            await self._check_promotable(id)
             await self._commit(id, None)
         except Unavailable:
             raise
         except (NodeError, DriverError, OSError) as error:
-            await handover.abort(self._node, id, pending, error_message(error))
-
-    async def _create_from_copy(self, instance: Expanded, choice: str) -> None:
-        if choice == OLD_REPLICA:
-            await self._standby.promote(instance)
-        else:
-            await self._diverged.create_volumes(instance, choice)
+            await handover.abort(self._node, pending, error_message(error))
 
     async def _commit(self, id: str, release: db.Release | None) -> None:
         view = self._node.store.view()
         instance = expand(view, id)
-        request = f"fail over instance {instance.qualified_name} from {name_of(view, instance.record.member)}"
+        names = _qualified_names(groups.of(view, instance))
+        request = f"fail over instance {names} from {name_of(view, instance.record.member)}"
         report = freshness.report_of(self._node.members, instance.record.member)
         take_over = partial(db.take_over, id=id, host=self._instances.host, release=release, report=report)
         await self._transact(take_over, request)
-        logger.warning("taking over instance", instance=instance.qualified_name)
+        logger.warning("taking over instance", instance=names)
 
-    async def _create_volumes(self, instance: Expanded) -> Divergence | None:
-        """Create an instance's local volumes with the newest data available, and return what the old member gave."""
+    async def _create_volumes(self, group: list[Expanded]) -> list[Divergence]:
+        """Create a group's local volumes from the chosen or else the newest data. Return what the old member gave."""
+        view = self._node.store.view()
+        for instance in group:
+            await self._instances.root_volumes.remove_stale_logs(instance.qualified_name)
+        choices = {one.id: db.chosen_copy(view, one.id, self._node.member) for one in group}
+        if not any(choices.values()) and (fetched := await self._fetch_newer(db.with_replica(view, group))):
+            return fetched
+        for instance in group:
+            if choices[instance.id] in ("", OLD_REPLICA):
+                await self._standby.promote(instance)
+            else:
+                await self._diverged.create_volumes(instance, choices[instance.id])
+        return []
+
+    async def _fetch_newer(self, instances: list[Expanded]) -> list[Divergence]:
+        """Create volumes from the old member's data. Return none unless that has worked for all of the instances."""
+        fetched = []
         try:
-            if found := await self._diverged.find_newer(instance.id):
+            for instance in instances:
+                found = await self._diverged.find_newer(instance.id)
+                if found is None:
+                    return []
                 member, left = found
                 newer = await self._differences.receive(member, left)
                 await self._standby.promote(instance, newer)
                 await self._diverged.fetch(member, left, newer)
-                return left
+                fetched.append(left)
         except (NodeError, DriverError, OSError) as error:
             logger.warning(
                 "cannot fetch the newest data from the old member: using the replica",
-                instance=instance.qualified_name,
+                instance=_qualified_names(instances),
                 error=error_message(error),
             )
-        await self._standby.promote(instance)
-        return None
+            return []
+        return fetched
 
     async def _provide_volumes(self, instance: Expanded) -> None:
         storage, view = self._storage, self._node.store.view()
@@ -171,14 +194,35 @@ class Takeovers:
             await self._instances.root_volumes.sync_to_disk(pool, name, ())
         storage.link_all(pool, name)
 
-    async def start(self, id: str) -> None:
+    async def start(self, id: str, is_due: Callable[[str], bool]) -> None:
         """Start an instance of this member that was running before its failover, or before it was fenced.
 
         After a failover, an instance that keeps failing to start is handed over to a member that has not tried yet.
+
+        Args:
+            is_due: Returns whether this is also called for the instance with an ID. Those of a group start in order.
         """
         node = self._node
+
+        async def start_one(one: str) -> bool:
+            if one == id:
+                return await self._start_or_leave(id)
+            with suppress(NodeError, DriverError, OSError):  # Its own job reports the error, and tries again.
+                return is_due(one) and await self._start(one)
+            return False
+
+        await self._kill_fenced(id)
+        await node.log.wait_until(lambda: not self._lease.is_handing_over(id))
+        view = node.store.view()
+        group = groups.of(view, expand(view, id)) if view.get(INSTANCES, id) else []
+        if group:
+            async with node.locks.hold_briefly(f"start:{group[0].id}"):
+                await groups.start_in_order(group, start_one)
+
+    async def _start_or_leave(self, id: str) -> bool:
+        node = self._node
         try:
-            await self._start(id)
+            has_started = await self._start(id)
         except (NodeError, DriverError, OSError):
             self._failed_starts[id] += 1
             tried = db.unstarted_on(node.store.view(), expand(node.store.view(), id))
@@ -188,12 +232,16 @@ class Takeovers:
                     await handover.request(node, id, planned, f"member:{node.member}")
             raise
         del self._failed_starts[id]
+        return has_started
 
-    async def _start(self, id: str) -> None:
-        node, runner = self._node, self._instances.runner
-        if id in self._lease.fence.fenced() and (live := runner.live(id)):
+    async def _kill_fenced(self, id: str) -> None:
+        if id in self._lease.fence.fenced() and (live := self._instances.runner.live(id)):
             await live.running.kill()  # A frozen instance has yet to be thawed.
             await live.ended.wait()
+
+    async def _start(self, id: str) -> bool:
+        node, runner = self._node, self._instances.runner
+        await self._kill_fenced(id)
         await node.log.wait_until(lambda: not self._lease.is_handing_over(id))
         async with node.locks.hold(id, Action.START):
             record = node.store.view().get(INSTANCES, id)
@@ -203,6 +251,12 @@ class Takeovers:
                 is_evacuated = instance.status.stopped_for and settings_of(node.store.view(), node.member).evacuated
                 if failover_policy.should_run(instance) and not is_evacuated and not node.shutdown.is_set():
                     await runner.start(id)
+                    return True
+        return False
 
     async def _transact(self, func: Callable[[Tx], None], request: str, *, waits: bool = False) -> None:
         await self._node.store.transact(func, requestor=f"member:{self._node.member}", request=request, waits=waits)
+
+
+def _qualified_names(instances: list[Expanded]) -> str:
+    return ", ".join(one.qualified_name for one in instances)

@@ -5,8 +5,7 @@ from collections.abc import Collection, Mapping
 from lxdnode.node.errors import NodeError
 from lxdnode.node.evacuation.policy import STOP_MODES
 from lxdnode.node.failover import db
-from lxdnode.node.failover.records import replicas_of
-from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.members.db import name_of
@@ -17,21 +16,22 @@ from lxdnode.node.store.tables import View
 
 def why_left_behind(view: View, instance: Expanded) -> str:
     """Return why an instance is meant to stay on its member when that goes offline, or ""."""
-    mode = instance.config.get("cluster.evacuate")
-    if mode in STOP_MODES and settings_of(view, instance.record.member).evacuated:
-        return f"it is evacuated, and the instance has cluster.evacuate={mode}"
+    for one in groups.of(view, instance) if settings_of(view, instance.record.member).evacuated else ():
+        if (mode := one.config.get("cluster.evacuate")) in STOP_MODES:
+            which = "the instance" if one is instance else f'"{one.name}" of its group'
+            return f"it is evacuated, and {which} has cluster.evacuate={mode}"
     return ""
 
 
 def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], exclude: Collection[int] = ()) -> int:
-    """Return the ID of the member that is to take over an instance, or raise NodeError with the reason.
+    """Return the ID of the member that is to take over an instance's group, or raise NodeError with the reason.
 
     Args:
         targets: The members that have been chosen for other instances, by instance ID.
         exclude: IDs of the members that have failed to start this one.
     """
     view = node.store.view()
-    if reason := failover_policy.volume_obstacle(view, instance):
+    if reason := failover_policy.group_obstacle(view, instance):
         raise NodeError(reason)
     responding = node.members.reachable() - {instance.record.member}
     reachable = responding - node.members.stopping()
@@ -48,11 +48,12 @@ def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], ex
         )
     reasons = []
     obstacles = db.standby_obstacles(view, instance, node.members) | dict.fromkeys(exclude, "has failed to start it")
-    for member, replica in replicas_of(view, instance.id):
-        if member == instance.record.member or not replica.copies or replica.is_outdated:
+    for found in db.group_replicas(view, groups.of(view, instance)):
+        member = found.member
+        if not found.replica.copies or found.replica.is_outdated:
             continue
-        if name := db.missing_volume(view, instance, replica):
-            reasons.append(f'the replica on {name_of(view, member)} lacks the volume "{name}"')
+        if found.missing:
+            reasons.append(f'the replica on {name_of(view, member)} lacks the volume "{found.missing}"')
         elif member not in reachable:
             state = "shutting down" if member in responding else "offline"
             reasons.append(f"its standby {name_of(view, member)} is {state}")

@@ -1,6 +1,6 @@
 """Decide which instances are protected, and refuse protection for those that could not start on another member."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from ipaddress import ip_address
 
 from lxdnode.drivers.config import is_true
@@ -10,6 +10,7 @@ from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid
+from lxdnode.node.instances import groups
 from lxdnode.node.instances.config.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import INSTANCES, Expanded, Instance, expand, expanded_value
@@ -155,25 +156,64 @@ def volume_obstacle(view: View, instance: Expanded) -> str:
     for disk in disks.of_instance(view, instance):
         if not disk.volume:
             return f'the volume of its device "{disk.device}" does not exist on its member'
-        others = [other.name for other in disks.other_users(view, instance, disk.volume)]
-        if others:
-            return f'its volume "{disk.name}" is also attached to {", ".join(others)}'
+        others = disks.other_users(view, instance, disk.volume)
+        if reason := next(filter(None, (_cannot_share(disk, instance, other) for other in others)), ""):
+            return f'its volume "{disk.name}" {reason}'
     return ""
 
 
+def _cannot_share(disk: disks.Disk, instance: Expanded, other: Expanded) -> str:
+    """Return why two instances that attach a volume are no group, as the rest of a sentence about it, or ""."""
+    if other.project != instance.project:
+        return "is also attached to an instance of another project"
+    return f"is on shared storage, and is also attached to {other.name}" if disk.is_shared else ""
+
+
+def _sharing_obstacle(view: View, instance: Expanded, group: list[Expanded]) -> str:
+    """Return why an instance's volumes, or the instances that share them, cannot come along, or ""."""
+    for other in (other for other in group if other.id != instance.id):
+        if reason := obstacle(view, other) or volume_obstacle(view, other):
+            return f'it shares a volume with "{other.name}", which cannot fail over: {reason}'
+    return volume_obstacle(view, instance)
+
+
+def group_obstacle(view: View, instance: Expanded) -> str:
+    """Return why an instance could not fail over with all of its volumes and their other users, or "" if it could."""
+    group = groups.of(view, instance)
+    missing = groups.names((one for one in group if not is_requested(view, one.record)), without=instance)
+    unprotected = missing and f"it fails over only together with {missing}: set {FAILOVER}=true there too"
+    return _sharing_obstacle(view, instance, group) or unprotected
+
+
+def configured_standby(group: Iterable[Expanded]) -> str:
+    """Return the name of the standby that any instance of a group asks for, or ""."""
+    return next(filter(None, (one.config.get(FAILOVER_STANDBY) for one in group)), "")
+
+
 def check(tx: Tx, id: str) -> None:
-    """Raise Invalid if an instance asks for failover, but could not start on another member."""
+    """Raise Invalid if an instance asks for failover, but could not start on another member.
+
+    The others of its group need not ask for it yet, because clients change one instance at a time.
+    """
     view = tx.preview()
     instance = expand(view, id)
     if not is_requested(view, instance.record):
         return
-    if reason := cluster_obstacle(view, instance) or obstacle(view, instance) or volume_obstacle(view, instance):
+    group = groups.of(view, instance)
+    reason = cluster_obstacle(view, instance) or obstacle(view, instance) or _sharing_obstacle(view, instance, group)
+    if reason:
         raise Invalid(f'Instance "{instance.name}" cannot have {FAILOVER}=true: {reason}')
     standby = instance.config.get(FAILOVER_STANDBY)
     # A standby that has since been renamed or removed must not block other changes.
     old = expand(tx.peek, id).config.get(FAILOVER_STANDBY) if tx.peek.get(INSTANCES, id) else None
     if standby and standby != old and standby not in {member.name for member in member_db.hosts(view)}:
         raise Invalid(f'Invalid {FAILOVER_STANDBY}: "{standby}" is not a cluster member that can run instances')
+    differing = [one for one in group if standby and one.config.get(FAILOVER_STANDBY, "") not in ("", standby)]
+    if differing:
+        raise Invalid(
+            f'Instance "{instance.name}" shares a volume with {groups.names(differing)}, so they have one standby. '
+            f"Unset {FAILOVER_STANDBY} there first"
+        )
 
 
 def check_transaction(tx: Tx) -> None:
@@ -199,8 +239,9 @@ def check_transaction(tx: Tx) -> None:
         old, new = expand(tx.peek, id) if tx.peek.get(INSTANCES, id) else None, expand(view, id)
         if is_own and old and _relevant(old) != _relevant(new):
             check(tx, id)
-        elif old is None or _attachments(old) != _attachments(new):
-            _check_volumes_unprotected(view, new)
+        if old is None or _attachments(old) != _attachments(new):
+            was_protected = is_own and old is not None and is_requested(tx.peek, old.record)
+            _check_sharing(view, new, disks.of_instance(tx.peek, old) if old else [], was_protected=was_protected)
 
 
 def _may_have_volumes(view: View, instance: Instance) -> bool:
@@ -220,12 +261,22 @@ def _relevant(instance: Expanded) -> object:
     return (*keys, instance.devices, instance.record.pool, instance.record.ephemeral)
 
 
-def _check_volumes_unprotected(view: View, instance: Expanded) -> None:
-    """Raise Invalid if an instance attaches a volume that would leave with another instance's failover."""
-    for disk in disks.of_instance(view, instance):
+def _check_sharing(view: View, instance: Expanded, old: list[disks.Disk], *, was_protected: bool) -> None:
+    """Raise Invalid if a disk that an instance has gained since `old` would end the protection of any instance."""
+    is_own = is_requested(view, instance.record)
+    for disk in disks.added(old, disks.of_instance(view, instance)):
+        refusal = f'Cannot attach volume "{disk.name}" to instance "{instance.name}"'
         for user in disks.other_users(view, instance, disk.volume) if disk.volume else ():
-            if is_requested(view, user.record):
+            if not is_requested(view, user.record):
+                if was_protected:
+                    raise Invalid(f'{refusal}: "{user.name}" attaches it too. Set {FAILOVER}=true there first')
+            elif _cannot_share(disk, instance, user) or (is_own and obstacle(view, instance)):
                 raise Invalid(
-                    f'Cannot attach volume "{disk.name}" to instance "{instance.name}": it fails over together '
-                    f'with instance "{user.name}". Detach it there, or unset {FAILOVER}'
+                    f'{refusal}: it fails over together with instance "{user.name}". Detach it there, or unset '
+                    f"{FAILOVER}"
+                )
+            elif not is_own:
+                raise Invalid(
+                    f'{refusal}: it fails over together with instance "{user.name}". Set {FAILOVER}=true on '
+                    f'"{instance.name}" too, so that both do'
                 )

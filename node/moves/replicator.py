@@ -4,7 +4,7 @@ The target of a move becomes the instance's standby, whether or not the instance
 replication, so a failover during the move finds a complete replica. The commit exchanges the roles of the two members.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Protocol
 
 from lxdnode.node.store.tables import Tx
@@ -13,8 +13,8 @@ from lxdnode.node.store.tables import Tx
 class Replicator(Protocol):
     """Methods take the ID of a locked instance, and raise NodeError or DriverError."""
 
-    async def send(self, id: str, target: int, operation: str, volumes: Collection[str]) -> float:
-        """On the source, update the target's replica of the volumes with these IDs, and return its `taken_at`."""
+    async def send(self, ids: Sequence[str], target: int, operation: str, volumes: Collection[str]) -> float:
+        """On the source, update the target's replicas of the volumes with these IDs, and return their `taken_at`."""
 
     async def promote(self, id: str, name: str, taken_at: float, *, snapshots: bool) -> None:
         """On the target, create either the snapshots or the volumes from the replica, under a qualified name."""

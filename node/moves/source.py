@@ -1,8 +1,9 @@
 """The source side of an instance's move to another member, and moves between the pools of one member."""
 
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, aclosing
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -39,11 +40,38 @@ from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)
-StopCallback = Callable[[InstanceHandle], Awaitable[None]]
+StopCallback = Callable[[Sequence[InstanceHandle]], Awaitable[None]]
 _SHORT_PASS = 2.0
 """Seconds. After a pre-copy pass that took less, another would hardly shorten the downtime."""
 _MIN_GAIN = 0.7
 """Passes also end with one that took more than this fraction of the previous one: the guest writes too fast."""
+
+
+@dataclass(frozen=True)
+class _Move:
+    """A move to the member `target`, with the request for each instance by ID. Only a single instance moves live."""
+
+    target: int
+    requestor: str
+    handovers: dict[str, HandoverRequest]
+
+    @property
+    def id(self) -> str:
+        """The ID of the instance that the caller has named."""
+        return next(iter(self.handovers))
+
+    @property
+    def handover(self) -> HandoverRequest:
+        return self.handovers[self.id]
+
+    def changed(self, **fields: object) -> "_Move":
+        """Return the move with other values in all of its requests."""
+        handovers = {id: msgspec.structs.replace(one, **fields) for id, one in self.handovers.items()}
+        return _Move(self.target, self.requestor, handovers)
+
+    def begin(self, tx: Tx) -> None:
+        for id, one in self.handovers.items():
+            move_db.begin(tx, id, one.name, one.operation, live=one.live, restarts=one.restarts)
 
 
 class MoveSource:
@@ -69,26 +97,30 @@ class MoveSource:
         *,
         live_migration: bool = False,
         stop: StopCallback | None = None,
+        others: Sequence[str] = (),
     ) -> None:
         """Move an instance and its local custom volumes to another member, optionally renaming it.
 
         Args:
             live_migration: Move the processes of a running instance with it.
-            stop: Stops a running instance after most of its data has been copied. With `live_migration`, it is called
-                only if the instance cannot be checkpointed. The caller starts the instance again, also after a
-                failure.
+            stop: Stops the running instances after most of their data has been copied. With `live_migration`, it is
+                called only if the instance cannot be checkpointed. The caller starts them again, also after a failure.
+            others: IDs of the other instances of its group. All move in one commit, and none of them live.
         """
         await self._node.wait_until_ready()
-        locked = [group[-1].id for group in self._carried(id, target)]
-        async with self._instances.exclusive(id, Action.MOVE, locked):
-            check_no_pending_shift(self._node.local_state, id)
-            live = self._instances.runner.live(id)
+        ids = [id, *others]
+        locked = _volume_ids(self._carried(ids, target))
+        async with self._instances.exclusive(id, Action.MOVE, locked, others):
+            for one in ids:
+                check_no_pending_shift(self._node.local_state, one)
+            running = [live for live in map(self._instances.runner.live, ids) if live]
+            live = next(iter(running), None)
             checkpoints = self._instances.runner.driver(live.type).checkpoints if live else None
             migration = checkpoints.live_migration if checkpoints else None
             method, reason = how_to_move(
                 is_running=live is not None,
-                is_shared=self.is_shared(id),
-                wants_live=live_migration,
+                is_shared=any(map(self.is_shared, ids)),
+                wants_live=live_migration and not others,
                 may_stop=stop is not None,
                 can_stream=migration is not None,
             )
@@ -97,45 +129,47 @@ class MoveSource:
                 raise NodeError(move_db.RUNNING_ERROR)
             if live and method.has_checkpoint:
                 self._instances.runner.checkpoints(live.type)  # Raises if its driver has none.
-            handover = HandoverRequest(
-                self._node.member,
-                name,
-                operation,
-                live=method.has_checkpoint or method is Method.STREAM,
-                requestor=lifecycle_events.requestor_of(requestor),
-                restarts=live is not None and stop is not None,
-                volumes=await self._prepare_volumes(id, target, locked, is_live=method.has_checkpoint),
-            )
-            self._node.store.dry_run(partial(_begin, id=id, handover=handover))
-            handover.incremental = not await self._needs_tar(id, is_running=live is not None)
-            handover.is_replicated = self._uses_replica(id, handover)
+            carried = await self._prepare_volumes(ids, target, locked, is_live=method.has_checkpoint)
+            handovers = {
+                one: HandoverRequest(
+                    self._node.member,
+                    name if one == id else get_instance(self._node, one).name,
+                    operation,
+                    live=method.has_checkpoint or method is Method.STREAM,
+                    requestor=lifecycle_events.requestor_of(requestor),
+                    restarts=live is not None and stop is not None,
+                    volumes=carried[one],
+                    group=ids,
+                )
+                for one in ids
+            }
+            move = _Move(target, requestor, handovers)
+            self._node.store.dry_run(move.begin)
+            for one, handover in handovers.items():
+                handover.incremental = not await self._needs_tar(one, is_running=live is not None)
+                handover.is_replicated = self._uses_replica(one, handover)
             if live and migration and method is Method.STREAM:
-                await self._send_machine(live, migration, target, handover, requestor)
-                return
-            if live is not None:
-                await self._send_running(id, live, method, target, handover, requestor, stop)
-                return
-            try:
-                await self._hand_over(id, target, handover, requestor)
-            except (DriverError, NodeError, OSError):
-                if await self._recovery.finalize_or_defer(id):
-                    raise
+                await self._send_machine(live, migration, move)
+            elif running:
+                await self._send_running(move, running, method, stop)
             else:
-                await self._recovery.finalize_or_defer(id)
+                await self._send_stopped(move)
 
-    def _carried(self, id: str, target: int) -> volumes.Carried:
+    def _carried(self, ids: list[str], target: int) -> dict[str, volumes.Carried]:
         view = self._node.store.view()
-        return volumes.carried(view, expand(view, id), target)
+        return {id: volumes.carried(view, expand(view, id), target, group=ids) for id in ids}
 
-    async def _prepare_volumes(self, id: str, target: int, locked: list[str], *, is_live: bool) -> volumes.Carried:
-        """List the custom volumes that move with an instance. Their snapshots cannot change, as they are locked."""
+    async def _prepare_volumes(
+        self, ids: list[str], target: int, locked: list[str], *, is_live: bool
+    ) -> dict[str, volumes.Carried]:
+        """List the custom volumes that move with each instance. Their snapshots cannot change, as they are locked."""
         if locked and is_live:
             raise NodeError(volumes.LIVE_ERROR)
         for volume in locked:
             await self._storage.volumes.snapshots.delete_incomplete(volume)
-        carried = self._carried(id, target)
-        if [group[-1].id for group in carried] != locked:
-            raise move_db.VolumesChanged(get_instance(self._node, id).name)
+        carried = self._carried(ids, target)
+        if _volume_ids(carried) != locked:
+            raise move_db.VolumesChanged(get_instance(self._node, ids[0]).name)
         return carried
 
     def _uses_replica(self, id: str, handover: HandoverRequest) -> bool:
@@ -144,9 +178,35 @@ class MoveSource:
         pools = {get_instance(self._node, id).pool, *(group[-1].pool for group in handover.volumes)}
         return any(failover_policy.is_replicated(view, pool) for pool in pools)
 
-    async def _hand_over(self, id: str, target: int, handover: HandoverRequest, requestor: str) -> None:
-        await self._begin(id, target, handover, requestor)
-        if self.is_shared(id):
+    async def _send_stopped(self, move: _Move) -> None:
+        try:
+            await self._hand_over(move)
+        except (DriverError, NodeError, OSError):
+            if await self._finalize(move):
+                raise
+        else:
+            await self._finalize(move)
+
+    async def _finalize(self, move: _Move) -> bool:
+        """Clean up after a move as `MoveRecovery.finalize_or_defer` does. Return False if it is known to have left."""
+        has_stayed = True
+        try:
+            for id in move.handovers:
+                has_stayed = await self._recovery.finalize_or_defer(id) and has_stayed
+        except (DriverError, NodeError, OSError):  # The other instances must not stay busy.
+            for id in move.handovers:
+                self._recovery.finalize_in_background(id)
+            raise
+        return has_stayed
+
+    async def _roll_back(self, move: _Move) -> bool:
+        """Roll a move back, and return whether that came before the commit. The first rollback prevents the commit."""
+        results = [await self._recovery.roll_back_until_committed(id) for id in move.handovers]
+        return all(results)
+
+    async def _hand_over(self, move: _Move) -> None:
+        await self._begin(move)
+        for id in filter(self.is_shared, move.handovers):
             point_of_no_return()
             await self._storage.shared.release(
                 get_instance(self._node, id).pool,
@@ -154,34 +214,42 @@ class MoveSource:
                 self._root_volumes.snapshot_names(id),
             )
         with interruptible():  # The caller rolls the move back, unless the target has committed first.
-            await self._send_pass(id, target, handover)
+            await self._send_pass(move)
         point_of_no_return()
 
-    async def _begin(self, id: str, target: int, handover: HandoverRequest, requestor: str) -> None:
-        instance = get_instance(self._node, id)
-        backups = [backup_id for backup_id, _ in self._node.store.view().all(BACKUPS, id)]
-        intent = MoveIntent(
-            "send",
-            instance.pool,
-            instance.qualified_name,
-            self._root_volumes.snapshot_names(id),
-            backups,
-            volumes=handover.parts,
-            is_replicated=handover.is_replicated,
-            receiver=target,
-        )
-        await self._node.local_state.put(MOVES, id, intent)
-        await transact(self._node, requestor, partial(_begin, id=id, handover=handover))
-        if handover.is_replicated:  # Otherwise the target would refuse only after it has received all data.
-            await self._request(id, target, "check-move", handover)
+    async def _begin(self, move: _Move) -> None:
+        for id, handover in move.handovers.items():
+            instance = get_instance(self._node, id)
+            backups = [backup_id for backup_id, _ in self._node.store.view().all(BACKUPS, id)]
+            intent = MoveIntent(
+                "send",
+                instance.pool,
+                instance.qualified_name,
+                self._root_volumes.snapshot_names(id),
+                backups,
+                volumes=handover.parts,
+                is_replicated=handover.is_replicated,
+                receiver=move.target,
+            )
+            await self._node.local_state.put(MOVES, id, intent)
+        await transact(self._node, move.requestor, move.begin)
+        for id, handover in move.handovers.items():
+            if handover.is_replicated:  # Otherwise the target would refuse only after it has received all data.
+                await self._request(id, move.target, "check-move", handover)
 
-    async def _send_pass(self, id: str, target: int, handover: HandoverRequest) -> None:
+    async def _send_pass(self, move: _Move) -> None:
         """Bring the target's copy of all volumes up to date. Unless the pass is `ahead`, the target then commits."""
-        if handover.is_replicated and (handover.ahead or not handover.machine):
-            ids = {id, *(part.id for part in handover.parts)}
-            taken_at = await self._recovery.replicator.send(id, target, handover.operation, ids)
-            handover = msgspec.structs.replace(handover, replica_taken_at=taken_at)
-        await self._request(id, target, "receive", handover)
+        handover = move.handover
+        replicated = [id for id, one in move.handovers.items() if one.is_replicated]
+        if replicated and (handover.ahead or not handover.machine):
+            parts = {part.id for one in move.handovers.values() for part in one.parts}
+            send = self._recovery.replicator.send
+            taken_at = await send(replicated, move.target, handover.operation, {*replicated, *parts})
+            move = move.changed(replica_taken_at=taken_at)
+        companions = {id: one for id, one in move.handovers.items() if id != move.id}
+        for id, one in companions.items():
+            await self._request(id, move.target, "receive", msgspec.structs.replace(one, waits=True))
+        await self._request(move.id, move.target, "receive", move.changed(companions=companions).handover)
 
     async def _request(self, id: str, target: int, step: str, handover: HandoverRequest) -> None:
         """Ask the target member to check or receive a move, and wait for its response.
@@ -208,46 +276,40 @@ class MoveSource:
         )
 
     async def _send_running(
-        self,
-        id: str,
-        live: InstanceHandle,
-        method: Method,
-        target: int,
-        handover: HandoverRequest,
-        requestor: str,
-        stop: StopCallback | None,
+        self, move: _Move, running: Sequence[InstanceHandle], method: Method, stop: StopCallback | None
     ) -> None:
-        """Move a running instance to another member.
+        """Move instances of which some are `running` to another member.
 
-        Most data is sent while the instance runs. For the final pass it is stopped with `stop` or, in a live move,
-        frozen until the outcome of the move is known.
+        Most data is sent while they run. For the final pass they are stopped with `stop` or, in a live move, frozen
+        until the outcome of the move is known.
         """
-        if handover.live:
-            check_not_frozen(live)
+        is_live = move.handover.live
+        if is_live:
+            check_not_frozen(running[0])
         try:
-            await self._begin(id, target, handover, requestor)
+            await self._begin(move)
             previous = math.inf
-            duration = await self._precopy(id, target, handover)
+            duration = await self._precopy(move)
             while stop and (previous == math.inf or _SHORT_PASS < duration < _MIN_GAIN * previous):
                 previous = duration
-                duration = await self._precopy(id, target, handover)  # Catches up with the writes during the last.
+                duration = await self._precopy(move)  # Catches up with the writes during the last.
             may_fail = method is Method.CHECKPOINT_OR_RESTART
-            has_left = handover.live and await self._send_processes(id, live, target, handover, may_fail=may_fail)
+            has_left = is_live and await self._send_processes(move, running[0], may_fail=may_fail)
             if stop and not has_left:
                 point_of_no_return()
-                await stop(live)
-                await self._final_pass(id, target, msgspec.structs.replace(handover, live=False))
-                self._recovery.finalize_in_background(id)  # The instance stays down until this call returns.
+                await stop(running)
+                await self._final_pass(move.changed(live=False))
+                for id in move.handovers:  # The instances stay down until this call returns.
+                    self._recovery.finalize_in_background(id)
                 return
         except (DriverError, NodeError, OSError):
-            await self._recovery.roll_back_until_committed(id)
+            await self._roll_back(move)
             raise
-        await self._recovery.finalize_or_defer(id)
+        await self._finalize(move)
 
-    async def _send_processes(
-        self, id: str, live: InstanceHandle, target: int, handover: HandoverRequest, *, may_fail: bool
-    ) -> bool:
+    async def _send_processes(self, move: _Move, live: InstanceHandle, *, may_fail: bool) -> bool:
         """Checkpoint a container and complete its live move. With `may_fail`, return False if CRIU cannot dump it."""
+        id = live.id
         checkpoints = self._instances.runner.checkpoints(live.type)
         instance = expand(self._node.store.view(), id)
         predumps = list[int]()
@@ -258,12 +320,12 @@ class MoveSource:
             except DriverError as error:
                 raise CheckpointFailed(instance.name, error) from None
             if predumps:
-                await self._precopy(id, target, handover)
+                await self._precopy(move)
             point_of_no_return()
             async with live_cutover(self._instances, instance, live, predumps=predumps):
-                if handover.is_replicated:  # A ZFS snapshot lacks what was written through mmap and not yet flushed.
+                if move.handover.is_replicated:  # A ZFS snapshot lacks unflushed writes through mmap.
                     await fsutil.sync(self._storage.instance_path(instance.record.pool, instance.qualified_name))
-                await self._final_pass(id, target, handover)
+                await self._final_pass(move)
         except (DriverError, NodeError) as error:
             if predumps:
                 await self._instances.runner.checkpoint_store.delete(id)
@@ -275,14 +337,10 @@ class MoveSource:
         return True
 
     async def _send_machine(
-        self,
-        live: InstanceHandle,
-        migration: LiveMigrationDriver[InstanceHandle],
-        target: int,
-        handover: HandoverRequest,
-        requestor: str,
+        self, live: InstanceHandle, migration: LiveMigrationDriver[InstanceHandle], move: _Move
     ) -> None:
         """Move a running virtual machine to another member, as `live_machine` describes."""
+        handover = move.handover
         id = live.id
         check_not_frozen(live)
         async with live.lock:  # Both machines must have the same devices.
@@ -293,10 +351,10 @@ class MoveSource:
             # QEMU sends the disks itself, so a replication is only worthwhile to have a replica at all times.
             handover.is_replicated = failover_policy.is_eligible(view, id)
             try:
-                await self._begin(id, target, handover, requestor)
+                await self._begin(move)
                 await self._node.watermark.advance()  # A daemon that did not know of the move would resume the guest.
-                await self._precopy(id, target, handover)
-                await self._switch_over(live, migration, target, handover)
+                await self._precopy(move)
+                await self._switch_over(live, migration, move)
             except (DriverError, NodeError, OSError):
                 await self._recovery.roll_back_until_committed(id)
                 raise
@@ -304,14 +362,10 @@ class MoveSource:
         await self._recovery.finalize_or_defer(id)
 
     async def _switch_over(
-        self,
-        live: InstanceHandle,
-        migration: LiveMigrationDriver[InstanceHandle],
-        target: int,
-        handover: HandoverRequest,
+        self, live: InstanceHandle, migration: LiveMigrationDriver[InstanceHandle], move: _Move
     ) -> None:
         """Send a machine's disks and memory, and have the target commit. If that fails, the guest runs here."""
-        id = live.id
+        target = move.target
         peers = self._node.peers
 
         async def fail_when_offline() -> None:
@@ -320,13 +374,13 @@ class MoveSource:
 
         may_have_left = False
         try:
-            async with live_machine.channels(peers, target, id, handover.operation) as connect:
+            async with live_machine.channels(peers, target, live.id, move.handover.operation) as connect:
                 send = partial(run_until, partial(migration.send, live, connect), fail_when_offline)
-                await self._until_aborted(id, handover, send)
+                await self._until_aborted(move, send)
                 point_of_no_return()
                 may_have_left = True
                 try:
-                    await self._final_pass(id, target, handover)
+                    await self._final_pass(move)
                 except NodeError:
                     may_have_left = False  # The rollback is committed.
                     raise
@@ -348,39 +402,40 @@ class MoveSource:
                     return True
         return False
 
-    async def _final_pass(self, id: str, target: int, handover: HandoverRequest) -> None:
+    async def _final_pass(self, move: _Move) -> None:
         """Have the target fetch the remaining differences and commit. A lost response after its commit is ignored."""
         try:
-            await self._send_pass(id, target, handover)
+            await self._send_pass(move)
         except NodeError:
-            if await self._recovery.roll_back_until_committed(id):
+            if await self._roll_back(move):
                 raise
-        # Whoever gets the instance's lock next must see that it has left.
-        await self._node.log.wait_until(partial(self._has_ended, id, handover))
+        # Whoever gets an instance's lock next must see that it has left.
+        await self._node.log.wait_until(partial(self._has_ended, move))
 
-    def _has_ended(self, id: str, handover: HandoverRequest) -> bool:
-        instance = self._node.store.view().get(INSTANCES, id)
-        return instance is None or instance.operation != handover.operation
+    def _has_ended(self, move: _Move) -> bool:
+        instances = (self._node.store.view().get(INSTANCES, id) for id in move.handovers)
+        return any(instance is None or instance.operation != move.handover.operation for instance in instances)
 
-    async def _precopy(self, id: str, target: int, handover: HandoverRequest) -> float:
-        """Copy a running instance's data to the target before the final pass, and return the seconds taken."""
+    async def _precopy(self, move: _Move) -> float:
+        """Copy the data of running instances to the target before the final pass, and return the seconds taken."""
         started = trio.current_time()
-        send = partial(self._send_pass, id, target, msgspec.structs.replace(handover, ahead=True))
-        await self._until_aborted(id, handover, send)
+        await self._until_aborted(move, partial(self._send_pass, move.changed(ahead=True)))
         return trio.current_time() - started
 
-    async def _until_aborted(self, id: str, handover: HandoverRequest, send: Callable[[], Awaitable[None]]) -> None:
-        """Run a copy of a running instance's data, or raise NodeError if it is aborted.
+    async def _until_aborted(self, move: _Move, send: Callable[[], Awaitable[None]]) -> None:
+        """Run a copy of the data of running instances, or raise NodeError if it is aborted.
 
         A forced stop aborts the copy, because container root can stall it. So does a rollback by another member.
         """
-        is_aborted = partial(self._has_ended, id, handover)
-        with self._instances.transfers.outgoing(id) as scope, interruptible():
-            await run_until(send, partial(self._node.log.wait_until, is_aborted))
-        if scope.cancelled_caught:
+        is_aborted = partial(self._has_ended, move)
+        with ExitStack() as stack:
+            scopes = [stack.enter_context(self._instances.transfers.outgoing(id)) for id in move.handovers]
+            with interruptible():
+                await run_until(send, partial(self._node.log.wait_until, is_aborted))
+        if any(scope.cancelled_caught for scope in scopes):
             raise NodeError("The instance was force-stopped while its files were being transferred")
         if is_aborted():
-            raise move_db.MoveAborted(handover.name)
+            raise move_db.MoveAborted(move.handover.name)
 
     def stream_volume(self, id: str, snapshot: str, custom: str, *, disk: bool) -> AsyncIterator[bytes]:
         """Stream a moving volume or snapshot with tar, or only its `disk`. See `live_sync.receive` for the rest."""
@@ -458,8 +513,8 @@ class MoveSource:
         return self._storage.shared.is_shared(get_instance(self._node, id).pool)
 
 
-def _begin(tx: Tx, id: str, handover: HandoverRequest) -> None:
-    move_db.begin(tx, id, handover.name, handover.operation, live=handover.live, restarts=handover.restarts)
+def _volume_ids(carried: Mapping[str, volumes.Carried]) -> list[str]:
+    return [parts[-1].id for of_instance in carried.values() for parts in of_instance]
 
 
 async def _stream(

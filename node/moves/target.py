@@ -1,7 +1,7 @@
 """The target side of an instance's move: fetch its data from the source member, and take it over."""
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Literal
@@ -62,6 +62,9 @@ class HandoverRequest(msgspec.Struct):
         replica_taken_at: That of the replica that belongs to this pass.
         machine: The virtual machine of a live move. Its pre-copy pass is the only one with files.
         mirrored: The volumes whose disks that machine sends itself (see `live_machine.mirrored_volumes`).
+        group: IDs of all instances of the move.
+        waits: Do not commit after the final pass. The request for the last instance of the group does.
+        companions: In that request, those for the other instances, by ID.
     """
 
     member: int
@@ -77,6 +80,9 @@ class HandoverRequest(msgspec.Struct):
     replica_taken_at: float = 0.0
     machine: MachineDescription | None = None
     mirrored: dict[str, int] = {}
+    group: list[str] = []
+    waits: bool = False
+    companions: dict[str, "HandoverRequest"] = {}
 
     @property
     def parts(self) -> list[VolumeRef]:
@@ -142,15 +148,25 @@ class MoveTarget:
         self, id: str, side: Literal["receive", "take"], request: HandoverRequest
     ) -> AsyncIterator[None]:
         """Lock an instance and keep a crash recovery record while the block takes it over on a shared pool."""
-        async with self._node.locks.hold(id, Action.MOVE), Rollback() as undo:
+        async with self._locked(id, request), Rollback() as undo:
             earlier = self._node.local_state.get(MOVES, id)
             if earlier and earlier.volumes:
                 await self._recovery.remove_local_data(id, earlier)
             await self._write_intent(id, side, get_instance(self._node, id).qualified_name, request)
             undo.add("finalize the move", self._recovery.finalize_in_background, id)
             yield
-        await self._recovery.clear_intent(id)
-        self._maas.schedule_sync(expand(self._node.store.view(), id))
+        if request.waits:
+            self._recovery.finalize_in_background(id)  # Cleans up if the commit never comes.
+        else:
+            await self._conclude(id, request)
+
+    def _locked(self, id: str, request: HandoverRequest) -> AbstractAsyncContextManager[None]:
+        return self._node.locks.hold_together([id, *request.companions], (), Action.MOVE)
+
+    async def _conclude(self, id: str, request: HandoverRequest) -> None:
+        for one in (id, *request.companions):
+            await self._recovery.clear_intent(one)
+            self._maas.schedule_sync(expand(self._node.store.view(), one))
 
     async def _write_intent(
         self, id: str, side: Literal["receive", "take"], name: str, request: HandoverRequest
@@ -190,6 +206,9 @@ class MoveTarget:
         await self._fetch_custom_volumes(id, request, is_first=True)
         await self._root_volumes.remove_stale_logs(get_instance(self._node, id).qualified_name)
         await self._root_volumes.acquire_shared(get_instance(self._node, id), self._root_volumes.snapshot_names(id))
+        self._recovery.first_pass_received[id] = request.operation
+        if request.waits:
+            return
         with trio.CancelScope(shield=True):
             await self._commit_move(id, request)
 
@@ -204,7 +223,7 @@ class MoveTarget:
         return instance
 
     async def _receive(self, id: str, request: HandoverRequest) -> None:
-        async with self._node.locks.hold(id, Action.MOVE), Rollback() as undo:
+        async with self._locked(id, request), Rollback() as undo:
             instance = self._moving(id, request)
             undo.add("finalize the move", self._recovery.finalize_in_background, id)
             if request.machine is None:
@@ -212,12 +231,11 @@ class MoveTarget:
             elif request.ahead:
                 await self._fetch_pass(instance, msgspec.structs.replace(request, ahead=False))
                 await self._start_machine(id, request.machine)
-            if request.ahead:
+            if request.ahead or request.waits:
                 self._recovery.finalize_in_background(id)  # Cleans up if the remaining passes never arrive.
                 return
             await self._commit_and_resume(instance, request)
-        await self._recovery.clear_intent(id)
-        self._maas.schedule_sync(instance)
+        await self._conclude(id, request)
         if request.machine and self._instances.runner.live(id) is None:  # QEMU has exited during the commit.
             await self._instances.runner.reattacher.report_stopped()
 
@@ -382,15 +400,24 @@ class MoveTarget:
     def _complete(self, tx: Tx, id: str, request: HandoverRequest) -> None:
         host = self._instances.host
         move_db.check_target(tx, id, host.member)
-        if request.volumes:
-            move_db.carry_volumes(tx, id, host.member, request.volumes)
+        if request.volumes or len(request.group) > 1:
+            move_db.carry_volumes(tx, id, host.member, request.volumes, request.group)
         move_db.complete(tx, id, request.name, request.operation, host, live=request.live)
         if request.is_replicated:
             self._recovery.replicator.exchange_roles(tx, id, request.member)
 
     async def _commit_move(self, id: str, request: HandoverRequest) -> None:
+        """Commit the move of an instance and its companions in one transaction, so that they are never apart."""
+        requests = {id: request} | request.companions
+
+        def complete_all(tx: Tx) -> None:
+            for one, own in requests.items():
+                self._complete(tx, one, own)
+
         try:
-            await transact(self._node, f"member:{request.member}", lambda tx: self._complete(tx, id, request))
+            for one, own in request.companions.items():
+                self._check_not_restarted(one, own)
+            await transact(self._node, f"member:{request.member}", complete_all)
         except Unavailable:
             raise  # The transaction may have committed anyway. `MoveRecovery` finds out.
         except NodeError:
@@ -398,8 +425,8 @@ class MoveTarget:
                 self._new_volume_name(id, request)
             )  # The processes resume on the source.
             raise
-        if request.is_replicated:
-            await self._recovery.replicator.arrived(id)
+        for one in (one for one, own in requests.items() if own.is_replicated):
+            await self._recovery.replicator.arrived(one)
 
     async def _fetch(self, id: str, request: HandoverRequest, pool: str, snapshots: list[str]) -> None:
         storage = self._storage

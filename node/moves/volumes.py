@@ -1,14 +1,16 @@
 """Decide which custom volumes move together with an instance (doc/backups-and-moves.md, "Attached volumes")."""
 
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import Invalid
 from lxdnode.node.failover.records import VolumeRef
-from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import Expanded
-from lxdnode.node.members.db import members, name_of
+from lxdnode.node.members.db import hosts, members, name_of
+from lxdnode.node.projects.records import project_flag
 from lxdnode.node.storage import disks, snapshots_db, volumes_db
 from lxdnode.node.storage.records import to_driver_volume
 from lxdnode.node.store.tables import View
@@ -29,17 +31,22 @@ def workload(view: View, instance: Expanded, *, is_live: bool) -> placement.Work
     return replace(placement.Workload.of(instance), devices=devices, needs=instance.status.needs if is_live else ())
 
 
-def carried(view: View, instance: Expanded, target: int, *, needs_all: bool = False) -> Carried:
+def carried(
+    view: View, instance: Expanded, target: int, *, needs_all: bool = False, group: Collection[str] = ()
+) -> Carried:
     """Return the volumes that move with an instance to the member `target`.
 
     A volume that a profile or several instances attach may exist once per member, as a cache does. The instance then
-    uses that of the target, unless `needs_all` is set or it asks for failover.
+    uses that of the target, unless `needs_all` is set, it asks for failover, or others move with it.
+
+    Args:
+        group: IDs of all instances of the move. A volume that they share is in the result for one of them.
 
     Raises:
         Invalid: A volume can neither move nor stay.
     """
-    needs_all = needs_all or failover_policy.is_requested(view, instance.record)
-    groups = {}
+    needs_all = needs_all or len(group) > 1 or failover_policy.is_requested(view, instance.record)
+    found = {}
     for disk in disks.local(view, instance):
         id = disk.volume
         pool, volume = volumes_db.locate(view, id)
@@ -49,22 +56,50 @@ def carried(view: View, instance: Expanded, target: int, *, needs_all: bool = Fa
             if needs_all or (disk.device in instance.record.devices and not others):
                 raise Invalid(f"{name_of(view, target)} has its own {label}. Rename or delete one of the two")
             continue
-        if others:
-            names = {user.name if user.project == instance.project else "another project" for user in others}
-            raise Invalid(f"The {label} cannot move: it is also attached to {', '.join(sorted(names))}. Detach it")
+        if staying := [user for user in others if user.id not in group]:
+            raise Invalid(f"The {label} {_explain_sharing(view, instance, staying, target)}")
         volumes_db.check_not_reserved(volume)
-        snapshots = (VolumeRef(one, pool, Kind.CUSTOM_SNAPSHOT, one) for one in snapshots_db.list_snapshots(view, id))
-        groups[id] = [*snapshots, VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(volume).name)]
-    return [groups[id] for id in sorted(groups)]
+        if groups.carries(view, instance, id):
+            snapshots = snapshots_db.list_snapshots(view, id)
+            parts = [VolumeRef(one, pool, Kind.CUSTOM_SNAPSHOT, one) for one in snapshots]
+            found[id] = [*parts, VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(volume).name)]
+    return [found[id] for id in sorted(found)]
 
 
-def obstacles(view: View, instance: Expanded, *, needs_all: bool = False) -> dict[int, str]:
-    """Return the errors of `carried` for the other members, by member ID."""
+def _explain_sharing(view: View, instance: Expanded, staying: list[Expanded], target: int) -> str:
+    """Return the rest of a sentence about a volume that the instances `staying` need on its present member."""
+    if any(user.project != instance.project for user in staying):
+        return "cannot move: it is also attached to an instance of another project. Detach it"
+    command = f"lxd-node move {instance.name} --target {name_of(view, target)}{project_flag(instance.project)}"
+    together = groups.names({one.id: one for one in (*groups.of(view, instance), *staying)}.values())
+    return f'is also attached to {groups.names(staying)}. To move {together} together, run "{command}"'
+
+
+def carried_by_all(view: View, group: Sequence[Expanded], target: int, *, needs_all: bool = False) -> Carried:
+    """Return the volumes of `carried` for all instances of a move."""
+    ids = [one.id for one in group]
+    return [parts for one in group for parts in carried(view, one, target, needs_all=needs_all, group=ids)]
+
+
+def obstacles(view: View, group: Sequence[Expanded], *, needs_all: bool = False) -> dict[int, str]:
+    """Return the errors of `carried_by_all` for the other members, by member ID."""
     errors = {}
     for member in members(view):
         try:
-            if member.number != instance.record.member:
-                carried(view, instance, member.number, needs_all=needs_all)
+            if member.number != group[0].record.member:
+                carried_by_all(view, group, member.number, needs_all=needs_all)
         except Invalid as error:
             errors[member.number] = str(error)
     return errors
+
+
+def must_move_with(view: View, instance: Expanded, target: int = 0, *, needs_all: bool = False) -> list[Expanded]:
+    """Return the other instances that have to come along to the member `target`, or to any if that is 0.
+
+    That is the rest of an instance's group, unless it shares only caches which that member has too.
+    """
+    others = [one for one in groups.of(view, instance) if one.id != instance.id]
+    if not others:
+        return []
+    targets = {target} if target else {member.number for member in hosts(view)} - {instance.record.member}
+    return [] if targets - obstacles(view, [instance], needs_all=needs_all).keys() else others

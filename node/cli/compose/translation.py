@@ -254,7 +254,8 @@ class _Translation:
             if tie == "host":
                 problems.append(f"{names} would depend on files of this host. Use named volumes")
             elif "," in names and tie.startswith("volume"):
-                problems.append(f"{names} share the {tie}, and so cannot fail over. Give each its own volume")
+                if self._site.pool["driver"] == "ceph":  # Only instances that share a local volume form a group.
+                    problems.append(f"{names} share the {tie}, and so cannot fail over on Ceph. Use btrfs or ZFS")
             elif "," in names:
                 problems.append(f"{names} would lose each other on the {tie}, which is a bridge. Use an overlay")
         self._problems += [f"--protect: {problem}" for problem in problems]

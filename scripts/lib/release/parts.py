@@ -58,6 +58,7 @@ _MOVES = (
     "node/failover",
     "node/instances/fencing",
     "node/instances/failover_policy.py",
+    "node/instances/groups.py",
 )
 _LIFECYCLE = ("node/instances", "node/copies", "node/exports", "node/snapshots")
 _MIGRATION = ("node/migration_protocol", "node/copies", "node/instances/volumes/migration_sink.py")

@@ -215,6 +215,23 @@ def test_editor_of_one_instance_cannot_reach_other_data(cluster: Cluster, user: 
     user.call("PATCH", url("own"), {"devices": DISK})
 
 
+@pytest.mark.release
+def test_move_of_a_group_takes_the_permission_for_each(cluster: Cluster, user: User) -> None:
+    cluster[1].post(f"{VOLUMES}?project=shop&target=m1", {"name": "both"})
+    cluster[1].patch("/1.0/projects/shop", {"config": {"restricted.cluster.target": "allow"}})
+    for name in ("left", "right"):
+        create(cluster[1], "shop", name, target="m1", devices={"data": DISK["data"] | {"source": "both"}})
+    move = ("POST", f"{url('left')}&target=m2", {"migration": True, "with_group": True})
+    user.allow("can_edit left")
+    assert user.is_refused(*move)
+    user.allow("can_edit right")
+    user.call(*move)
+    assert cluster[1].get(url("right"))["location"] == "m2"
+    cluster[1].patch("/1.0/projects/shop", {"config": {"restricted.cluster.target": "block"}})
+    for path in (url("left"), url("right")):
+        cluster[1].delete(path)
+
+
 def test_rollback_of_volumes_takes_the_permission_to_edit_them(cluster: Cluster, user: User) -> None:
     key = "updates.rollback_volumes"
     profile = "/1.0/profiles/rollback?project=shop"

@@ -603,8 +603,6 @@ def test_protection_is_refused_with_the_reason(cluster: Cluster, web: Daemon) ->
     web.patch(URL, {"devices": disk})
     with pytest.raises(ApiError, match=f'it fails over together with instance "{NAME}"'):
         web.post("/1.0/instances?target=m1", new | {"config": {}, "devices": disk})
-    with pytest.raises(ApiError, match=f'it fails over together with instance "{NAME}"'):
-        web.post("/1.0/instances", {"name": "other", "source": {"type": "copy", "source": NAME}})
     check_unusable_standby(web)
     with pytest.raises(ApiError, match="must be 0, or at least 5 seconds"):
         failover.set_threshold(web, 4)

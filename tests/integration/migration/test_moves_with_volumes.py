@@ -19,6 +19,7 @@ from tests.harness.programs import faults, patched_daemon
 from tests.harness.restricted import Client
 from tests.harness.servers import PREFIX
 from tests.harness.workloads.boot_log import BootLog
+from tests.harness.workloads.shared_volume import SharedVolume
 
 pytestmark = pytest.mark.slow
 
@@ -379,8 +380,9 @@ def test_volume_that_cannot_move_is_named(cluster: Cluster, api: Daemon) -> None
     refused("also attached to other")
     assert (guest.check(), guest.boots) == ("m1", 1)
 
+    api.lxc("config", "set", "other", "cluster.evacuate=stop")
     assert [row["action"] for row in api.get(f"{M1}/evacuation")["instances"]] == ["none", "stop"]
-    with pytest.raises(ApiError, match='"stuck" in project "default": It is stopped until.*also attached to other'):
+    with pytest.raises(ApiError, match='"stuck" in project "default": It is stopped until.* with "other", which stays'):
         api.post(f"{M1}/state", {"action": "evacuate"})
     api.post(f"{M1}/state", {"action": "restore"})
     assert (guest.check(), guest.boots) == ("m1", 2)
@@ -421,3 +423,128 @@ def test_overlay_nic_does_not_tie_a_container_to_its_host(api: Daemon) -> None:
     api.lxc("init", "--empty", "c", "--target", "m1", "--network", "wide")
     api.lxc("cluster", "evacuate", "m1", "--force")
     assert api.get("/1.0/instances/c")["location"] != "m1"
+
+
+def protect(api: Daemon) -> SharedVolume:
+    """Return a protected group on m1, whose standby is m2."""
+    group = SharedVolume(api, "bb", "default", {"cluster.failover.interval": "3600"})
+    api.lxc("config", "set", "back", "cluster.failover=true", "cluster.failover.standby=m2")
+    assert "only together with front: set cluster.failover=true" in failover.status(api, "back")["message"]
+    api.lxc("config", "set", "front", "cluster.failover=true")
+    for name, other in (("front", "back"), ("back", "front")):
+        status = failover.wait_protected(api, name)
+        assert (status["standby"], status["group"]) == ("m2", [other])
+    return group
+
+
+def test_group_moves_and_fails_over_together(cluster: Cluster, api: Daemon) -> None:
+    group = protect(api)
+    with pytest.raises(ApiError, match='To move back, front together, run "lxd-node move back --target m2"'):
+        api.post("/1.0/instances/back?target=m2", MOVE)
+    assert b"Moved back, front to m2" in api.command("move", "back", "--target", "m2").stdout
+    assert group.check(boots=2) == "m2"
+    assert failover.wait_protected(api, "back")["standby"] == "m1"
+    api.post("/1.0/instances/back/failover", {})
+    assert group.check(boots=3) == "m1"
+    within(30, "nothing has diverged", lambda: not any(map(failover.diverged_volumes, cluster.members)))
+    assert not failover.diverged_data(api)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("pool", POOLS)
+def test_group_is_evacuated_and_restored_together(api: Daemon, pool: str) -> None:
+    group = SharedVolume(api, "bb", pool)
+    rows = api.get(f"{M1}/evacuation")["instances"]
+    assert [(row["name"], row["volumes"]) for row in rows] == [("front", [f"{pool}/shared"]), ("back", [])]
+    api.lxc("cluster", "evacuate", "m1", "--force")
+    assert {group.check(boots=2)} == {row["target"] for row in rows}
+    api.lxc("cluster", "restore", "m1", "--force")
+    assert group.check(boots=3) == "m1"
+    api.lxc("stop", "front")
+    api.lxc("stop", "back")
+    api.command("move", "front", "--target", "@default")
+    assert api.get("/1.0/instances/back")["location"] == api.get(group.volume)["location"] != "m1"
+    assert api.get(f"{group.volume}/snapshots")
+
+
+@pytest.mark.release
+def test_group_returns_if_one_of_it_does_not_start(api: Daemon) -> None:
+    group = SharedVolume(api, "bb", "default")
+    only_on_m1 = "lxc.hook.pre-start=echo $LXC_CONFIG_FILE | grep -q /m1/ #"
+    api.patch("/1.0/instances/front", {"config": {"raw.lxc": only_on_m1}})
+    with pytest.raises(ApiError, match="The group of back, front does not start on m2.*running on m1 again"):
+        api.post("/1.0/instances/back?target=m2", MOVE | {"with_group": True})
+    assert group.location() == "m1"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("step", "victim", "location"), [("commit", 1, "m1"), ("commit", 2, "m1"), ("arrived", 1, "m2")]
+)
+def test_group_stays_together_if_a_daemon_is_killed(
+    cluster: Cluster, api: Daemon, step: str, victim: int, location: str
+) -> None:
+    group = SharedVolume(api, "bb", "default", {"boot.autostart": "false"})
+    failover.wait_for_voters(cluster)
+    with at(cluster[2], step) as flag:
+        start_operation(cluster[1], "/1.0/instances/back?target=m2", MOVE | {"with_group": True})
+        within(60, "the step is reached", flag.read_text)
+        cluster[victim].kill()
+        cluster[victim].start().wait_ready()
+        if location == "m1":
+            group.check(boots=2)
+    assert group.check(boots=2) == location
+    within(60, "the operation has ended", lambda: not cluster[1].get("/1.0/operations").get("running"))
+    failover.wait_for_voters(cluster)
+
+
+@pytest.mark.release
+def test_group_fails_over_from_one_moment_and_its_diverged_data_is_kept_whole(cluster: Cluster, api: Daemon) -> None:
+    def write(text: str) -> None:
+        group.write("back", "/shared/note", text)
+        group.write("back", "/root/note", text)
+
+    def notes() -> set[str]:
+        return {group.read("front", "/shared/note"), group.read("back", "/root/note")}
+
+    group = protect(api)
+    write("replicated")
+    api.command("failover", "replicate", "back")
+    group.write("back", "/shared/note", "diverged")
+    failover.shorten_lease(api, cluster[1])
+    failover.power_off(cluster[1])
+    assert {failover.wait_running(api, name, not_on=cluster[1]) for name in ("front", "back")} == {"m2"}
+    failover.set_threshold(api, failover.PATIENT)
+    assert notes() == {"replicated"}
+    within(30, "in order", lambda: group.read("back", "/shared/log").split() == ["boot-back", "boot-front"] * 2)
+    cluster[1].start().wait_ready()
+    kept = {copy["instance"]: copy for copy in failover.wait_set_aside(api)}
+    assert {name: len(copy["volumes"]) for name, copy in kept.items()} == {"front": 1, "back": 0}
+    for name in ("back", "front"):
+        api.command("failover", "diverged", "open", kept[name]["name"])
+    api.lxc("start", kept["back"]["name"])
+    assert group.read(kept["back"]["name"], "/shared/note") == "diverged"
+    assert notes() == {"replicated"}
+    failover.wait_for_voters(cluster)
+
+
+@pytest.mark.release
+def test_group_is_handed_over_when_its_host_shuts_down(cluster: Cluster, api: Daemon) -> None:
+    group = protect(api)
+    cluster[1].command("shutdown")
+    assert group.check(boots=2) == "m2"
+    cluster[1].start().wait_ready()
+    failover.wait_for_voters(cluster)
+    assert failover.status(api, "back")["last_failover"]["lost_since"] is None
+
+
+@pytest.mark.release
+def test_group_stays_protected_when_its_oldest_instance_is_deleted(api: Daemon) -> None:
+    group = protect(api)
+    with pytest.raises(ApiError, match='Set cluster.failover=true on "third" too'):
+        api.post("/1.0/instances?target=m1", {"name": "third", "source": {"type": "none"}, "devices": group.disk})
+    group.write("back", "/shared/note", "kept")
+    api.lxc("delete", "--force", "front")
+    assert failover.wait_protected(api, "back")["group"] == []
+    api.post("/1.0/instances/back/failover", {})
+    assert (api.get(group.volume)["location"], group.read("back", "/shared/note")) == ("m2", "kept")

@@ -78,7 +78,7 @@ class Database:
         self.put(HANDOVERS, "one", Handover("token", source, target, "a test", accepts_loss=True, copy=copy))
         self.commit(lambda tx: db.take_over(tx, "one", instance_db.Host(target, 1, Range(10**5, 65536))))
         if finishes:
-            self.commit(lambda tx: db.finish(tx, "one", target))
+            self.commit(lambda tx: db.finish(tx, ["one"], target))
 
     def lost_since(self) -> float:
         past = self.view.get(FAILOVERS, "one")
@@ -206,4 +206,5 @@ def test_replica_that_was_cached_before_a_failover_protects_nothing(cluster: Dat
     cluster.put(REPLICAS, "3", msgspec.structs.replace(OLD, state="cached"), "one")
     cluster.fail_over(2)
     cluster.commit(lambda tx: db.assign_standby(tx, "one", 2, 3))
-    assert not db.is_usable(cluster.view, expand(cluster.view, "one"), db.current_replica(cluster.view, "one", 2, 3))
+    [found] = db.group_replicas(cluster.view, [expand(cluster.view, "one")])
+    assert found.member == 3 and not found.is_usable

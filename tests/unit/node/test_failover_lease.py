@@ -175,7 +175,7 @@ async def test_container_is_not_taken_from_an_offline_member_before_the_expiry(m
 
 async def test_interval_that_an_earlier_release_imported_is_ignored(member: Member) -> None:
     await member.commit(lambda tx: configure(tx, "one", {FAILOVER_INTERVAL: "soon"}))
-    assert status.interval(member.instance("one")) == DEFAULT_FAILOVER_INTERVAL
+    assert status.interval([member.instance("one")]) == DEFAULT_FAILOVER_INTERVAL
 
 
 @pytest.mark.parametrize(
@@ -215,7 +215,7 @@ async def test_handover_needs_its_own_confirmation_or_an_expired_lease(member: M
     assert outcome(tx, None) == "refused"
     lease_db.expire(tx, 1, member.record().token)
     assert outcome(tx, None) == "allowed"
-    db.abort_handover(tx, "one", pending, "aborted")
+    db.abort_handover(tx, pending, "aborted")
     assert outcome(tx, db.Release("token")) == "refused"
 
 

@@ -1,0 +1,29 @@
+"""The `lxd-node move` command."""
+
+from urllib.parse import quote, urlencode
+
+import click
+
+from lxdnode.node.cli.arguments import project_option, report_change
+from lxdnode.node.cli.client import Client, state_directory
+from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import progress
+
+
+@click.command()
+@directory_option
+@project_option
+@click.option("--target", metavar="MEMBER", required=True, help="The member to move to, or @GROUP for any in a group.")
+@click.argument("name")
+def move(directory: str | None, project: str, target: str, name: str) -> None:
+    """Move the instance NAME with all that share its volumes.
+
+    Their data is copied while they run. They are then stopped, and start on the other member in their order. If that
+    fails, all of them stay. For anything else, use "lxc move".
+    """
+    client = Client(state_directory(directory))
+    url = f"/1.0/instances/{quote(name, safe='')}"
+    body = {"migration": True, "live": False, "with_group": True}
+    with progress(f"Moving {name}"):
+        result = client.request("POST", f"{url}?{urlencode({'project': project, 'target': target})}", body)
+    report_change(f"Moved {', '.join(result['instances'])} to {result['location']}", project)

@@ -1,0 +1,196 @@
+"""Which instances form a group, and what moves, protection and failovers make of it."""
+
+from collections.abc import Callable, Mapping
+
+import msgspec
+import pytest
+
+from lxdnode.drivers.linux.idmap import Range
+from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.failover import db
+from lxdnode.node.failover.records import (
+    DIVERGED,
+    DIVERGENCES,
+    HANDOVERS,
+    LEASES,
+    REPLICAS,
+    Copy,
+    Handover,
+    Lease,
+    Replica,
+)
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import failover_policy, groups
+from lxdnode.node.instances.records import INSTANCES, Expanded, Instance, expand
+from lxdnode.node.members.records import CLUSTERS, MEMBERS, Cluster, Member
+from lxdnode.node.moves import volumes
+from lxdnode.node.settings.keys import HEALING_THRESHOLD
+from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
+from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, Volume
+from lxdnode.node.store.tables import Tx, View
+from lxdnode.raft.fsm.state import State, apply
+
+PROTECTED = {"cluster.failover": "true"}
+
+
+class Database:
+    """Three members. The first has the instances of `disks`, oldest first, each with a volume for each letter."""
+
+    def __init__(self, disks: Mapping[str, str], protected: str = "") -> None:
+        tx = Tx(State())
+        tx.put(CLUSTERS, CLUSTER, Cluster(enabled=True))
+        tx.put(SETTINGS, HEALING_THRESHOLD, Setting("10"), CLUSTER_EXTRA)
+        for number in (1, 2, 3):
+            tx.put(MEMBERS, str(number), Member(number=number, name=f"m{number}"))
+        tx.put(POOLS, "pool", Pool(name="pool", driver="btrfs"))
+        tx.register_name(KIND, "pool", "pool")
+        for letter in set("".join(disks.values())):
+            tx.put(VOLUMES, letter, Volume(name=letter, member=1), "pool")
+        for age, (name, letters) in enumerate(disks.items()):
+            config = PROTECTED if name in protected else {}
+            record = Instance(name, 1, pool="pool", devices=devices(letters), config=config, created_at=age)
+            tx.put(INSTANCES, name, record)
+        self._apply(tx)
+
+    def _apply(self, tx: Tx) -> None:
+        self.view = View(apply(tx.state, tx.state.index + 1, [tx.transaction("test", "test", 1)]).state)
+
+    def commit(self, func: Callable[[Tx], object]) -> None:
+        tx = Tx(self.view.state)
+        func(tx)
+        failover_policy.check_transaction(tx)
+        self._apply(tx)
+
+    def change(self, name: str, **fields: object) -> None:
+        self.commit(lambda tx: tx.put(INSTANCES, name, msgspec.structs.replace(self[name].record, **fields)))
+
+    def __getitem__(self, name: str) -> Expanded:
+        return expand(self.view, name)
+
+    def replicate(self, names: str, member: int) -> None:
+        for name in names:
+            copies = tuple(Copy(parts[-1], parts[-1].id) for parts in db.replicated_volumes(self.view, self[name]))
+            self.commit(lambda tx, name=name, copies=copies: tx.put(REPLICAS, str(member), Replica(copies, 1), name))
+
+    def expire(self, member: int, targets: dict[str, int]) -> None:
+        lease = Lease("token", 10, 2, ("a", "b"), "expired", 300.0, targets)
+        self.commit(lambda tx: tx.put(LEASES, str(member), lease))
+
+    def take_over(self, member: int) -> None:
+        self.commit(lambda tx: db.take_over(tx, "b", instance_db.Host(member, 1, Range(10**5, 65536))))
+
+
+def devices(letters: str) -> dict[str, dict[str, str]]:
+    return {letter: {"type": "disk", "pool": "pool", "source": letter, "path": f"/{letter}"} for letter in letters}
+
+
+@pytest.mark.parametrize(
+    ("disks", "group", "carried"),
+    [
+        ({"a": "", "b": "x"}, "a", ""),
+        ({"a": "x", "b": "y"}, "a", "x"),
+        ({"a": "x", "b": "x"}, "ab", "x"),
+        ({"b": "x", "a": "xy"}, "ba", "y"),
+        ({"c": "y", "b": "xy", "a": "x", "d": "z"}, "cba", ""),
+    ],
+)
+def test_group_follows_the_volumes_and_the_oldest_user_carries_each(
+    disks: dict[str, str], group: str, carried: str
+) -> None:
+    cluster = Database(disks)
+    found = groups.of(cluster.view, cluster["a"])
+    assert "".join(one.name for one in found) == group
+    moved = volumes.carried(cluster.view, cluster["a"], 2, group=list(group))
+    assert "".join(parts[-1].id for parts in moved) == carried
+    assert "".join(parts[-1].id for parts in db.replicated_volumes(cluster.view, cluster["a"])) == f"a{carried}"
+
+
+def test_move_of_one_names_all_and_the_command() -> None:
+    cluster = Database({"a": "x", "b": "xy", "c": "y"})
+    with pytest.raises(Invalid, match='attached to b. To move a, b, c together, run "lxd-node move a --target m2"'):
+        volumes.carried(cluster.view, cluster["a"], 2)
+
+
+def test_cache_that_the_target_has_too_ties_nothing() -> None:
+    cluster = Database({"a": "x", "b": "x"})
+    cluster.commit(lambda tx: tx.put(VOLUMES, "cache", Volume(name="x", member=2), "pool"))
+    others = {target: volumes.must_move_with(cluster.view, cluster["a"], target) for target in (0, 2, 3)}
+    assert others == {0: [], 2: [], 3: [cluster["b"]]}
+    with pytest.raises(Invalid, match="m2 has its own"):
+        volumes.carried(cluster.view, cluster["a"], 2, group=["a", "b"])
+
+
+@pytest.mark.parametrize(
+    ("protected", "name", "fields", "error"),
+    [
+        ("", "a", {"config": PROTECTED}, ""),
+        ("ab", "a", {"config": {}}, ""),
+        ("abc", "c", {"devices": devices("x")}, ""),
+        ("ab", "c", {"devices": devices("x")}, 'Set cluster.failover=true on "c" too'),
+        ("c", "c", {"devices": devices("x")}, '"a" attaches it too'),
+        ("ab", "a", {"ephemeral": True}, "it is ephemeral"),
+    ],
+)
+def test_changes_that_would_end_a_protection_unasked_are_refused(
+    protected: str, name: str, fields: dict[str, object], error: str
+) -> None:
+    cluster = Database({"a": "x", "b": "x", "c": ""}, protected)
+    if error:
+        with pytest.raises(Invalid, match=error):
+            cluster.change(name, **fields)
+    else:
+        cluster.change(name, **fields)
+
+
+def test_protection_is_refused_if_the_group_could_never_fail_over() -> None:
+    cluster = Database({"a": "x", "b": "x"})
+    cluster.change("b", ephemeral=True)
+    with pytest.raises(Invalid, match='shares a volume with "b", which cannot fail over: it is ephemeral'):
+        cluster.change("a", config=PROTECTED)
+
+
+def test_group_has_one_standby() -> None:
+    cluster = Database({"a": "x", "b": "x"}, "ab")
+    cluster.change("a", config=PROTECTED | {"cluster.failover.standby": "m2"})
+    with pytest.raises(Invalid, match="so they have one standby"):
+        cluster.change("b", config=PROTECTED | {"cluster.failover.standby": "m3"})
+
+
+@pytest.mark.parametrize(("replicated", "assigned"), [("b", "ab"), ("a", "ab"), ("ab", "b")])
+def test_no_instance_fails_over_without_the_others(replicated: str, assigned: str) -> None:
+    cluster = Database({"a": "x", "b": "x"}, "ab")
+    cluster.replicate(replicated, 2)
+    cluster.expire(1, dict.fromkeys(assigned, 2))
+    [found] = db.group_replicas(cluster.view, [cluster["a"], cluster["b"]])
+    assert found.is_usable == (replicated == "ab")
+    with pytest.raises(NodeError):
+        cluster.take_over(2)
+
+
+def test_forced_failover_starts_the_diverged_data_of_all() -> None:
+    cluster = Database({"a": "x", "b": "x"}, "ab")
+    cluster.replicate("ab", 2)
+    cluster.expire(1, {"a": 2, "b": 2})
+    cluster.take_over(2)
+    cluster.commit(lambda tx: db.finish(tx, ["a", "b"], 2))
+    left = dict(cluster.view.all(DIVERGENCES, "1"))
+    keys = {record.container: key for key, record in left.items()}
+    assert all(set(record.group) == left.keys() for record in left.values())
+
+    def keep(tx: Tx, name: str) -> None:
+        tx.delete(DIVERGENCES, keys[name], "1")
+        tx.put(DIVERGED, keys[name], left[keys[name]], "1")
+
+    def force(tx: Tx) -> None:
+        db.request_handover(tx, "b", Handover("token", 2, 1, "a test", accepts_loss=True, copy=keys["b"]))
+
+    cluster.expire(2, {})
+    cluster.commit(lambda tx: keep(tx, "b"))
+    with pytest.raises(NodeError, match='lacks the data of "a"'):
+        cluster.commit(force)
+    cluster.commit(lambda tx: keep(tx, "a"))
+    cluster.commit(force)
+    assert {id: handover.copy for id, handover in cluster.view.all(HANDOVERS)} == keys
+    cluster.take_over(1)
+    assert {db.chosen_copy(cluster.view, name, 1) for name in "ab"} == set(left)
+    assert len(groups.of(cluster.view, cluster["a"])) == 2
