@@ -153,6 +153,7 @@ function Overview({ instance }: Pick<Props, "instance">) {
             </span>,
           ],
           ["Failover", failover && [failover.status, failover.message].filter(Boolean).join(": ")],
+          ["Fails over with", failover?.group.join(", ")],
           ["Would not follow", failover?.bound_addresses?.join(". ")],
           ["Replica", failover?.standby && <ReplicaAge status={failover} withStandby />],
           ["Last failover", failover && lastFailover(failover)],
@@ -267,17 +268,19 @@ function Configuration({ instance, url }: Props) {
 function Move({ instance, url }: Props) {
   const { api } = useScope();
   const targets = useTargets().filter((name) => name !== instance.location);
-  const move = (target: string, live: boolean) =>
-    call("POST", api(url, { target }), { name: instance.name, migration: true, live });
+  const move = (target: string, live: boolean, with_group: boolean) =>
+    call("POST", api(url, { target }), { name: instance.name, migration: true, live, with_group });
+  const hasVolumes = Object.values(instance.expanded_devices).some((device) => device.pool && device.source);
   if (!targets.length) return null;
   return (
     <DialogAction
       label="Move"
       title={`Move instance ${instance.name}`}
       done={`Moved ${instance.name}`}
-      run={({ text, flag }) => move(text("target"), flag("live"))}
+      run={({ text, flag }) => move(text("target"), flag("live"), flag("with_group"))}
     >
       <Select label="To member" name="target" options={targets} />
+      {hasVolumes && <Check name="with_group" label="Also move and restart the instances that share its volumes" />}
       {isActive(instance) && (
         <Check
           name="live"
