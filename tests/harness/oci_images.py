@@ -34,6 +34,28 @@ error_log /var/log/nginx/error.log notice;
 events {}
 http { server { listen 80; root /www; include /etc/nginx/conf.d/*.conf; } }
 """
+_PHP_RECIPE = r"""
+set -e
+bash -c 'source "$0/lib/environment" && unpack_debian_package bookworm php8.2-fpm,php8.2-pgsql "$1"' "$3" "$PWD/tree"
+libraries=usr/lib/x86_64-linux-gnu
+mkdir -p rootfs/usr/sbin rootfs/usr/lib/php rootfs/$libraries rootfs/lib64
+cp tree/usr/sbin/php-fpm8.2 rootfs/usr/sbin/php-fpm
+cp tree/usr/lib/php/*/pgsql.so rootfs/usr/lib/php
+needed=$(LD_LIBRARY_PATH=tree/$libraries:tree/${libraries#usr/} ldd rootfs/usr/sbin/php-fpm rootfs/usr/lib/php/pgsql.so)
+cp -L $(echo "$needed" | awk '/=> .*\(/ {print $3}' | sort -u) rootfs/$libraries
+cp tree/${libraries#usr/}/ld-linux-x86-64.so.2 rootfs/lib64
+(cd tree && cp -L --parents usr/share/zoneinfo/UTC ../rootfs)
+tar -C rootfs -cf - . | gzip -1 >image.tar
+"""
+_PHP_CONFIG = """
+[global]
+error_log = /proc/self/fd/2
+[www]
+listen = 9000
+user = www-data
+pm = static
+pm.max_children = 2
+"""
 _POSTGRES_RECIPE = r"""
 set -e
 tar -xf "$2"
@@ -158,6 +180,15 @@ def nginx() -> OciImage:
     files = layer({"etc/nginx/nginx.conf": _NGINX_CONFIG, "www/index.html": "nginx"})
     config = {"Cmd": ["nginx", "-g", "daemon off;"], "Env": [_PATH], "StopSignal": "SIGQUIT"}
     return OciImage((*shell().layers, program, files), config)
+
+
+@cache
+def php_fpm() -> OciImage:
+    """Return PHP-FPM with PostgreSQL's client on top of `shell`. It runs scripts as www-data, on port 9000."""
+    program = Layer.from_gzip(cached(CACHE / "oci-php", _PHP_RECIPE).read_bytes())
+    files = layer({"etc/php-fpm.conf": _PHP_CONFIG})
+    command = ["php-fpm", "--nodaemonize", "-y", "/etc/php-fpm.conf", "-d", "extension=/usr/lib/php/pgsql.so"]
+    return OciImage((*shell().layers, program, files), {"Cmd": command, "Env": [_PATH], "StopSignal": "SIGQUIT"})
 
 
 @cache
