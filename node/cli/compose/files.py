@@ -18,6 +18,7 @@ import click
 import yaml
 
 from lxdnode.node.cli.client import ApiError
+from lxdnode.node.cli.compose.model import INACTIVE
 from lxdnode.node.cli.output import escape_unprintable
 
 _NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
@@ -84,7 +85,8 @@ class Files:
             for name, service in (document.get("services") or {}).items()
             if not service.get("profiles") or active & {"*", *service["profiles"]}
         }
-        return document | {"services": services}
+        inactive = [name for name in document.get("services") or {} if name not in services]
+        return document | {"services": services, INACTIVE: inactive}
 
 
 def _read(path: Path) -> str:

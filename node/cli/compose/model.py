@@ -32,6 +32,9 @@ COPY = "user.compose.copy"
 SOURCE = "user.compose.source"
 """The path that the volume of a writable bind mount was copied from, relative to the directory of the Compose file."""
 
+INACTIVE = "x-inactive-services"
+"""The key under which a loaded document has the names of the services of inactive profiles."""
+
 
 class Refused(ApiError):
     """The stack cannot be brought up, for all of these reasons."""
@@ -159,6 +162,7 @@ class Stack:
         networks: The configuration of each overlay, by name.
         forward: The forward of the external address as in the API, with the name of its `network`.
         notes: Where the result differs from Docker's.
+        inactive: The instance names of the services of inactive profiles, which are left as they are.
     """
 
     owner: Owner
@@ -167,3 +171,4 @@ class Stack:
     networks: dict[str, dict[str, str]]
     forward: Json | None
     notes: tuple[str, ...]
+    inactive: frozenset[str] = frozenset()

@@ -207,6 +207,7 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
     if remove_orphans:  # First, because their successors may need their ports.
         steps += [Step("delete", "instance", name) for name in left]
         left = {}
+    left |= {name: one for name, one in site.instances.items() if name in stack.inactive}
     steps += [
         Step("create", "instance", one.instance, one.image)
         for one in stack.services
@@ -226,7 +227,7 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
 
 def orphans(stack: Stack, site: Site) -> dict[str, Json]:
     """Return the stack's instances whose services are no longer in the file."""
-    wanted = {service.instance for service in stack.services}
+    wanted = {service.instance for service in stack.services} | stack.inactive
     return {name: one for name, one in owned_instances(stack.owner, site).items() if name not in wanted}
 
 

@@ -23,6 +23,7 @@ from lxdnode.node.cli.compose.model import (
     COPY,
     DEVICES,
     GRACE,
+    INACTIVE,
     SERVICE,
     SOURCE,
     Json,
@@ -141,6 +142,7 @@ class _Translation:
             networks=self._networks,
             forward=forward,
             notes=tuple(dict.fromkeys(self._notes)),
+            inactive=frozenset(map(self._owner.instance_name, self._document.get(INACTIVE, ()))),
         )
 
     def _depths(self) -> dict[str, int]:

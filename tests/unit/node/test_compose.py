@@ -15,7 +15,7 @@ from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import local_files, plan, settings
 from lxdnode.node.cli.compose.files import Files
 from lxdnode.node.cli.compose.local_files import Content, LocalFiles
-from lxdnode.node.cli.compose.model import IMAGE, PENDING, PULLED, Json, Options, Owner, Refused, Site, Stack
+from lxdnode.node.cli.compose.model import IMAGE, INACTIVE, PENDING, PULLED, Json, Options, Owner, Refused, Site, Stack
 from lxdnode.node.cli.compose.translation import translate
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import Project
@@ -347,6 +347,12 @@ def test_orphan_stays_with_what_it_uses_until_it_is_removed() -> None:
     stack = stack_of({"web": {}}, site)
     assert plan.up(stack, site) == []
     assert outline(plan.up(stack, site, remove_orphans=True)) == ["delete shop-old", "delete volume", "delete network"]
+
+
+def test_service_of_an_inactive_profile_is_no_orphan() -> None:
+    site = brought_up(stack_of({"web": {}, "tool": {"volumes": ["/shop/a.conf:/a:ro"], "networks": {"n": {}}}}))
+    stack = stack_of({"web": {}}, site, {INACTIVE: ["tool"]})
+    assert plan.up(stack, site, remove_orphans=True) == []
 
 
 @pytest.mark.parametrize("source", ["v", "/shop/data"])
