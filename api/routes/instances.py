@@ -173,6 +173,7 @@ async def create_instance(request: ApiRequest) -> Response:
     if member != request.node.member:
         return forward(request, member)
     wanted, origin = creation.resolve_request(view, request.node, request.project, body)
+    wanted = replace(wanted, config=placement.with_target(wanted.config, request.query.get("target", "")))
     if refreshed := creation.instance_to_refresh(view, request.project, body):
         request.require(Entitlement.EDIT, instance=body.name)
         replace(origin, type=origin.type or body.type).check_type(expand(view, refreshed).type)

@@ -4,9 +4,11 @@ from collections.abc import Collection
 
 import msgspec
 
-from lxdnode.drivers.config import split_list
+from lxdnode.drivers.config import split_list, without_empty
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, not_found
+from lxdnode.node.instances.config.instance_keys import CLUSTER_GROUP
+from lxdnode.node.instances.records import STATUS
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP, ClusterGroup, Member, settings_of
 from lxdnode.node.projects import restrictions
@@ -59,7 +61,7 @@ def replace(tx: Tx, name: str, description: str, members: Collection[str]) -> No
 
 
 def rename(tx: Tx, name: str, new: str) -> None:
-    """Rename a cluster group, also in the projects that are restricted to it."""
+    """Rename a cluster group, also in the projects that are restricted to it and the instances that stay in it."""
     if name == DEFAULT_GROUP:
         raise Forbidden('The "default" group cannot be renamed')
     group = get(tx, name)
@@ -73,6 +75,7 @@ def rename(tx: Tx, name: str, new: str) -> None:
             value = ",".join(new if group == name else group for group in _groups_of(project))
             config = project.config | {restrictions.CLUSTER_GROUPS: value}
             tx.put(PROJECTS, id, msgspec.structs.replace(project, config=config))
+    _replace_in_instances(tx, name, new)
     tx.event("cluster-group-renamed", url(new), old_name=name)
 
 
@@ -86,7 +89,21 @@ def delete(tx: Tx, name: str) -> None:
     if users := ", ".join(project.name for _id, project in tx.all(PROJECTS) if name in _groups_of(project)):
         raise Invalid(f'Cannot delete cluster group "{name}": it is in {restrictions.CLUSTER_GROUPS} of {users}')
     tx.delete(CLUSTER_GROUPS, name)
+    _replace_in_instances(tx, name, "")
     tx.event("cluster-group-deleted", url(name))
+
+
+def record(tx: Tx, id: str, group: str) -> None:
+    """Set the cluster group that the instance with an ID stays in, or with "", clear it."""
+    if status := tx.get(STATUS, id):
+        volatile = without_empty(status.volatile | {CLUSTER_GROUP: group})
+        tx.put(STATUS, id, msgspec.structs.replace(status, volatile=volatile))
+
+
+def _replace_in_instances(tx: Tx, old: str, new: str) -> None:
+    # Read through the transaction, this would conflict with every start or stop.
+    for id in [id for id, status in tx.peek.all(STATUS) if status.volatile.get(CLUSTER_GROUP) == old]:
+        record(tx, id, new)
 
 
 def _groups_of(project: Project) -> list[str]:

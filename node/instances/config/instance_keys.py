@@ -41,6 +41,7 @@ UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
 """Daemon environment variable that, if `true`, requires every container to use a user namespace."""
 
 FAILOVER, FAILOVER_INTERVAL, FAILOVER_STANDBY = (f"cluster.failover{part}" for part in ("", ".interval", ".standby"))
+CLUSTER_GROUP = "volatile.cluster.group"
 PLACEMENT_GROUP = "placement.group"
 START_PROTECTION = "security.protection.start"
 DEFAULT_FAILOVER_INTERVAL = 10
@@ -439,6 +440,7 @@ INSTANCE_KEYS = Table(
         Key("volatile.base_image", doc="Fingerprint of the image"),
         Key("volatile.cloud-init.instance-id", doc="cloud-init runs its first-boot steps again when this changes"),
         Key("volatile.container.oci", boolean, doc="Whether this is an application container"),
+        Key(CLUSTER_GROUP, doc="Cluster group that the instance was created in. Evacuations and failovers stay in it"),
         Key("volatile.evacuate.origin", doc="Member from which the instance was evacuated, and to which it returns"),
         Key("volatile.idmap.base", doc="First host ID of the ID map for the next start"),
         Key("volatile.idmap.current", extension="id_map_current", doc="ID map of the last start, as JSON"),

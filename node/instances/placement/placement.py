@@ -6,7 +6,7 @@ waits for another member.
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import trio
 
@@ -15,7 +15,7 @@ from lxdnode.drivers.images.architectures import runnable_on
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.qemu import features
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, not_found
-from lxdnode.node.instances.config.instance_keys import DEFAULT_VM_MEMORY
+from lxdnode.node.instances.config.instance_keys import CLUSTER_GROUP, DEFAULT_VM_MEMORY
 from lxdnode.node.instances.placement import placement_groups
 from lxdnode.node.instances.records import (
     INSTANCES,
@@ -79,6 +79,13 @@ class Workload:
     def memory(self) -> str:
         """The value of `limits.memory`, or its default."""
         return self.config.get(_LIMIT) or _default_memory(self.type)
+
+
+def with_target(config: Mapping[str, str], target: str) -> Config:
+    """Return a configuration that records the cluster group of `?target=@GROUP`, and none for a member's name."""
+    if target.startswith(GROUP_PREFIX):
+        return {**config, CLUSTER_GROUP: target.removeprefix(GROUP_PREFIX)}
+    return {key: value for key, value in config.items() if key != CLUSTER_GROUP or not target}
 
 
 def _default_memory(instance_type: str) -> str:
@@ -185,7 +192,7 @@ def choose_member(
     other instances leave the most memory. The remaining tie is broken by the number of instances and snapshots.
 
     Args:
-        group: Consider only the members of this cluster group.
+        group: Consider only the members of this cluster group, instead of those of `volatile.cluster.group`.
         exclude: IDs of members not to consider.
         among: IDs of the only members to consider.
         planned: Instances that have been assigned to a member ID, but are not yet recorded there.
@@ -200,6 +207,10 @@ def choose_member(
     """
     if group:
         _check_group(view, workload.project, group)
+        retargeted = (
+            replace(one, config=with_target(one.config, GROUP_PREFIX + group)) for one in (workload, *companions)
+        )
+        workload, *companions = retargeted
     online = {member.number for member in node.members.online()} or {node.member}
     memory = node.members.memory()
     planned = list(planned)
@@ -212,7 +223,7 @@ def choose_member(
             continue
         reason = (
             _unsuitable_for_any(view, member, [workload, *companions])
-            or unscheduled(view, number, group)
+            or (unscheduled(view, number, group) if group else unscheduled_for(view, number, workload))
             or ("" if number in online else "is offline" if member.phase == "member" else "is joining or leaving")
             or (_lacks_memory([workload, *companions], memory.get(number)) if needs_memory else "")
             or (placement_groups.refusal(placement_group, peers, number) if placement_group and not workload.id else "")
@@ -249,7 +260,7 @@ def resolve_target(
 ) -> int:
     """Return the ID of the member that `?target=NAME` names, or of the best one for `?target=@GROUP`.
 
-    A member that is named is used regardless of its memory and its `scheduler.instance`.
+    A member that is named is used regardless of its memory, its `scheduler.instance` and `volatile.cluster.group`.
 
     Args:
         exclude: IDs of members not to choose from a group.
@@ -262,7 +273,8 @@ def resolve_target(
         group = target.removeprefix(GROUP_PREFIX)
         return choose_member(view, node, workload, group=group, exclude=exclude, companions=companions)
     number = check_target(view, workload.project, member_db.resolve_target(view, target))
-    if reason := _unsuitable_for_any(view, member_db.get_by_name(view, target), [workload, *companions]):
+    workloads = [replace(one, config=with_target(one.config, target)) for one in (workload, *companions)]
+    if reason := _unsuitable_for_any(view, member_db.get_by_name(view, target), workloads):
         raise Invalid(f"Cannot move the instance: {target} {reason}")
     return number
 
@@ -300,6 +312,21 @@ def _check_group(view: View, project: str, group: str) -> None:
         )
 
 
+def _cluster_group(view: View, workload: Workload) -> str:
+    """Return the cluster group that an instance stays in, or "". One from another cluster may not exist here."""
+    group = workload.config.get(CLUSTER_GROUP, "")
+    return group if group == DEFAULT_GROUP or view.get(CLUSTER_GROUPS, group) else ""
+
+
+def _may_target(view: View, project: str, group: str) -> bool:
+    """Return whether a recorded group opens its members with `scheduler.instance=group`. Any editor can set the key."""
+    try:
+        restrictions.check_action(view, project, restrictions.TARGET)
+    except Forbidden:
+        return group in (restrictions.allowed_cluster_groups(view, project) or ())
+    return True
+
+
 # Each of the following returns why a member does not fit, as the rest of a sentence about it, or "" if it does.
 
 
@@ -311,9 +338,12 @@ def _closed(view: View, project: str, number: int) -> str:
 
 
 def unsuitable(view: View, member: Member, workload: Workload) -> str:
-    """Return why a member cannot run an instance even if it is named as the target, or "" if it can."""
+    """Return why a member cannot run an instance, whatever its load and `scheduler.instance`, or "" if it can."""
     if reason := _closed(view, workload.project, member.number):
         return reason
+    group = _cluster_group(view, workload)
+    if group and group not in settings_of(view, member.number).groups:
+        return f'is not in the group "{group}"' + (f" ({CLUSTER_GROUP})" if workload.id else "")
     if workload.architecture and member.architecture and workload.architecture not in runnable_on(member.architecture):
         return f"is {member.architecture} and cannot run the architecture {workload.architecture}"
     if workload.type != CONTAINER and (reason := lacks_hypervisor(view, member.number, member.hypervisor)):
@@ -351,6 +381,12 @@ def unscheduled(view: View, number: int, group: str = "") -> str:
         return f'is not in the group "{group}"'
     mode = MEMBER_KEYS.value(settings.config, SCHEDULER)
     return f"has {SCHEDULER}={mode}" if mode == "manual" or (mode == "group" and not group) else ""
+
+
+def unscheduled_for(view: View, number: int, workload: Workload) -> str:
+    """Like `unscheduled`, for the cluster group that an instance stays in."""
+    group = _cluster_group(view, workload)
+    return unscheduled(view, number, group if group and _may_target(view, workload.project, group) else "")
 
 
 def _lacks_memory(workloads: Sequence[Workload], memory: Memory | None) -> str:

@@ -140,6 +140,23 @@ def test_member_settings_are_edited_and_validated(servers: Cluster, api: Daemon)
 
 @pytest.mark.extension("clustering_groups")
 @pytest.mark.extension("clustering_config")
+def test_evacuation_stays_in_the_cluster_group_of_the_launch(api: Daemon) -> None:
+    def planned() -> dict[str, Any]:
+        return dict(api.get(f"{MEMBERS}/m2/evacuation")["instances"][0])
+
+    api.post("/1.0/cluster/groups", {"name": "edge", "members": ["m2"]})
+    assert place(api, "a", "target=@edge") == "m2"
+    assert 'm1 is not in the group "edge" (volatile.cluster.group)' in planned()["reason"]
+    api.patch("/1.0/cluster/groups/edge", {"members": ["m2", "m3"]})
+    api.patch(f"{MEMBERS}/m3", {"config": {"scheduler.instance": "group"}})
+    assert planned()["target"] == "m3"
+
+    api.lxc("move", "a", "--target", "m1")
+    api.patch("/1.0/cluster/groups/edge", {"members": []})
+    api.delete("/1.0/cluster/groups/edge")
+    assert "volatile.cluster.group" not in api.get("/1.0/instances/a")["config"]
+
+
 def test_groups_and_scheduler_decide_the_placement(api: Daemon) -> None:
     api.lxc("cluster", "group", "create", "fast")
     api.lxc("cluster", "group", "assign", "m3", "default,fast")
@@ -154,6 +171,7 @@ def test_groups_and_scheduler_decide_the_placement(api: Daemon) -> None:
     api.post("/1.0/projects", {"name": "own", "config": config})
     api.lxc("cluster", "group", "rename", "fast", "ssd")
     assert api.get("/1.0/cluster/groups/ssd")["members"] == ["m3"]
+    assert api.get("/1.0/instances/c")["config"]["volatile.cluster.group"] == "ssd"
     assert place(api, "e", "project=own&target=@ssd") == "m3"
     refusals = {
         "": r"m2 is in none of the project's .* \(ssd\); m3 has scheduler.instance=group; m4 is a witness$",
