@@ -32,6 +32,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import canonical, number
 from lxdnode.drivers.instance_type import INSTANCE_TYPES
+from lxdnode.drivers.storage.snapshot_keys import is_never
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.evacuation.manager import Job
@@ -51,6 +52,7 @@ from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves import volumes as move_volumes
 from lxdnode.node.moves.combined import Step
+from lxdnode.node.offsite_backups.records import SCHEDULE
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.operations.turns import waiting_for_guest
@@ -411,6 +413,12 @@ def _kept_architecture(old: Expanded, body: InstancePut) -> dict[str, str]:
 
 
 async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
+    view = request.node.store.view()
+    instance = expand(view, id)
+    schedule = change(instance)["config"].get(SCHEDULE, "")
+    if schedule not in ("", instance.local.get(SCHEDULE)) and not is_never(schedule):
+        for other in groups.of(view, instance):  # Each backup freezes them all.
+            request.require(Entitlement.EDIT, instance=other.name)
     await request.services.instances.lifecycle.update(
         id, request.caller.author, lambda old: request.check_etag(_etag(old)), change, needs_volumes=True
     )

@@ -31,7 +31,7 @@ from lxdnode.node.offsite_backups import catalog, coverage, restore_test
 from lxdnode.node.offsite_backups.catalog import Found
 from lxdnode.node.offsite_backups.coverage import Coverage, Subject
 from lxdnode.node.offsite_backups.jobs import PROGRESS, check_not_paused
-from lxdnode.node.offsite_backups.records import TARGETS, VolumeRef, is_paused
+from lxdnode.node.offsite_backups.records import TARGETS, VolumeRef, is_paused, stored_id
 from lxdnode.node.offsite_backups.restore_files import normalized
 from lxdnode.node.offsite_backups.restore_plan import RestoreOptions
 from lxdnode.node.operations.operations import Operation, Run
@@ -69,14 +69,19 @@ async def show_status(request: ApiRequest) -> Response:
 
 @blueprint.api_route("GET", _ALL, permission=Permission.PROJECT_LIST, response=list[OffsiteBackup])
 async def list_backups(request: ApiRequest) -> Response:
-    """List off-site backups, newest first, as URLs or, with `recursion`, as objects. `name` selects one object's."""
+    """List off-site backups, newest first, as URLs or, with `recursion`, as objects.
+
+    `name` selects those of one object. A volume can also be given as POOL/VOLUME.
+    """
     view = await request.view()
     name = request.query.get("name", "")
     found = []
     async for series in Sliced(catalog.visible_series(view, _own_projects(request))):
         if _includes(request, catalog.project_of(view, series), series.kind):
             for backup in catalog.backups_of(view, series):
-                volumes = (catalog.volume_name(view, volume) for volume in backup.volumes)
+                volumes = (
+                    prefix + catalog.volume_name(view, one) for one in backup.volumes for prefix in ("", f"{one.pool}/")
+                )
                 if not name or name == catalog.name_of(view, series) or name in volumes:
                     found.append(Found(series, backup))
     found.sort(key=lambda one: one.order, reverse=True)
@@ -87,7 +92,10 @@ async def list_backups(request: ApiRequest) -> Response:
 
 @blueprint.api_route("POST", _ALL, permission=Permission.OFFSITE, body=OffsiteBackupsPost)
 async def back_up(request: ApiRequest) -> Response:
-    """Back up one object now. The operation's metadata gets the IDs of the new backups as `backups`."""
+    """Back up one object now, and an instance with its group.
+
+    The operation's metadata gets the IDs of the new backups as `backups`, and the group's other instances as `group`.
+    """
     body = await request.json(OffsiteBackupsPost)
     view = await request.view()
     if not request.caller.is_admin:
@@ -118,20 +126,20 @@ async def show_backup(request: ApiRequest) -> Response:
 
 @blueprint.api_route("DELETE", _ONE, permission=Permission.ADMIN)
 async def delete_backup(request: ApiRequest) -> Response:
-    """Delete an off-site backup, even if it is the last one of its object, and prune its target."""
+    """Delete an off-site backup, for all instances in it and even if it is their last one, and prune its target."""
     view = await request.view()
     found = await _find(request, view)
     maintenance = request.services.offsite.maintenance
     target = view.get(TARGETS, found.series.target)
     assert target is not None
     maintenance.check_prunable(found.series.target, target)
-    run = partial(maintenance.prune, found.series.target, deleted={found.backup.id})
+    run = partial(maintenance.prune, found.series.target, deleted={stored_id(found.backup.id)})
     return _start(request, "Deleting off-site backup", run, catalog.backup_url(view, found))
 
 
 @blueprint.api_route("POST", f"{_ONE}/restore", permission=Permission.OFFSITE, body=OffsiteRestorePost)
 async def restore_backup(request: ApiRequest) -> Response:
-    """Restore an instance with its volumes, one volume, single files or an image, on the member `target`.
+    """Restore an instance with its group and volumes, one volume, single files or an image, on the member `target`.
 
     The default is the member that has what is replaced or kept, and otherwise the one that made the backup. The
     operation's metadata gets `plan`, as in the request, and `snapshot`, the name under which the overwritten is kept.
@@ -227,9 +235,9 @@ def _find_subject(request: ApiRequest, view: View, body: OffsiteBackupsPost) -> 
         request.require_admin("backing up the configuration")
         return coverage.configuration_subject(view, request.node)
     if body.kind == "instance":
-        request.require(Entitlement.BACKUPS)
+        request.require(Entitlement.BACKUPS)  # In the whole project, and so for each instance of the group.
         instance = expand(view, instance_db.find(view, request.project, body.name))
-        return coverage.instance_subject(view, instance.id, instance.record)
+        return coverage.instance_subject(view, instance.id, instance.record, {})
     feature = IMAGES_FEATURE if body.kind == "image" else VOLUMES_FEATURE
     request.require_feature(feature, _BACK_UP[body.kind])
     project = request.project_for(feature)
@@ -291,8 +299,10 @@ def _options(request: ApiRequest, view: View, found: Found, project: str, body: 
         named += [f"{body.pool or one.pool}/{body.name}" for one in volumes if not body.volume or one.id in chosen]
     else:
         names = {id: prefix + name for id, name in names.items()}
+    others = catalog.others_in(view, found) if is_instance and not body.keep_volumes else {}
     return RestoreOptions(
         project=project,
+        other_names={id: prefix + name for id, name in others.items()},
         name=body.name or present if is_instance else "",
         pool=body.pool,
         replace=body.replace,
@@ -380,6 +390,7 @@ def _render(request: ApiRequest, view: View, found: Found) -> OffsiteBackup:
         added=backup.added if request.caller.is_admin else 0,  # It would tell what other projects have stored.
         volumes=[_render_volume(view, volume, backup.location) for volume in backup.volumes],
         status=catalog.condition(view, found),
+        group=sorted(catalog.others_in(view, found).values()),
     )
 
 
@@ -406,4 +417,5 @@ def _render_coverage(view: View, state: Coverage, grants: Grants) -> BackupSubje
         tested_at=optional_datetime(state.series.test.succeeded_at),
         operation=state.job.operation if state.job else "",
         uncovered=list(subject.uncovered),
+        group=sorted(name for id, name in subject.group.items() if id != subject.id),
     )

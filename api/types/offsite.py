@@ -69,6 +69,7 @@ class OffsiteBackup(msgspec.Struct):
         name: The object's present name, or its last one if it has been deleted.
         location: The member that had the object.
         added: The size of the data that was new to the repository. It is 0 for restricted clients.
+        group: The other instances in the backup. Each lists it too, with another suffix in its `id`.
     """
 
     id: str
@@ -83,6 +84,7 @@ class OffsiteBackup(msgspec.Struct):
     added: int
     volumes: list[BackupVolume]
     status: Condition
+    group: list[str]
 
 
 class OffsiteBackupsPost(msgspec.Struct):
@@ -96,6 +98,8 @@ class OffsiteBackupsPost(msgspec.Struct):
 
 class OffsiteRestorePost(msgspec.Struct):
     """A request to restore a backup. By default, everything gets its last name, and its saved project and pool.
+
+    The other instances of a group are restored too, unless `keep_volumes`, `volume` or `path` is given.
 
     Attributes:
         replace: Overwrite an existing, stopped instance and its volumes, or an unused volume.
@@ -141,6 +145,7 @@ class BackupSubject(msgspec.Struct):
     Attributes:
         operation: The URL of a running backup, or "".
         uncovered: Describes the data of an instance that no backup covers, such as directories of the host.
+        group: The other instances that are backed up with it, because they share volumes.
     """
 
     kind: Kind
@@ -157,6 +162,7 @@ class BackupSubject(msgspec.Struct):
     tested_at: datetime | None
     operation: str
     uncovered: list[str]
+    group: list[str]
 
 
 class BackupStatus(msgspec.Struct):

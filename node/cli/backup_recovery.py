@@ -1,5 +1,6 @@
 """The `lxd-node backup recover` command."""
 
+import time
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -219,6 +220,7 @@ def _confirm(client: Client, plan: Any) -> None:
             if instance["status"] == "Stopped":
                 client.request("PUT", path, {"action": "start"})
                 click.echo(f"Started {name}")
+                time.sleep(max(int(instance["expanded_config"].get("boot.autostart.delay") or 0), 0))
         except ApiError as error:
             click.echo(f"Error: cannot start {name}: {escape_unprintable(str(error))}", err=True)
             failed.append(name)

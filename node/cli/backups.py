@@ -82,12 +82,15 @@ def status(directory: str | None, style: str, project: str | None) -> None:
 def run(directory: str | None, project: str | None, destination: str, member: str, names: tuple[str, ...]) -> None:
     """Back up everything that has not opted out now, or only NAMES: instances, POOL/VOLUME or `configuration`.
 
-    NAMES are in the current project of lxc, unless --project is given.
+    Instances that share a volume are backed up together. NAMES are in the current project of lxc, unless --project is
+    given.
     """
     client = Client(state_directory(directory))
-    subjects = [
-        _named_subject(client, name, project or current_project()) | {"location": member} for name in names
-    ] or _all_subjects(client, project)
+    if names:
+        subjects = _named_subjects(client, names, project or current_project(), member)
+    else:
+        subjects = _all_subjects(client, project)
+    subjects = _once_per_group(subjects)
     is_clustered = client.request("GET", "/1.0/cluster")["enabled"]
     # The configuration comes last, so that it has whatever the other backups need.
     rounds = ([one for one in subjects if one["project"]], [one for one in subjects if not one["project"]])
@@ -102,6 +105,27 @@ def _all_subjects(client: Client, project: str | None) -> list[dict[str, Any]]:
         raise ApiError('There is no backup target. Run "lxd-node backup target add"')
     fields = ("kind", "project", "pool", "name", "location")
     return list({tuple(row[name] for name in fields): row for row in rows if row["status"] != "Excluded"}.values())
+
+
+def _once_per_group(subjects: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Drop each instance that is backed up with an earlier one."""
+    covered = set[tuple[str, str]]()
+    chosen = []
+    for one in subjects:
+        if one["kind"] != "instance" or (one["project"], one["name"]) not in covered:
+            chosen.append(one)
+            covered.update((one["project"], name) for name in one["group"])
+    return chosen
+
+
+def _named_subjects(client: Client, names: tuple[str, ...], project: str, member: str) -> list[dict[str, Any]]:
+    rows = client.request("GET", f"/1.0/backup-status?{urlencode(_scope(project))}")["subjects"] if names[1:] else []
+    groups = {row["name"]: row["group"] for row in rows if row["kind"] == "instance"}
+    return [_named_subject(client, one, project) | {"location": member, "group": groups.get(one, [])} for one in names]
+
+
+def _with_group(names: list[str]) -> str:
+    return escape_unprintable(f" with {', '.join(names)}") if names else ""
 
 
 def _named_subject(client: Client, name: str, project: str) -> dict[str, Any]:
@@ -133,8 +157,8 @@ def _back_up(client: Client, subjects: list[dict[str, Any]], destination: str, i
                 report(subject, error)
         for operation, subject in started.items():
             try:
-                ids = follow(client, f"backing up {_label(subject)}", operation)["backups"]
-                click.echo(f"Backed up {_label(subject)} as {', '.join(ids)}")
+                done = follow(client, f"backing up {_label(subject)}", operation)
+                click.echo(f"Backed up {_label(subject)}{_with_group(done['group'])} as {', '.join(done['backups'])}")
             except ApiError as error:
                 report(subject, error)
     except KeyboardInterrupt:
@@ -156,12 +180,13 @@ def _list(client: Client, project: str | None, name: str) -> list[dict[str, Any]
 @_some_project
 @click.argument("name", default="")
 def list_backups(directory: str | None, style: str, project: str | None, name: str) -> None:
-    """List the backups, newest first, or only those of the instance, volume or image NAME."""
+    """List the backups, newest first, or only those of NAME: an instance, an image or [POOL/]VOLUME."""
     rows = _list(Client(state_directory(directory)), None, name)
     rows = [row for row in rows if project in (None, row["project"])]  # The project may no longer exist.
     if style in ("table", "csv"):
         for row in rows:
             row["volumes"] = " ".join(f"{one['pool']}/{one['name']}" for one in row["volumes"])
+            row["group"] = " ".join(row["group"])
             row |= {field: format_size(row[field]) for field in ("size", "added")}
     columns = (
         "id",
@@ -175,6 +200,7 @@ def list_backups(directory: str | None, style: str, project: str | None, name: s
         "added",
         "target",
         "status",
+        "group",
     )
     show(with_short_times(rows, style), columns, style)
 
@@ -190,7 +216,10 @@ def _choose(
     pool, _, own = name.rpartition("/")
     newest: dict[str, tuple[dict[str, Any], str]] = {}
     for row in _list(client, None, own):
-        is_usable = row["id"] == id if id else row["status"] != "Missing" and row["project"] == project
+        if id:  # The instances of a group list one backup with different suffixes.
+            is_usable = row["id"].partition("-")[0] == id.partition("-")[0]
+        else:
+            is_usable = row["status"] != "Missing" and row["project"] == project
         if is_usable and source in (None, row["target"]):
             if not pool and row["name"] == own and row["kind"] != "volume":
                 newest.setdefault("", (row, ""))
@@ -215,7 +244,7 @@ def _choose(
 @project_option
 @_backup_option
 @_from_option
-@click.option("--name", "new_name", default="", help="Another name. The volumes of an instance get it as a prefix.")
+@click.option("--name", "new_name", default="", help="Another name. Its volumes and its group get it as a prefix.")
 @click.option("--target-project", default="", help="Another project.")
 @click.option("--target", "member", help="Another cluster member.")
 @click.option("--storage", default="", help="Another storage pool, with any driver.")
@@ -228,7 +257,7 @@ def _choose(
     metavar="POOL/VOLUME",
     help="Write into this volume even if it serves another instance.",
 )
-@click.option("--keep-volumes", is_flag=True, help="Attach the volumes that exist, instead of restoring them.")
+@click.option("--keep-volumes", is_flag=True, help="Restore only this instance, and attach the volumes that exist.")
 @click.option(
     "--file", "path", default="", metavar="PATH", help="Only this file or directory, into the existing object."
 )
@@ -255,7 +284,7 @@ def restore(
     yes: bool,
     name: str,
 ) -> None:
-    """Restore the instance NAME with its volumes, a volume given as POOL/VOLUME, or an image.
+    """Restore the instance NAME with its group and volumes, a volume given as POOL/VOLUME, or an image.
 
     It shows its plan first. On a terminal, it asks before it overwrites or shares anything. Nothing is started.
     """
@@ -287,7 +316,11 @@ def restore(
     if is_risky and not yes and sys.stdin.isatty():
         click.confirm("Continue?", abort=True)
     done = run_operation(client, f"restoring {escape_unprintable(name)}", "POST", url, body | {"plan": plan})
-    report_change(f"Restored {path or new_name or name}", plan[0]["project"])
+    group = [] if path else [one["name"] for one in plan if one["kind"] == "instance"]
+    others = [one for one in group if one != (new_name or name)]
+    report_change(f"Restored {path or new_name or name}{_with_group(others)}", plan[0]["project"])
+    if others:
+        click.echo(escape_unprintable(f"Start them in this order: {', '.join(group)}"))
     if done.get("snapshot"):
         click.echo(f"What it has overwritten is in the snapshots named {done['snapshot']}")
 
@@ -347,6 +380,6 @@ def delete(directory: str | None, yes: bool, id: str) -> None:
     url = f"{_BACKUPS}/{quote(id, safe='')}"
     row = client.request("GET", url)
     if not yes:
-        click.confirm(f"Delete this backup of {_label(row)} for good?", abort=True)
+        click.confirm(f"Delete this backup of {_label(row)}{_with_group(row['group'])} for good?", abort=True)
     run_operation(client, "deleting", "DELETE", url)
-    click.echo(f"Deleted backup {row['id']} of {_label(row)}")
+    click.echo(f"Deleted backup {row['id']} of {_label(row)}{_with_group(row['group'])}")

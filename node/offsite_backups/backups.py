@@ -29,12 +29,11 @@ from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.offsite_backups import catalog, manifest
 from lxdnode.node.offsite_backups.capture import Captured, CaptureLost, Capturer, Chain
-from lxdnode.node.offsite_backups.coverage import Subject, all_subjects, volume_subject
+from lxdnode.node.offsite_backups.coverage import Subject, all_subjects, volume_subject, with_group
 from lxdnode.node.offsite_backups.jobs import PROGRESS, Jobs, Session
 from lxdnode.node.offsite_backups.manifest import (
     DATABASE_TREE,
     FILES_PART,
-    INSTANCE_TREE,
     MANIFEST_PART,
     PARTIAL_PART,
     Entry,
@@ -44,7 +43,7 @@ from lxdnode.node.offsite_backups.manifest import (
     SavedObject,
     SavedPool,
 )
-from lxdnode.node.offsite_backups.records import Backup, Outcome, Series, VolumeRef
+from lxdnode.node.offsite_backups.records import Backup, InstanceRef, Outcome, Series, VolumeRef, listings, stored_id
 from lxdnode.node.operations import cancellation
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation
@@ -72,29 +71,35 @@ class Backups:
         self._recovery = recovery
 
     async def run(self, subject: Subject, targets: Iterable[str], operation: Operation) -> None:
-        """Back up a subject to the targets with these IDs. The caller holds a `Jobs.turn`.
+        """Back up a subject with its group to the targets with these IDs. The caller holds a `Jobs.turn`.
 
-        The operation's metadata gets the IDs of the new backups as `backups`.
+        The operation's metadata gets the IDs of the new backups as `backups`, and the names of the other instances in
+        them as `group`.
 
         Raises:
             NodeError: The backup to a target has failed, which is recorded. The other targets have been tried.
         """
         errors = []
         for target in targets:
-            series = subject.series(self._node.store.view(), target)
-            catalog.check_room(self._node.store.view(), series)
+            view = self._node.store.view()
+            subject = with_group(view, subject)  # It may have changed during the wait.
+            series = [one.series(view, target) for one in subject.together]
+            for one in series:
+                catalog.check_room(view, one)
             failed = partial(_record_failure, series=series)
             try:
                 async with catalog.recording(self._node, failed, "record failed backup"):
                     with cancellation.step():
-                        id = await self._back_up_or_repeat(subject, series, operation)
+                        id = await self._back_up_or_repeat(subject, series[0], operation)
             except OperationCancelled:
                 raise
             except Exception as error:
                 errors.append(first_exception(error))
             else:
                 metadata = operation.metadata or {}
-                operation.update(metadata={**metadata, "backups": [*metadata.get("backups", ()), id], PROGRESS: "Done"})
+                ids = [*metadata.get("backups", ()), id]
+                others = sorted(one.name for one in subject.together if one.id != subject.id)
+                operation.update(metadata={**metadata, "backups": ids, "group": others, PROGRESS: "Done"})
         if len(errors) > 1:
             raise NodeError(". ".join(map(error_message, errors)))
         if errors:
@@ -111,7 +116,7 @@ class Backups:
     async def _back_up(self, subject: Subject, series: Series, operation: Operation, *, is_incremental: bool) -> str:
         async with self._jobs.session(series.target, "backup", operation, series.key) as session:
             previous = catalog.newest(self._node.store.view(), series) if is_incremental else None
-            chain = Chain(series.target, session.id, previous.id if previous else "")
+            chain = Chain(series.target, session.id, stored_id(previous.id) if previous else "")
             allocate = partial(
                 self._node.store.transact,
                 partial(catalog.next_sequence, target=series.target, highest=await catalog.highest_sequence(session)),
@@ -137,7 +142,11 @@ class Backups:
                     VolumeRef(id=one.id, project=one.record.project, pool=one.pool, name=one.record.name)
                     for one in captured.manifest.volumes
                 ],
-                was_running=captured.was_running,
+                was_running=subject.first in captured.running,
+                group=[
+                    InstanceRef(id=one.id, name=one.own.name, was_running=one.id in captured.running)
+                    for one in (captured.manifest.instances if subject.group else ())
+                ],
             )
             point_of_no_return()
             listed = msgspec.structs.replace(series, backup=Outcome(), test=Outcome())
@@ -149,7 +158,7 @@ class Backups:
                 requestor=operation.author,
                 request=f"back up {subject.label}",
             )
-            return backup.id
+            return next(one.id for own, one in listings(series, backup) if own.subject == subject.id)
 
     async def _capture(self, stack: AsyncExitStack, subject: Subject, chain: Chain) -> Captured:
         if subject.kind == "configuration":
@@ -207,7 +216,7 @@ class Backups:
                     sparse[tree] = names
         captured.manifest.sparse = {tree: manifest.encode_names(names) for tree, names in sparse.items()}
         excluded = [f"/{tree}/{name}" for tree, names in sparse.items() for name in names]
-        excluded += [f"/{INSTANCE_TREE}/{STATE}", f"/{INSTANCE_TREE}/{BACKUP_YAML}"]
+        excluded += [f"/{one.tree}/{name}" for one in captured.manifest.instances for name in (STATE, BACKUP_YAML)]
         excluded += [f"/{tree}/{FILE}" for tree in captured.disks]
         captured.manifest.disks = {tree: disk.size for tree, disk in captured.disks.items()}
         show = partial(_show_progress, session)
@@ -252,7 +261,9 @@ class Backups:
     async def _complete(self, session: Session, subject: Subject, saved: Manifest, entry: Entry) -> None:
         """Save the manifest, which makes the backup count."""
         if len(tag := manifest.entry_tag(entry)) > 100_000:
-            raise Invalid(f"Cannot back up {subject.label}: it has too many volumes. Detach some")
+            raise Invalid(
+                f"Cannot back up {subject.label}: it has too many volumes, or shares them too widely. Detach some"
+            )
         with tempfile.TemporaryFile() as file:  # Unlike a pipe, it stays complete if the daemon dies.
             file.write(msgspec.json.encode(saved))
             file.seek(0)
@@ -271,11 +282,10 @@ def _host(subject: Subject) -> str:
     """Return the name under which restic lists a subject's snapshots. It does not depend on the member."""
     if subject.kind == "configuration":
         return subject.kind
-    return "/".join(
-        quote(part, safe="") for part in (subject.kind, subject.project, subject.pool, subject.name) if part
-    )
+    name = subject.group.get(subject.first, subject.name)
+    return "/".join(quote(part, safe="") for part in (subject.kind, subject.project, subject.pool, name) if part)
 
 
-def _record_failure(tx: Tx, series: Series, error: str) -> None:
-    if error:  # A success is recorded together with its backup.
-        catalog.record_outcome(tx, series, "backup", error)
+def _record_failure(tx: Tx, series: Iterable[Series], error: str) -> None:
+    for one in series if error else ():  # A success is recorded together with its backup.
+        catalog.record_outcome(tx, one, "backup", error)

@@ -1,4 +1,4 @@
-"""Capture an instance and its attached volumes at one moment, as temporary volumes that no longer change.
+"""Capture a group of instances and their volumes at one moment, as temporary volumes that no longer change.
 
 The locks are held only for that moment, so the instance can be used, replicated and even deleted during the upload. A
 pool that cannot clone gets a copy while the instance runs, and only the files that changed meanwhile while it is
@@ -8,7 +8,7 @@ frozen. A virtual machine's disk is instead copied afterwards, with an undo log,
 import re
 import time
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, ExitStack, nullcontext, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -27,13 +27,13 @@ from lxdnode.node.errors import NodeError, Superseded
 from lxdnode.node.exports.format import to_backup_instance
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.config import volatile
-from lxdnode.node.instances.records import Expanded, check_created, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, check_created, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_volume
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.offsite_backups.coverage import Subject
-from lxdnode.node.offsite_backups.manifest import INSTANCE_TREE, Manifest, SavedInstance, SavedVolume
+from lxdnode.node.offsite_backups.manifest import GROUP_VERSION, INSTANCE_TREE, Manifest, SavedInstance, SavedVolume
 from lxdnode.node.offsite_backups.records import SCHEDULE
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.profiles.records import PROFILES
@@ -89,13 +89,14 @@ class Captured:
     Attributes:
         trees: Paths on this host, by the name of the tree. Likewise `disks`.
         at: Unix time of the capture.
+        running: IDs of the instances that were running.
     """
 
     manifest: Manifest
     trees: dict[str, Path] = field(default_factory=dict)
     disks: dict[str, CapturedDisk] = field(default_factory=dict)
     at: float = field(default_factory=time.time)
-    was_running: bool = False
+    running: set[str] = field(default_factory=set)
 
 
 @dataclass(frozen=True)
@@ -107,6 +108,7 @@ class _Part:
     driver: Driver
     volume: Volume
     has_disk: bool
+    is_root: bool = False
 
     @property
     def source(self) -> Path:
@@ -129,17 +131,17 @@ class Capturer:
         self._runner = runner
 
     async def capture(self, stack: AsyncExitStack, subject: Subject, chain: Chain) -> Captured:
-        """Capture an instance or a volume. The trees last as long as `stack`.
+        """Capture an instance with its group, or a volume. The trees last as long as `stack`.
 
         Raises:
             CaptureLost: The capture must be repeated.
         """
         locks = self._node.locks
         with interruptible():
-            for id in {subject.id, *(part.id for part in self._parts(self._describe(subject), subject))}:
+            for id in {subject.id, *(part.id for part in self._parts(self._describe(subject)))}:
                 async with locks.hold_briefly(id):  # Lets a move or a restore finish.
                     pass
-        parts = self._parts(self._describe(subject), subject)
+        parts = self._parts(self._describe(subject))
         for pool in {part.driver.pool for part in parts}:
             stack.enter_context(self._storage.using(pool, f"The backup of {subject.label}"))
         with interruptible(), ExitStack() as sessions:
@@ -164,17 +166,16 @@ class Capturer:
         chain: Chain,
     ) -> tuple[Captured, dict[str, UndoLog]]:
         """Fix the moment. Also return, by tree, the logs in `opened` of the disks that are still to be copied."""
-        instances = [part.id for part in parts if part.tree == INSTANCE_TREE]
-        volumes = [part.id for part in parts if part.tree != INSTANCE_TREE]
+        instances = [part.id for part in parts if part.is_root]
+        volumes = [part.id for part in parts if not part.is_root]
         async with self._node.locks.hold_together(instances, volumes, Action.SCHEDULED):
-            live = None
-            if subject.kind == "instance":
-                intents.readable(self._node, subject.id)
-                volatile.check_restored(expand(self._node.store.view(), subject.id), "back up")
-                live = self._runner.live(subject.id)
+            for id in instances:
+                intents.readable(self._node, id)
+                volatile.check_restored(expand(self._node.store.view(), id), "back up")
+            lives = {id: self._runner.live(id) for id in instances}
             await self._storage.volumes.snapshots.prepare_locked(volumes, Action.SCHEDULED)
-            captured = Captured(self._describe(subject), was_running=live is not None)
-            if [part.id for part in self._parts(captured.manifest, subject)] != [part.id for part in parts]:
+            captured = Captured(self._describe(subject), running={id for id, live in lives.items() if live})
+            if [part.id for part in self._parts(captured.manifest)] != [part.id for part in parts]:
                 raise Superseded(f"The backup of {subject.label} was interrupted by a change of its disks")
             live_disks = {part.tree: self._live_disk(part) for part in parts}
             logs = {}
@@ -187,8 +188,9 @@ class Capturer:
                     logs[part.tree] = await opened.enter_async_context(fsutil.undo_log_of(part.source, disk))
                 elif copy and (part.volume.is_block or part.has_disk):
                     await _update_idle_disk(part, copy)
-            freezer = freezer_for(live)
-            async with freezer() if freezer else nullcontext():
+            async with AsyncExitStack() as frozen:
+                for freezer in filter(None, map(freezer_for, lives.values())):
+                    await frozen.enter_async_context(freezer())
                 captured.at = time.time()
                 for log in logs.values():
                     await log.start()
@@ -203,7 +205,7 @@ class Capturer:
         """Return the disk of a part, if a running virtual machine can write to it."""
         if not part.has_disk:
             return None
-        if part.tree == INSTANCE_TREE:
+        if part.is_root:
             live = self._runner.live(part.id)
             return live.root_disk if live else None
         view = self._node.store.view()
@@ -219,16 +221,25 @@ class Capturer:
         view = self._node.store.view()
         if subject.kind == "volume":
             return Manifest(volumes=self._saved_volumes(view, [subject.id]))
-        instance = expand(view, subject.id)
-        check_created(instance.record)
-        if instance.record.member != self._node.member:
-            raise Superseded(f'Instance "{instance.name}" has moved to another member. Repeat the command')
-        attached = disks.of_instance(view, instance)
+        if any(view.get(INSTANCES, id) is None for id in subject.group):
+            raise Superseded(f"The backup of {subject.label} was interrupted by a deletion in its group. Repeat it")
+        instances = [expand(view, one.id) for one in subject.together]
+        for instance in instances:
+            check_created(instance.record)
+            if instance.record.member != self._node.member:
+                raise Superseded(f'Instance "{instance.name}" has moved to another member. Repeat the command')
+        attached = (disk for instance in instances for disk in disks.of_instance(view, instance))
         ids = dict.fromkeys(disk.volume for disk in attached if disk.member == self._node.member)
         included = [id for id in ids if id and not is_never(volumes_db.locate(view, id)[1].config.get(SCHEDULE, ""))]
         left_out = [SavedVolume(id, "", *volumes_db.locate(view, id)) for id in ids if id and id not in included]
         volumes = self._saved_volumes(view, included)
-        return Manifest(instance=_saved_instance(view, instance), volumes=volumes, left_out=left_out)
+        saved = Manifest(
+            instance=_saved_instance(view, instances[0], INSTANCE_TREE), volumes=volumes, left_out=left_out
+        )
+        if subject.group:
+            saved.others = [_saved_instance(view, one, f"{INSTANCE_TREE}-{one.name}") for one in instances[1:]]
+            saved.version = GROUP_VERSION
+        return saved
 
     def _saved_volumes(self, view: View, ids: Sequence[str]) -> list[SavedVolume]:
         saved: list[SavedVolume] = []
@@ -240,20 +251,20 @@ class Capturer:
             saved.append(SavedVolume(id, tree, pool, volume))
         return saved
 
-    def _parts(self, manifest: Manifest, subject: Subject) -> list[_Part]:
+    def _parts(self, manifest: Manifest) -> list[_Part]:
         driver = self._storage.driver
         parts = [
             _Part(one.id, one.tree, driver(one.pool), to_driver_volume(one.record), one.record.content_type == "block")
             for one in manifest.volumes
         ]
-        if manifest.instance:
-            root = root_volume(expand(self._node.store.view(), subject.id).record)
-            has_disk = layout_of(manifest.instance.type).has_disk
-            parts.insert(0, _Part(subject.id, INSTANCE_TREE, driver(manifest.instance.pool), root, has_disk))
-        return parts
+        roots = []
+        for one in manifest.instances:
+            root = root_volume(expand(self._node.store.view(), one.id).record)
+            roots.append(_Part(one.id, one.tree, driver(one.pool), root, layout_of(one.type).has_disk, is_root=True))
+        return roots + parts
 
 
-def _saved_instance(view: View, instance: Expanded) -> SavedInstance:
+def _saved_instance(view: View, instance: Expanded, tree: str) -> SavedInstance:
     record = instance.record
     return SavedInstance(
         own=to_backup_instance(view, instance),
@@ -264,6 +275,8 @@ def _saved_instance(view: View, instance: Expanded) -> SavedInstance:
         expanded_config=instance.config,
         expanded_devices=instance.devices,
         profiles=[profile for id in record.profiles if (profile := view.get(PROFILES, id))],
+        id=instance.id,
+        tree=tree,
     )
 
 

@@ -28,6 +28,8 @@ from lxdnode.node.offsite_backups.records import (
     Series,
     VolumeRef,
     is_paused,
+    listings,
+    stored_id,
 )
 from lxdnode.node.offsite_backups.targets import all_series, delete_series, state_of
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible
@@ -83,6 +85,12 @@ def name_of(view: View, series: Series) -> str:
     """Return the present name of a series' object, or its last one if it is no longer in that project."""
     record = view.get(INSTANCES, series.subject) or _volume(view, series.subject)
     return record.name if record and record.project == project_of(view, series) else series.name
+
+
+def others_in(view: View, found: Found) -> dict[str, str]:
+    """Return the names of the other instances in the backup of a group, as `name_of` does, by their saved IDs."""
+    listed = listings(found.series, msgspec.structs.replace(found.backup, id=stored_id(found.backup.id)))
+    return {series.subject: name_of(view, series) for series, backup in listed if backup.id != found.backup.id}
 
 
 def present_volume(view: View, volume: VolumeRef) -> Volume | None:
@@ -200,6 +208,11 @@ def add(tx: Tx, series: Series, backup: Backup) -> None:
     """Record a complete backup, and drop the records of those that expire with it. Pruning deletes their data."""
     if tx.get(TARGETS, series.target) is None:
         raise NotFound("The backup target has been removed")
+    for own_series, listed in listings(series, backup):
+        _add_listing(tx, own_series, listed)
+
+
+def _add_listing(tx: Tx, series: Series, backup: Backup) -> None:
     record_outcome(tx, series, "backup", "")
     tx.put(BACKUPS, backup.id, backup, series.key)
     tx.event("offsite-backup-created", backup_url(tx.peek, Found(series, backup)), kind=series.kind, name=series.name)
@@ -240,7 +253,7 @@ async def synchronize(
     """Make a target's catalogue match its repository and its retention.
 
     Args:
-        deleted: IDs of backups to drop although the retention would keep them.
+        deleted: The `stored_id` of each backup to drop although the retention would keep them.
         strict: Fail if a snapshot cannot be read.
 
     Returns:
@@ -267,9 +280,9 @@ async def synchronize(
         # A backup that was recorded after the listing began is not missing.
         lost = {id: one for id, one in recorded.items() if id not in listed[key] and before.get(BACKUPS, id, key)}
         backups = recorded | {id: msgspec.structs.replace(one, is_missing=True) for id, one in lost.items()}
-        backups = {id: one for id, one in (backups | listed[key]).items() if id not in deleted}
+        backups = {id: one for id, one in (backups | listed[key]).items() if stored_id(id) not in deleted}
         wanted = {id: backups[id] for id in _kept(view, series, list(backups.values()))}
-        needed |= wanted.keys()
+        needed.update(map(stored_id, wanted))  # All of a group stays while one of its instances keeps the backup.
         changed = [id for id in recorded.keys() | wanted.keys() if recorded.get(id) != wanted.get(id)]
         for batch in in_batches(changed):
             await transact(partial(_write, series=series, backups={id: wanted.get(id) for id in batch}))

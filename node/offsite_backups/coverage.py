@@ -3,12 +3,15 @@
 import math
 import time
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Literal
+
+import msgspec
 
 from lxdnode.drivers.storage.snapshot_keys import find_next_due, is_never
 from lxdnode.node.images import db as image_db
-from lxdnode.node.instances.records import INSTANCES, Instance, devices_of, expanded_value, local_instances
+from lxdnode.node.instances import groups
+from lxdnode.node.instances.records import INSTANCES, Instance, devices_of, expand, expanded_value, local_instances
 from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.jobs import running_jobs
 from lxdnode.node.offsite_backups.records import (
@@ -64,6 +67,8 @@ class Subject:
         schedule: Its own schedule, or else that of its project or of the server. "" if there is none.
         volumes: The disks of an instance whose volumes have no schedule of their own, and rely on its backups.
         uncovered: Describes each part of an instance's data that its backups leave out, and that no others have.
+        group: The names of the instances that are backed up together, including this one, by ID and oldest first.
+            It is empty for an object that is backed up alone.
     """
 
     kind: Kind
@@ -75,6 +80,17 @@ class Subject:
     pool: str = ""
     volumes: tuple[disks.Disk, ...] = ()
     uncovered: tuple[str, ...] = ()
+    group: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def together(self) -> list["Subject"]:
+        """Identifies each object in its backups."""
+        return [replace(self, id=id, name=name) for id, name in self.group.items()] or [self]
+
+    @property
+    def first(self) -> str:
+        """The ID of the first object in its backups, which stands for all of them in schedules and jobs."""
+        return next(iter(self.group), self.id)
 
     @property
     def label(self) -> str:
@@ -132,23 +148,47 @@ def inherited_schedule(view: View, project: str) -> str:
     return project_setting(view, project, SCHEDULE) or value_of(view, 0, SCHEDULE)
 
 
-def instance_subject(view: View, id: str, instance: Instance) -> Subject:
-    """Return an instance as a subject. An ephemeral one inherits no schedule."""
+def _schedule_of(view: View, instance: Instance) -> str:
     inherited = "@never" if instance.ephemeral else inherited_schedule(view, instance.project)
-    schedule = expanded_value(view, instance, SCHEDULE) or inherited
+    return expanded_value(view, instance, SCHEDULE) or inherited
+
+
+def with_group(view: View, subject: Subject) -> Subject:
+    """Return a subject with its present `group`. That leaves out the other instances that have opted out."""
+    if subject.kind != "instance" or view.get(INSTANCES, subject.id) is None:
+        return subject
+    group = {
+        one.id: one.name
+        for one in groups.of(view, expand(view, subject.id))
+        if one.id == subject.id or not is_never(_schedule_of(view, one.record))
+    }
+    return replace(subject, group=group if len(group) > 1 else {})
+
+
+def instance_subject(view: View, id: str, instance: Instance, known: dict[str, Mapping[str, str]]) -> Subject:
+    """Return an instance as a subject. An ephemeral one inherits no schedule.
+
+    Args:
+        known: The groups that have been found in this view, by the ID of each instance. A new one is added.
+    """
+    schedule = _schedule_of(view, instance)
     subject = Subject("instance", id, instance.project, instance.name, instance.member, schedule)
     if is_never(schedule):
         return subject
     devices = devices_of(view, instance)
     uncovered = [f"{path} of the host" for path in map(_host_path, devices.values()) if path]
     volumes = []
-    for disk in disks.resolve(view, instance.project, instance.member, devices):
+    attached = list(disks.resolve(view, instance.project, instance.member, devices))
+    if attached and id not in known:
+        group = with_group(view, subject).group
+        known.update(dict.fromkeys(group, group))
+    for disk in attached:
         own = volumes_db.locate(view, disk.volume)[1].config.get(SCHEDULE, "") if disk.volume else ""
         if is_never(own):
             uncovered.append(f"volume {disk.pool}/{disk.name}, which has opted out")
         elif disk.volume and disk.member == instance.member and not own:
             volumes.append(disk)
-    return replace(subject, volumes=tuple(volumes), uncovered=tuple(sorted(set(uncovered))))
+    return replace(subject, volumes=tuple(volumes), uncovered=tuple(sorted(set(uncovered))), group=known.get(id, {}))
 
 
 def _host_path(device: Mapping[str, str]) -> str:
@@ -184,9 +224,10 @@ def all_subjects(view: View, node: Node, *, only_local: bool = False) -> Iterato
     A volume that relies on an instance's backups is skipped. That instance is pending until its backup has the volume.
     """
     covered = set()
+    known: dict[str, Mapping[str, str]] = {}
     instances = local_instances(node.log).items() if only_local else view.all(INSTANCES)
     for id, instance in instances:
-        subject = instance_subject(view, id, instance) if instance.phase in ("created", "moving") else None
+        subject = instance_subject(view, id, instance, known) if instance.phase in ("created", "moving") else None
         owner = effective_project(view, instance.project, VOLUMES_FEATURE)
         if subject and (subject.schedule or not inherited_schedule(view, owner)):
             covered |= {disk.volume for disk in subject.volumes}
@@ -255,7 +296,8 @@ class Coverages:
             for id, target in targets.items():
                 series = subject.series(view, id)
                 seen.add(series.key)
-                yield await self._coverage(view, subject, target, series, jobs.get(series.key))
+                job = jobs.get(msgspec.structs.replace(series, subject=subject.first).key)
+                yield await self._coverage(view, subject, target, series, job)
         if not only_local and projects is None:
             self._waiting_since = {key: since for key, since in self._waiting_since.items() if key in seen}
 
@@ -267,9 +309,9 @@ class Coverages:
         slot = await self._next_slot(subject, series, last, now)
         if subject.kind == "configuration" and not is_never(subject.schedule):
             slot = min(slot, await _after_other_backups(view, series.target, last))
-        due = await _after_failure(slot, subject.schedule, subject.id, series.backup)
+        due = await _after_failure(slot, subject.schedule, subject.first, series.backup)
         is_late = slot < now and now > min(
-            slot + _MAX_LATENESS, await find_next_due(subject.schedule, subject.id, slot) + RETRY_INTERVAL
+            slot + _MAX_LATENESS, await find_next_due(subject.schedule, subject.first, slot) + RETRY_INTERVAL
         )
         state, message = _state(view, subject, series, last, is_late and job is None)
         return Coverage(subject, target, series, last, state, message, math.inf if is_paused(view) else due, job)
@@ -277,7 +319,7 @@ class Coverages:
     async def _next_slot(self, subject: Subject, series: Series, last: Backup | None, now: float) -> float:
         """Return the Unix time of the next backup, which is early if the last one is incomplete or from the future."""
         is_misdated = last is not None and _is_in_future(last.created_at)
-        regular = await find_next_due(subject.schedule, subject.id, last.created_at) if last else math.inf
+        regular = await find_next_due(subject.schedule, subject.first, last.created_at) if last else math.inf
         is_scheduled = subject.schedule and not is_never(subject.schedule)
         if not is_scheduled or (last and not is_misdated and not _unsaved_volumes(subject, last)):
             self._waiting_since.pop(series.key, None)
@@ -285,7 +327,7 @@ class Coverages:
         known, since = self._waiting_since.get(series.key, (last, now))
         since = min(since, now) if known == last else now
         self._waiting_since[series.key] = (last, since)
-        first = await find_next_due(subject.schedule, subject.id, since)
+        first = await find_next_due(subject.schedule, subject.first, since)
         early = since if is_misdated else since + _FIRST_BACKUP_WITHIN
         return regular if first == math.inf else min(regular, first, early)
 

@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from typing import NamedTuple
 
+import msgspec
 import trio
 
 from lxdnode.node.cluster.recovery import Recovery
@@ -163,13 +164,16 @@ class Offsite:
 
     async def _list_work(self, view: View) -> AsyncIterator[_Work]:
         """Yield everything that this member is responsible for."""
+        backups: dict[str, _Work] = {}
         async for coverage in self.coverages.scan(view, only_local=True):
             subject = coverage.subject
             series = coverage.series
-            if coverage.job is None:
+            # A group has one backup, which is due when that of any of its instances is.
+            key = msgspec.structs.replace(series, subject=subject.first).key
+            if coverage.job is None and (key not in backups or coverage.due < backups[key].due):
                 run: Run = partial(self.backups.run, subject, [series.target])
-                yield _Work(
-                    series.key,
+                backups[key] = _Work(
+                    key,
                     coverage.due,
                     f"Backing up {subject.kind}",
                     run,
@@ -186,6 +190,8 @@ class Offsite:
                 run = partial(self.tests.run, Found(series, coverage.last), config)
                 turn = self._node.operations.turns.restore_tests.turn
                 yield _Work(f"test {series.key}", due, "Testing backup", run, subject.url, subject.project, turn)
+        async for work in Sliced(backups.values()):
+            yield work
         if self._node.log.status().leader == self._node.member:
             for id, target in view.all(TARGETS):
                 async for work in self._list_maintenance(view, id, target):

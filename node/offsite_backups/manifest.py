@@ -23,7 +23,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.exports.format import BackupInstance
 from lxdnode.node.images.records import Image
 from lxdnode.node.instances.records import Config, Devices
-from lxdnode.node.offsite_backups.records import Backup, Kind, Series
+from lxdnode.node.offsite_backups.records import Backup, Kind, Series, listings, position_in_group, stored_id
 from lxdnode.node.profiles.records import Profile
 from lxdnode.node.storage.records import Volume, volume_prefix
 from lxdnode.node.store.tables import DEFAULT_PROJECT
@@ -35,7 +35,8 @@ FILES_PART = "files"
 MANIFEST_PART = "manifest"
 PARTIAL_PART = "partial"
 """Marks the first rounds of a disk's backup, which no restore needs."""
-_VERSION = 1
+GROUP_VERSION = 2
+"""The version of a manifest with several instances, of which an earlier daemon would restore only one."""
 
 
 class SavedInstance(msgspec.Struct):
@@ -49,6 +50,15 @@ class SavedInstance(msgspec.Struct):
     expanded_config: Config
     expanded_devices: Devices
     profiles: list[Profile]
+    id: str = ""
+    tree: str = INSTANCE_TREE
+
+    def disks_of(self, volume: "SavedVolume") -> Devices:
+        """Return the disks that attached a volume. Within one backup, its name is unique."""
+        place = (volume.pool, volume.record.name)
+        return {
+            name: one for name, one in self.expanded_devices.items() if attaches_volume(one) and _place(one) == place
+        }
 
 
 class SavedVolume(msgspec.Struct):
@@ -115,7 +125,8 @@ class Manifest(msgspec.Struct):
         sparse: By tree, the percent-encoded relative paths of the files that are in its archive of sparse files.
         disks: By tree, the size in bytes of its disk, which is stored in segments.
         sequence: That of the `Backup`, for those who restore without lxd-node.
-        left_out: The instance's volumes that have opted out of backups. They have no tree.
+        left_out: The instances' volumes that have opted out of backups. They have no tree.
+        others: The other instances of the group of `instance`.
     """
 
     instance: SavedInstance | None = None
@@ -126,22 +137,34 @@ class Manifest(msgspec.Struct):
     disks: dict[str, int] = {}
     sequence: int = 0
     left_out: list[SavedVolume] = []
-    version: int = _VERSION
+    others: list[SavedInstance] = []
+    version: int = 1
+
+    @property
+    def instances(self) -> list[SavedInstance]:
+        """All saved instances, beginning with `instance`."""
+        return [self.instance, *self.others] if self.instance else []
+
+    def users_of(self, volume: SavedVolume) -> list[SavedInstance]:
+        """Return the saved instances that attached a volume."""
+        return [one for one in self.instances if one.disks_of(volume)]
+
+    def with_others(self, others: Sequence[SavedInstance]) -> "Manifest":
+        """Return the part of an instance's backup that has only these of the others, and the volumes that they use."""
+        part = msgspec.structs.replace(self, others=list(others))
+        part.volumes = list(filter(part.users_of, self.volumes))
+        part.left_out = list(filter(part.users_of, self.left_out))
+        return part
 
     def select(self, id: str) -> list[SavedVolume]:
         """Return the volume that has a saved ID, or all if that is ""."""
         return [volume for volume in self.volumes if id in ("", volume.id)]
 
-    def disks_of(self, volume: SavedVolume) -> Devices:
-        """Return the saved instance's disks that attached a volume. Within one backup, its name is unique."""
-        devices = self.instance.expanded_devices if self.instance else {}
-        place = (volume.pool, volume.record.name)
-        return {name: one for name, one in devices.items() if attaches_volume(one) and _place(one) == place}
-
     def missing(self) -> list[SavedVolume]:
-        """Return the instance's volumes whose files the backup lacks. Of some, it may know only the name."""
+        """Return the instances' volumes whose files the backup lacks. Of some, it may know only the name."""
         missing = {(one.pool, one.record.name): one for one in self.left_out}
-        for disk in filter(attaches_volume, self.instance.expanded_devices.values() if self.instance else ()):
+        devices = (device for one in self.instances for device in one.expanded_devices.values())
+        for disk in filter(attaches_volume, devices):
             pool, name = _place(disk)
             content_type: ContentType = "filesystem" if disk.get("path") else "block"
             record = Volume(name=name, member=0, prefix=volume_prefix(DEFAULT_PROJECT), content_type=content_type)
@@ -170,7 +193,7 @@ class Entry(msgspec.Struct):
 
 def tags(backup: str, part: str) -> list[str]:
     """Return the tags that select one snapshot of a backup."""
-    return [f"backup={backup}", f"part={part}"]
+    return [f"backup={stored_id(backup)}", f"part={part}"]
 
 
 def sparse_part(tree: str) -> str:
@@ -194,14 +217,15 @@ def tag_of(snapshot: Snapshot, name: str) -> str:
 
 
 def entries(snapshots: Sequence[Snapshot]) -> list[Entry]:
-    """Return the complete backups among a repository's snapshots, oldest first. Other snapshots are ignored."""
+    """Return the `listings` of the complete backups among a repository's snapshots, oldest first."""
     present = {(tag_of(snapshot, "backup"), tag_of(snapshot, "part")) for snapshot in snapshots}
     found = {}
     for snapshot in snapshots:
         with suppress(ValueError):
             entry = msgspec.json.decode(base64.urlsafe_b64decode(tag_of(snapshot, "entry")), type=Entry)
             if all((entry.backup.id, part) in present for part in entry.parts):
-                found[entry.backup.id] = entry
+                for series, backup in listings(entry.series, entry.backup):
+                    found[backup.id] = Entry(entry.cluster, series, backup, entry.parts)
     return sorted(found.values(), key=lambda entry: entry.backup.order)
 
 
@@ -220,14 +244,17 @@ class SavedBackup:
 
     @classmethod
     async def open(cls, repository: Repository, id: str) -> "SavedBackup":
-        """Read a backup's manifest.
+        """Read a backup's manifest. Its `instance` is the one that lists the backup with this ID.
 
         Raises:
             NodeError: A newer version has written it.
         """
         text = await repository.read(tags(id, MANIFEST_PART), f"/{FILE}")
         with suppress(msgspec.DecodeError):
-            if (manifest := msgspec.json.decode(text, type=Manifest)).version <= _VERSION:
+            if (manifest := msgspec.json.decode(text, type=Manifest)).version <= GROUP_VERSION:
+                if others := manifest.instances:
+                    manifest.instance = others.pop(position_in_group(id))
+                    manifest.others = others
                 return cls(repository, id, manifest)
         raise NodeError(f"Backup {id} is in a format that this version cannot read. Upgrade lxd-node")
 

@@ -5,6 +5,8 @@ The repository is the source of truth. `SERIES` and `BACKUPS` are a catalogue of
 
 from typing import Literal
 
+from msgspec.structs import replace
+
 from lxdnode.node.store.tables import Record, Table, View
 
 Kind = Literal["instance", "volume", "image", "configuration"]
@@ -91,8 +93,18 @@ class VolumeRef(Record, frozen=True):
     name: str = ""
 
 
+class InstanceRef(Record, frozen=True):
+    """An instance in the backup of a group, as it was then."""
+
+    id: str = ""
+    name: str = ""
+    was_running: bool = False
+
+
 class Backup(Record, frozen=True):
     """Database record of a complete backup, keyed by its series' key and its ID.
+
+    The backup of a group is stored once, and is listed in the series of each instance: see `listings`.
 
     Attributes:
         sequence: Higher than that of each backup that the repository or the cluster had before. It is 0 in a backup
@@ -102,6 +114,7 @@ class Backup(Record, frozen=True):
         size: Bytes in all files, without the holes of sparse ones.
         added: Bytes that the repository did not have yet, before compression.
         is_missing: The backup has disappeared from the repository.
+        group: All its instances, if it has several.
     """
 
     id: str = ""
@@ -113,11 +126,33 @@ class Backup(Record, frozen=True):
     volumes: list[VolumeRef] = []
     was_running: bool = False
     is_missing: bool = False
+    group: list[InstanceRef] = []
 
     @property
     def order(self) -> tuple[int, float]:
         """The sort key that puts older backups first. The clock decides only between equal numbers."""
         return self.sequence, self.created_at
+
+
+def listings(series: Series, backup: Backup) -> list[tuple[Series, Backup]]:
+    """Return a stored backup as each of its objects lists it. All instances but the first get the ID `ID-NUMBER`."""
+    return [
+        (
+            replace(series, subject=one.id, name=one.name),
+            replace(backup, id=f"{backup.id}-{number}" if number else backup.id, was_running=one.was_running),
+        )
+        for number, one in enumerate(backup.group)
+    ] or [(series, backup)]
+
+
+def stored_id(id: str) -> str:
+    """Return the ID under which the repository has a listed backup."""
+    return id.partition("-")[0]
+
+
+def position_in_group(id: str) -> int:
+    """Return the index in `Backup.group` of the instance that lists a backup with an ID."""
+    return int(id.partition("-")[2] or 0)
 
 
 class Job(Record, frozen=True):

@@ -112,7 +112,9 @@ class Planner:
         for choice in volumes:
             self._volume_step(choice, choice.entry.backup.location)
         # An instance brings the volumes of its backup, unless a crash came between its creation and theirs.
-        bringing = {step.backup for step in instances if not step.is_done}
+        # Those of a group come first, because each of its instances is a step of its own.
+        alone = {entry.backup.id for entry in entries if not entry.backup.group}
+        bringing = {step.backup for step in instances if not step.is_done} & alone
         separate = [step for step in self._volume_steps.values() if step.backup not in bringing]
         empty = [self._empty_step(one) for one in lost if one.excluded]
         return Plan(

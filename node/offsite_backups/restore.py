@@ -1,6 +1,6 @@
 """Restore instances, custom volumes and images from off-site backups, on this member.
 
-A restore is a saga that holds the locks of its instance and volumes throughout. It first creates what is new, and
+A restore is a saga that holds the locks of its instances and volumes throughout. It first creates what is new, and
 receives the files of what exists into stages. One write of its intent record then decides it: before that, a failure or
 a crash deletes all this, and afterwards the stages replace the present files.
 
@@ -46,9 +46,10 @@ from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.locks import Action
 from lxdnode.node.offsite_backups import manifest
-from lxdnode.node.offsite_backups.manifest import FILES_PART, INSTANCE_TREE, SavedBackup, SavedInstance
+from lxdnode.node.offsite_backups.manifest import FILES_PART, SavedBackup, SavedInstance
 from lxdnode.node.offsite_backups.restore_plan import (
     Plan,
+    PlannedInstance,
     PlannedVolume,
     Planner,
     RestoreChange,
@@ -78,19 +79,29 @@ _PROTECTION = "security.protection.delete"
 _SNAPSHOT_LIFETIME = 7 * 86400
 
 
+class _Root(msgspec.Struct, frozen=True):
+    """An instance in a restore. The attributes are described in `_Intent`."""
+
+    instance: str
+    settings: dict[str, Any] | None = None
+    old_mark: str = ""
+    root_stage: str = ""
+
+
 class _Intent(msgspec.Struct, frozen=True, kw_only=True):
     """Intent record for a restore.
 
     Attributes:
-        phase: `staging` is rolled back, and the others are completed. With `committing`, the instance and each volume
+        phase: `staging` is rolled back, and the others are completed. With `committing`, each instance and volume
             have an intent record of their own, or are done.
-        instance: ID of the instance, or "".
+        instance: ID of the first instance, or "".
         settings: The arguments of `instance_db.update` for an instance that is replaced, or None for a new one.
         old_mark: The value that `volatile.unfinished_restore` had.
         created: IDs of the new volumes.
         stages: The pending snapshot that receives the files of each overwritten volume, by their IDs.
         root_stage: Likewise for an instance that is replaced.
         snapshot: Name of the snapshots of what is overwritten, or "".
+        others: The further instances of a group.
     """
 
     phase: Literal["staging", "decided", "committing"] = "staging"
@@ -103,6 +114,16 @@ class _Intent(msgspec.Struct, frozen=True, kw_only=True):
     stages: dict[str, str]
     root_stage: str
     snapshot: str
+    others: list[_Root] = []
+
+    @property
+    def roots(self) -> list[_Root]:
+        first = _Root(self.instance, self.settings, self.old_mark, self.root_stage)
+        return [first, *self.others] if self.instance else []
+
+    @property
+    def replaced(self) -> list[_Root]:
+        return [root for root in self.roots if root.settings is not None]
 
 
 _INTENTS = StateKind("backup-restores", _Intent)
@@ -156,7 +177,7 @@ class Restores:
         self._saga = node.sagas.register(Saga(_INTENTS, self._conclude, _objects, self._hand_to_objects))
 
     async def restore(self, backup: SavedBackup, options: RestoreOptions, operation: Operation) -> None:
-        """Restore an instance with its volumes, a volume or an image. Nothing changes until all data has arrived.
+        """Restore instances with their volumes, a volume or an image. Nothing changes until all data has arrived.
 
         The operation's metadata gets the name of the snapshots that have what was overwritten as `snapshot`.
         """
@@ -175,7 +196,7 @@ class Restores:
             async with self._node.sagas.run(self._saga, intent) as progress:
                 await self._stage(backup, plan, intent, operation)
                 cancellation.point_of_no_return()
-                await self._mark(intent, intent.backup)
+                await self._mark(intent, {root.instance: intent.backup for root in intent.roots})
                 await progress.save(msgspec.structs.replace(intent, phase="decided"))
         operation.update(metadata={**(operation.metadata or {}), "snapshot": intent.snapshot})
 
@@ -193,7 +214,7 @@ class Restores:
 
     async def _lock(self, held: AsyncExitStack, plan: Plan, backup: SavedBackup, options: RestoreOptions) -> None:
         """Lock what a plan writes, and check that the plan still holds after the wait."""
-        instances = [plan.instance] if plan.instance else []
+        instances = [one.id for one in plan.instances]
         volumes = [volume.id for volume in plan.with_fate("create", "create-empty", "overwrite")]
         with interruptible():
             await held.enter_async_context(self._node.locks.hold_together(instances, volumes, Action.RESTORE))
@@ -206,8 +227,8 @@ class Restores:
         """Raise the errors that the present state and the limits of the project would cause."""
         node = self._node
         host = self._instances.lifecycle.host
-        if plan.is_replaced:
-            self._instances.refreshes.check_stopped(plan.instance, "replace")
+        for id in plan.replaced:
+            self._instances.refreshes.check_stopped(id, "replace")
         for volume in plan.with_fate("overwrite"):
             self._instances.runner.check_volume_not_in_use(volume.id)
             present = volumes_db.locate(node.store.view(), volume.id)[1]
@@ -217,7 +238,7 @@ class Restores:
         if any(_overwritten(plan)) and not options.no_snapshot:
             with _keeping_snapshots():
                 owners = {volume.record.project for volume in plan.with_fate("overwrite")}
-                for project in owners | ({options.project} if plan.is_replaced else set()):
+                for project in owners | ({options.project} if plan.replaced else set()):
                     restrictions.check_action(node.store.view(), project, restrictions.SNAPSHOTS)
 
         def rehearse(tx: Tx) -> None:
@@ -225,24 +246,32 @@ class Restores:
                 pool_id, pool = tx.get_by_name(POOLS, volume.pool)
                 record = msgspec.structs.replace(volume.record, member=node.member)
                 volumes_db.mark_created(tx, pool_id, volumes_db.reserve(tx, pool_id, pool, record, volume.id))
-            if plan.spec and plan.is_replaced:
-                instance_db.update(tx, plan.instance, host, **_change(_settings(plan.spec), expand(tx, plan.instance)))
-            elif plan.spec:
-                instance_db.reserve(tx, plan.instance, plan.spec, host, "")
+            for one in plan.instances:
+                if one.is_replaced:
+                    instance_db.update(tx, one.id, host, **_change(_settings(one.spec), expand(tx, one.id)))
+                else:
+                    instance_db.reserve(tx, one.id, one.spec, host, "")
 
         await node.store.dry_run_pure(rehearse)
 
     def _intent(self, backup: SavedBackup, plan: Plan, operation: Operation, *, keeps_snapshot: bool) -> _Intent:
         snapshot = f"before-restore-{datetime.now(UTC):%Y%m%d-%H%M%S-%f}"[:-3]
+        view = self._node.store.view()
+        roots = [
+            _Root(one.id, _settings(one.spec) if one.is_replaced else None, _mark_of(view, one.id), str(uuid.uuid4()))
+            for one in plan.instances
+        ]
+        first = roots[0] if roots else _Root("")
         return _Intent(
             backup=backup.id,
             requestor=operation.author,
-            instance=plan.instance,
-            settings=_settings(plan.spec) if plan.spec and plan.is_replaced else None,
-            old_mark=_mark_of(self._node.store.view(), plan.instance),
+            instance=first.instance,
+            settings=first.settings,
+            old_mark=first.old_mark,
             created=[volume.id for volume in plan.with_fate("create", "create-empty")],
             stages={volume.id: str(uuid.uuid4()) for volume in plan.with_fate("overwrite")},
-            root_stage=str(uuid.uuid4()),
+            root_stage=first.root_stage,
+            others=roots[1:],
             snapshot=snapshot if keeps_snapshot and any(_overwritten(plan)) else "",
         )
 
@@ -254,34 +283,35 @@ class Restores:
         for volume in plan.with_fate("create", "create-empty", "overwrite"):
             with cancellation.step():
                 await self._stage_volume(backup, volume, intent)
-        if (spec := plan.spec) is None:
+        for instance, root in zip(plan.instances, intent.roots, strict=True):
+            with cancellation.step():
+                await self._stage_instance(backup, instance, root.root_stage, intent, operation)
+
+    async def _stage_instance(
+        self, backup: SavedBackup, planned: PlannedInstance, stage: str, intent: _Intent, operation: Operation
+    ) -> None:
+        spec = planned.spec
+        tree = _Tree(backup, planned.saved.tree, spec.config.get(DISK_IDMAP, "[]"), spec.type)
+        if planned.is_replaced:
+            trigger = spec.config.get("volatile.apply_template", "")  # Only what the saved files still lack.
+            files = await self._instances.refreshes.stage(planned.id, stage, tree, intent.requestor, trigger)
+            present = expand(self._node.store.view(), planned.id)
+            driver = self._storage.driver(present.record.pool)
+            sizes = (root_quota(present), _root_size(planned.saved) if spec.type == CONTAINER else 0)
+            await _check_room(intent, driver, files, root_volume(present.record), min(filter(None, sizes), default=0))
             return
-        tree = _Tree(backup, INSTANCE_TREE, spec.config.get(DISK_IDMAP, "[]"), spec.type)
-        with cancellation.step():
-            if plan.is_replaced:
-                trigger = spec.config.get("volatile.apply_template", "")  # Only what the saved files still lack.
-                files = await self._instances.refreshes.stage(
-                    plan.instance, intent.root_stage, tree, intent.requestor, trigger
-                )
-                present = expand(self._node.store.view(), plan.instance)
-                driver = self._storage.driver(present.record.pool)
-                sizes = (root_quota(present), _root_size(backup.manifest.instance) if spec.type == CONTAINER else 0)
-                await _check_room(
-                    intent, driver, files, root_volume(present.record), min(filter(None, sizes), default=0)
-                )
-                return
-            if not spec.is_temporary:
-                spec = replace(spec, config={**spec.config, volatile.UNFINISHED_RESTORE: backup.id})
-            origin = FilesSource(files=tree, validate=tree.validate, disk_size=_disk_size(backup.manifest.instance))
-            await self._instances.lifecycle.create(plan.instance, spec, origin, operation.id, intent.requestor)
+        if not spec.is_temporary:
+            spec = replace(spec, config={**spec.config, volatile.UNFINISHED_RESTORE: backup.id})
+        origin = FilesSource(files=tree, validate=tree.validate, disk_size=_disk_size(planned.saved))
+        await self._instances.lifecycle.create(planned.id, spec, origin, operation.id, intent.requestor)
 
     async def _take_snapshots(self, intent: _Intent) -> None:
         expiry = time.time() + _SNAPSHOT_LIFETIME
         with _keeping_snapshots():
-            if intent.settings is not None:
+            for root in intent.replaced:
                 with cancellation.step():
                     await self._instances.snapshots.create(
-                        intent.instance, intent.snapshot, False, intent.requestor, expiry
+                        root.instance, intent.snapshot, False, intent.requestor, expiry
                     )
             for id in intent.stages:
                 await self._volume_snapshots.create(id, intent.snapshot, expiry, intent.requestor)
@@ -325,10 +355,11 @@ class Restores:
                     )
                 await _check_room(intent, driver, files, present, size)
 
-    async def _mark(self, intent: _Intent, backup: str) -> None:
-        """Keep the instance from starting on data from different times, or with "", allow it again."""
-        if intent.instance and _mark_of(self._node.store.view(), intent.instance) != backup:
-            change = partial(_set_mark, id=intent.instance, backup=backup)
+    async def _mark(self, intent: _Intent, marks: Mapping[str, str]) -> None:
+        """Keep instances from starting on data from different times. `marks` has a backup's ID or "" for each ID."""
+        view = self._node.store.view()
+        if changed := {id: backup for id, backup in marks.items() if _mark_of(view, id) != backup}:
+            change = partial(_set_marks, marks=changed)
             await self._node.store.transact(change, requestor=intent.requestor, request=f"restore {intent.backup}")
 
     # The conclusion
@@ -345,50 +376,57 @@ class Restores:
         if intent.phase == "decided":
             for id, stage in intent.stages.items():
                 await self._volume_snapshots.decide_restore(id, RestoreIntent(stage))
-            if intent.settings is not None:
-                await self._instances.refreshes.decide(intent.instance)
+            for root in intent.replaced:
+                await self._instances.refreshes.decide(root.instance)
             await progress.save(msgspec.structs.replace(intent, phase="committing"))
 
     async def _complete(self, intent: _Intent) -> None:
-        is_here = self._is_here(intent.instance)
-        if is_here and intent.settings is not None:
-            await self._finish_root(intent)
+        for root in intent.replaced:
+            if self._is_here(root.instance):
+                await self._finish_root(intent, root)
         for id in self._local_volumes(intent.stages):
             await self._volume_snapshots.clean_up(id)
-        if not is_here or _mark_of(self._node.store.view(), intent.instance) != intent.backup:
-            return  # It has failed over or is deleted, or its user has accepted it as it is.
-        if intent.settings is not None:
-            change = partial(_change, intent.settings)
-            try:
-                await self._instances.lifecycle.update(intent.instance, intent.requestor, lambda _old: None, change)
-            except Unavailable:
-                raise
-            except (NodeError, DriverError) as error:
-                raise Abandoned(_unfinished_error(intent, error_message(error))) from error
-        await self._mark(intent, "")
+        view = self._node.store.view()
+        # Any other has failed over or is deleted, or its user has accepted it as it is.
+        marked = [
+            root
+            for root in intent.roots
+            if self._is_here(root.instance) and _mark_of(view, root.instance) == intent.backup
+        ]
+        for root in marked:
+            if root.settings is not None:
+                change = partial(_change, root.settings)
+                try:
+                    await self._instances.lifecycle.update(root.instance, intent.requestor, lambda _old: None, change)
+                except Unavailable:
+                    raise
+                except (NodeError, DriverError) as error:
+                    raise Abandoned(_unfinished_error(intent, error_message(error))) from error
+        await self._mark(intent, {root.instance: "" for root in marked})
 
-    async def _finish_root(self, intent: _Intent) -> None:
-        """Give the instance its staged files. Crash recovery may have done that already, or have failed at it."""
+    async def _finish_root(self, intent: _Intent, root: _Root) -> None:
+        """Give an instance its staged files. Crash recovery may have done that already, or have failed at it."""
         cause = "its files could not be replaced. The daemon's log has the cause"
         try:
-            await self._instances.refreshes.finish(intent.instance, intent.requestor)
+            await self._instances.refreshes.finish(root.instance, intent.requestor)
         except Unavailable:
             raise
         except (NodeError, DriverError, OSError) as error:
             cause = error_message(error)
-            logger.warning("failed to finish replacing the files of an instance", id=intent.instance, error=cause)
-        if expand(self._node.store.view(), intent.instance).status.last_stage != intent.root_stage:
+            logger.warning("failed to finish replacing the files of an instance", id=root.instance, error=cause)
+        if expand(self._node.store.view(), root.instance).status.last_stage != root.root_stage:
             raise Abandoned(_unfinished_error(intent, cause))
 
     async def _roll_back(self, intent: _Intent) -> None:
-        if self._is_here(intent.instance) and intent.settings is None:
-            await self._delete_instance(intent)
-        elif self._is_here(intent.instance):
-            await self._instances.refreshes.finish(intent.instance, intent.requestor)
-            await self._mark(intent, intent.old_mark)
-            if intent.snapshot:
-                with suppress(NotFound):
-                    await self._instances.snapshots.delete(intent.instance, intent.snapshot, intent.requestor)
+        for root in intent.roots:
+            if self._is_here(root.instance) and root.settings is None:
+                await self._delete_instance(intent, root.instance)
+            elif self._is_here(root.instance):
+                await self._instances.refreshes.finish(root.instance, intent.requestor)
+                await self._mark(intent, {root.instance: root.old_mark})
+                if intent.snapshot:
+                    with suppress(NotFound):
+                        await self._instances.snapshots.delete(root.instance, intent.snapshot, intent.requestor)
         for id in self._local_volumes(intent.stages):
             await self._volume_snapshots.delete_incomplete(id)
             if intent.snapshot:
@@ -401,8 +439,7 @@ class Restores:
                     volumes_db.locate(view, id)[0], id, intent.requestor, despite_profiles=True
                 )
 
-    async def _delete_instance(self, intent: _Intent) -> None:
-        id = intent.instance
+    async def _delete_instance(self, intent: _Intent, id: str) -> None:
         view = self._node.store.view()
         if not expand(view, id).record.is_temporary and not _mark_of(view, id):
             return  # Its user has accepted it as it is.
@@ -456,11 +493,11 @@ class Restores:
 
 
 def _overwritten(plan: Plan) -> Objects:
-    return [plan.instance] if plan.is_replaced else [], [volume.id for volume in plan.with_fate("overwrite")]
+    return plan.replaced, [volume.id for volume in plan.with_fate("overwrite")]
 
 
 def _objects(intent: _Intent) -> Objects:
-    return [intent.instance] if intent.instance else [], [*intent.stages, *intent.created]
+    return [root.instance for root in intent.roots], [*intent.stages, *intent.created]
 
 
 @contextmanager
@@ -489,14 +526,12 @@ def _unfinished_error(intent: _Intent, cause: str) -> str:
     return f"The restore has not finished, and the instance cannot start: {cause}. Repeat it{back}"
 
 
-def _disk_size(saved: SavedInstance | None) -> int:
+def _disk_size(saved: SavedInstance) -> int:
     """Return the bytes of a saved virtual machine's disk, or 0."""
-    return _root_size(saved) if saved and saved.type == VIRTUAL_MACHINE else 0
+    return _root_size(saved) if saved.type == VIRTUAL_MACHINE else 0
 
 
-def _root_size(saved: SavedInstance | None) -> int:
-    if saved is None:
-        return 0
+def _root_size(saved: SavedInstance) -> int:
     return parse_size(root_disk(saved.expanded_devices)[1].get("size") or saved.volume.get("size", ""))
 
 
@@ -505,10 +540,11 @@ def _mark_of(view: View, instance: str) -> str:
     return status.volatile.get(volatile.UNFINISHED_RESTORE, "") if status else ""
 
 
-def _set_mark(tx: Tx, id: str, backup: str) -> None:
-    if status := tx.get(STATUS, id):
-        changed = without_empty(status.volatile | {volatile.UNFINISHED_RESTORE: backup})
-        tx.put(STATUS, id, msgspec.structs.replace(status, volatile=changed))
+def _set_marks(tx: Tx, marks: Mapping[str, str]) -> None:
+    for id, backup in marks.items():
+        if status := tx.get(STATUS, id):
+            changed = without_empty(status.volatile | {volatile.UNFINISHED_RESTORE: backup})
+            tx.put(STATUS, id, msgspec.structs.replace(status, volatile=changed))
 
 
 def _unprotect(tx: Tx, id: str) -> None:

@@ -25,10 +25,10 @@ from lxdnode.drivers.storage.keys import LAST_MAP
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents
-from lxdnode.node.instances.records import Devices, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Devices, Expanded, expand
 from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
 from lxdnode.node.locks import Action, Effect
-from lxdnode.node.offsite_backups.manifest import INSTANCE_TREE, SavedBackup
+from lxdnode.node.offsite_backups.manifest import SavedBackup
 from lxdnode.node.offsite_backups.restore import DISK_IDMAP, announce
 from lxdnode.node.offsite_backups.restore_plan import (
     Existing,
@@ -124,8 +124,9 @@ class FileRestores:
         """
         copies = [(_locate_saved(backup, options, options.path), self._locate(backup, options, options.destination))]
         prefix = options.path.rstrip("/") + "/"
-        volumes = [] if options.volume else backup.manifest.volumes
-        for point in sorted(_mount_point(disk) for one in volumes for disk in backup.manifest.disks_of(one).values()):
+        instance = None if options.volume else backup.manifest.instance
+        attached = [disk for one in backup.manifest.volumes if instance for disk in instance.disks_of(one).values()]
+        for point in sorted(map(_mount_point, attached)):
             if point != "/" and point.startswith(prefix):
                 with suppress(_ReadOnly):
                     place = self._locate(backup, options, posixpath.join(options.destination, point[len(prefix) :]))
@@ -217,7 +218,9 @@ class FileRestores:
                 f'{path} is on disk "{device}", which is read-only. Use --file-to, or restore into the volume '
                 f"{disk.pool}/{disk.name}"
             )
-        existing = describe(view, member, options.project, disk.volume, instance.id, is_same=False)
+        # The instances of the same backup are no strangers to the files of a volume that they share.
+        peers = (view.find(INSTANCES.kind, name, options.project) or "" for name in options.other_names.values())
+        existing = describe(view, member, options.project, disk.volume, [instance.id, *peers], is_same=False)
         return self._in_volume(existing, options, disk.subpath, relative, path)
 
     def _in_volume(self, volume: Existing, options: RestoreOptions, subpath: str, relative: str, path: str) -> _Place:
@@ -288,10 +291,10 @@ def _locate_saved(backup: SavedBackup, options: RestoreOptions, path: str) -> _S
         device, relative = _disk_at(instance.expanded_devices, path)
         if not device:
             _check_has_files(instance.type)
-            return _Source(INSTANCE_TREE, f"{_ROOTFS}/{relative}".rstrip("/"), instance.own.config.get(DISK_IDMAP, ""))
+            return _Source(instance.tree, f"{_ROOTFS}/{relative}".rstrip("/"), instance.own.config.get(DISK_IDMAP, ""))
         disk = instance.expanded_devices[device]
         relative = posixpath.join(subpath(disk), relative).strip("/")
-        volumes = [one for one in volumes if device in backup.manifest.disks_of(one)]
+        volumes = [one for one in volumes if device in instance.disks_of(one)]
         if not volumes:
             raise NotFound(f'{path} is on volume "{volume_name(disk)}", which backup {backup.id} leaves out')
     _check_may_use_volumes(options)

@@ -16,6 +16,7 @@ from lxdnode.drivers.devices.disk import renamed_source
 from lxdnode.drivers.storage import keys
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NotFound, PreconditionFailed
 from lxdnode.node.exports import importer
+from lxdnode.node.instances import groups
 from lxdnode.node.instances.config import applicability
 from lxdnode.node.instances.config.validation import find_profiles_for_create
 from lxdnode.node.instances.db import InstanceSpec
@@ -63,6 +64,7 @@ class RestoreOptions:
 
     Attributes:
         name: Name of the instance, or "" if none is restored.
+        other_names: The names for the other instances of its group that are restored too, by their saved IDs.
         pool: Pool for everything that is created, or "" for the saved ones.
         replace: Replace the files of what exists, and the configuration of an instance.
         no_snapshot: Keep no snapshot of what is replaced.
@@ -80,6 +82,7 @@ class RestoreOptions:
 
     project: str
     name: str = ""
+    other_names: Mapping[str, str] = field(default_factory=dict)
     pool: str = ""
     replace: bool = False
     no_snapshot: bool = False
@@ -104,7 +107,7 @@ class Existing:
 
     Attributes:
         is_same: It is the volume that was saved.
-        is_own: The instance that is being restored in place attaches it.
+        is_own: An instance that is being restored in place attaches it.
         others: The names of the other instances that attach it.
         elsewhere: The name of its member if that is not the one of the restore, or "".
     """
@@ -138,20 +141,32 @@ class PlannedVolume:
 
 
 @dataclass(frozen=True)
-class Plan:
-    """A restore of whole volumes, and of an instance unless `spec` is None.
+class PlannedInstance:
+    """A saved instance, and the ID and specification of the instance that it becomes.
 
     Attributes:
-        instance: ID of the instance, or "".
         is_replaced: That instance exists.
         warnings: What it loses with its present configuration.
     """
 
-    volumes: Sequence[PlannedVolume]
-    spec: InstanceSpec | None = None
-    instance: str = ""
+    saved: SavedInstance
+    spec: InstanceSpec
+    id: str
     is_replaced: bool = False
     warnings: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A restore of whole volumes, and of instances, which are in the order in which they should start."""
+
+    volumes: Sequence[PlannedVolume]
+    instances: Sequence[PlannedInstance] = ()
+
+    @property
+    def replaced(self) -> list[str]:
+        """The IDs of the instances that exist."""
+        return [one.id for one in self.instances if one.is_replaced]
 
     def with_fate(self, *fates: Fate) -> list[PlannedVolume]:
         """Return the volumes that have one of the fates."""
@@ -160,11 +175,10 @@ class Plan:
     def changes(self, location: str, keeps_snapshot: bool) -> list[RestoreChange]:
         """Describe the plan for clients."""
         changes = []
-        if self.spec:
-            fate: Fate = "overwrite" if self.is_replaced else "create"
-            changes.append(
-                RestoreChange(fate, "instance", self.spec.project, self.spec.name, warnings=[*self.warnings])
-            )
+        for instance in self.instances:
+            fate: Fate = "overwrite" if instance.is_replaced else "create"
+            spec = instance.spec
+            changes.append(RestoreChange(fate, "instance", spec.project, spec.name, warnings=[*instance.warnings]))
         for one in self.volumes:
             record = one.record
             changes.append(
@@ -246,17 +260,17 @@ def _exists_error(existing: Existing, options: RestoreOptions) -> str:
     return f'Volume "{existing.label}" exists. Use --replace to overwrite it{kept}, or --name'
 
 
-def describe(view: View, member: int, project: str, id: str, instance: str, *, is_same: bool) -> Existing:
-    """Describe the volume `id` for a restore into a project on a member. `instance` is the restored one's ID, or ""."""
+def describe(view: View, member: int, project: str, id: str, own: Collection[str], *, is_same: bool) -> Existing:
+    """Describe the volume `id` for a restore into a project on a member. `own` has the restored instances' IDs."""
     pool, record = volumes_db.locate(view, id)
     users = list(disks.users(view, id))
-    others = {user.name if user.project == project else "another project" for user in users if user.id != instance}
+    others = {user.name if user.project == project else "another project" for user in users if user.id not in own}
     return Existing(
         id=id,
         pool=pool,
         record=record,
         is_same=is_same,
-        is_own=any(user.id == instance for user in users),
+        is_own=any(user.id in own for user in users),
         others=sorted(others),
         elsewhere="" if record.member == member else name_of(view, record.member),
         is_shared=disks.by_name(view, project, member, pool, record.name).is_shared,
@@ -272,23 +286,47 @@ class Planner:
         self._manifest = manifest
         self._options = options
         self._project = effective_project(view, options.project, VOLUMES_FEATURE)
-        id = view.find(INSTANCES.kind, options.name, options.project) if options.name else None
-        self._present = expand(view, id) if id else None
+        self._names = dict(options.other_names)
+        """The name of each instance to restore, by its saved ID. Likewise `_present`, for those that exist."""
+        if manifest.instance and options.name:
+            self._names[manifest.instance.id] = options.name
+        ids = {saved: view.find(INSTANCES.kind, name, options.project) for saved, name in self._names.items()}
+        self._present = {saved: expand(view, id) for saved, id in ids.items() if id}
 
     def plan(self) -> Plan:
-        """Return the plan for an instance with its volumes, or for volumes alone."""
+        """Return the plan for instances with their volumes, or for volumes alone."""
         options = self._options
-        saved = None if options.volume else self._manifest.instance
-        if saved and self._present:
-            self._check_replaceable(self._present, saved)
-        volumes = [self._volume(one, has_data=True) for one in self._manifest.select(options.volume)]
-        if saved is None:
-            return Plan(volumes)
+        if options.volume or self._manifest.instance is None:
+            return Plan([self._volume(one, has_data=True) for one in self._manifest.select(options.volume)])
+        named = self._manifest.instance
+        spared = self._spare_former_members()
+        self._manifest = self._manifest.with_others([one for one in self._manifest.others if one.id in self._names])
+        for saved in self._manifest.instances:
+            if saved.id in self._present:
+                self._check_replaceable(self._present[saved.id], saved)
+        volumes = [self._volume(one, has_data=True) for one in self._manifest.volumes]
         volumes += [self._volume(one, has_data=False) for one in self._manifest.missing() if self._needs_own(one)]
+        in_order = sorted(self._manifest.instances, key=_start_order)
+        return Plan(volumes, [self._instance(one, volumes, spared if one is named else []) for one in in_order])
+
+    def _spare_former_members(self) -> list[str]:
+        """Leave the instances that no longer attach a shared volume out of a restore in place, and return warnings."""
+        manifest = self._manifest
+        saved = (*manifest.volumes, *manifest.left_out)
+        shared = {self._volume_name(one) for one in saved if len(manifest.users_of(one)) > 1}
+        warnings = []
+        for other in manifest.others if self._options.replace else ():
+            present = self._present.get(other.id)
+            if present and shared.isdisjoint(disk.name for disk in disks.of_instance(self._view, present)):
+                del self._names[other.id], self._present[other.id]
+                warnings.append(f"Instance {present.name} no longer shares its volumes, and is not restored")
+        return warnings
+
+    def _instance(self, saved: SavedInstance, volumes: Sequence[PlannedVolume], warnings: list[str]) -> PlannedInstance:
         spec = self._spec(saved, volumes)
-        if self._present is None:
-            return Plan(volumes, spec, str(uuid.uuid4()))
-        return Plan(volumes, spec, self._present.id, is_replaced=True, warnings=self._losses(self._present, spec))
+        if present := self._present.get(saved.id):
+            return PlannedInstance(saved, spec, present.id, True, [*self._losses(present, spec), *warnings])
+        return PlannedInstance(saved, spec, str(uuid.uuid4()), warnings=warnings)
 
     def _losses(self, present: Expanded, spec: InstanceSpec) -> list[str]:
         """Describe the volumes and the protection that an instance has now, but not with the saved configuration."""
@@ -304,6 +342,11 @@ class Planner:
 
     def _check_replaceable(self, present: Expanded, saved: SavedInstance) -> None:
         name = present.name
+        if not self._options.replace and name != self._options.name:
+            raise AlreadyExists(
+                f'Instance "{name}" of the same backup exists. Use --keep-volumes to restore only '
+                f'"{self._options.name}" and attach the present volumes, --replace to overwrite the group, or --name'
+            )
         if not self._options.replace:
             raise AlreadyExists(f'Instance "{name}" exists. Use --replace to overwrite it, or --name')
         if present.record.member != self._member:
@@ -318,11 +361,15 @@ class Planner:
         """Return whether an instance needs a decision about a volume that the backup leaves out."""
         if saved.record.content_type == "iso":  # It cannot be written, and an empty one is of no use.
             return False
-        is_written = any(not is_true(disk.get("readonly")) for disk in self._manifest.disks_of(saved).values())
+        attached = (disk for one in self._manifest.instances for disk in one.disks_of(saved).values())
+        is_written = any(not is_true(disk.get("readonly")) for disk in attached)
         return is_written or self._by_name(saved.pool, saved.record.name) != saved.id
 
+    def _volume_name(self, saved: SavedVolume) -> str:
+        return self._options.volume_names.get(saved.id) or self._options.volume_prefix + self._last_name(saved)
+
     def _volume(self, saved: SavedVolume, *, has_data: bool) -> PlannedVolume:
-        name = self._options.volume_names.get(saved.id) or self._options.volume_prefix + self._last_name(saved)
+        name = self._volume_name(saved)
         volumes_db.check_new("custom", name)
         existing = self.existing(saved, name, has_data=has_data)
         fate = fate_of(existing, self._options, has_data=has_data)
@@ -350,16 +397,16 @@ class Planner:
         id = id or self._by_name(self._pool(saved.pool), name)
         if not id:
             return None
-        instance = self._present.id if self._present else ""
+        own = [one.id for one in self._present.values()]
         # Backups without `Manifest.left_out` do not know the ID.
-        return describe(self._view, self._member, options.project, id, instance, is_same=saved.id in ("", id))
+        return describe(self._view, self._member, options.project, id, own, is_same=saved.id in ("", id))
 
     def _successor(self, saved: SavedVolume, name: str, *, is_anywhere: bool) -> str:
         """Return the ID of the saved volume itself, or of what a move to another pool has made of it, or ""."""
-        devices = self._manifest.disks_of(saved)
-        for disk in disks.of_instance(self._view, self._present) if self._present else ():
-            if disk.device in devices and disk.name == name and disk.volume:
-                return disk.volume
+        for instance in (one for one in self._manifest.instances if one.id in self._present):
+            for disk in disks.of_instance(self._view, self._present[instance.id]):
+                if disk.device in instance.disks_of(saved) and disk.name == name and disk.volume:
+                    return disk.volume
         record = self._record(saved)
         return saved.id if record and record.name == name and (is_anywhere or record.member == self._member) else ""
 
@@ -388,12 +435,12 @@ class Planner:
         spec = replace(spec, type=saved.type, volume=saved.volume, volume_description=saved.volume_description)
         spec = _without_missing_profiles(view, spec, saved)
         if options.keep_addresses:
-            spec = replace(spec, name=options.name)
+            spec = replace(spec, name=self._names[saved.id])
         else:  # A copy is a new member of its placement group.
-            spec = replace(importer.with_new_name(spec, options.name), is_restored=False)
+            spec = replace(importer.with_new_name(spec, self._names[saved.id]), is_restored=False)
         profiles = [profile for _id, profile in find_profiles_for_create(view, spec.project, spec.profiles or [])]
         expanded = apply_profiles(profiles, {}, spec.devices)[1]
-        pool = self._present.record.pool if self._present else self._pool(saved.pool)
+        pool = self._present[saved.id].record.pool if saved.id in self._present else self._pool(saved.pool)
         devices = dict(spec.devices)
         if not any(disk.get("path") == "/" and disk.get("pool") == pool for disk in expanded.values()):
             devices = dict(importer.override_root_pool(view, spec, pool))
@@ -401,10 +448,14 @@ class Planner:
             one.device: (one.pool, one.name) for one in disks.resolve(view, spec.project, self._member, expanded)
         }
         for volume in volumes:
-            for name, disk in self._manifest.disks_of(volume.saved).items():
+            for name, disk in saved.disks_of(volume.saved).items():
                 if present.get(name) != (volume.pool, volume.record.name):
                     devices[name] = disk | {"pool": volume.pool, "source": renamed_source(disk, volume.record.name)}
         return replace(spec, devices=devices)
+
+
+def _start_order(saved: SavedInstance) -> tuple[int, str]:
+    return -int(saved.expanded_config.get(groups.START_PRIORITY) or 0), saved.own.name
 
 
 def _volume_record(view: View, saved: Volume, pool: str, project: str, name: str) -> Volume:

@@ -21,7 +21,7 @@ from lxdnode.node.members.records import settings_of
 from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.catalog import Found
 from lxdnode.node.offsite_backups.jobs import PROGRESS, Jobs
-from lxdnode.node.offsite_backups.manifest import Manifest, SavedBackup
+from lxdnode.node.offsite_backups.manifest import SavedBackup
 from lxdnode.node.offsite_backups.records import SCHEDULE
 from lxdnode.node.offsite_backups.restore import Restores
 from lxdnode.node.offsite_backups.restore_plan import Plan, PlannedVolume, RestoreOptions
@@ -92,13 +92,13 @@ class RestoreTests:
                 session.progress("Restoring a copy")
                 with interruptible():
                     backup = await SavedBackup.open(session.repository, found.backup.id)
-                plan = _isolated(self._node.store.view(), backup.manifest, self._restores.plan(backup, options))
+                plan = _isolated(self._node.store.view(), self._restores.plan(backup, options))
                 await copy.enter_async_context(self._restores.temporary(backup, plan, operation))
             operation.progress(PROGRESS)("Running the command")
-            await self._instances.lifecycle.start(plan.instance)
+            await self._instances.lifecycle.start(plan.instances[0].id)
             timeout = int(config.get(TIMEOUT) or _DEFAULT_TIMEOUT)
             with interruptible():
-                output = await self._run_command(plan.instance, config[COMMAND], timeout)
+                output = await self._run_command(plan.instances[0].id, config[COMMAND], timeout)
             operation.update(metadata={PROGRESS: "Passed", "output": output})
 
     async def _run_command(self, id: str, command: str, timeout: int) -> str:
@@ -128,17 +128,18 @@ def _unscheduled(volume: PlannedVolume) -> PlannedVolume:
     return replace(volume, record=msgspec.structs.replace(volume.record, config=config | {SCHEDULE: "@never"}))
 
 
-def _isolated(view: View, saved: Manifest, plan: Plan) -> Plan:
+def _isolated(view: View, plan: Plan) -> Plan:
     """Return the plan for a copy that has no devices but its own disks, and that nothing else acts on."""
-    spec = plan.spec
-    if spec is None:
+    if not plan.instances:
         raise Invalid("Only the backup of an instance can be tested")
+    instance = plan.instances[0]
+    spec = instance.spec
     volumes = list(map(_unscheduled, plan.with_fate("create")))
     profiles = [profile for _id, profile in find_profiles_for_create(view, spec.project, spec.profiles or [])]
     config, devices = apply_profiles(profiles, spec.config, spec.devices)
     config = {key: value for key, value in config.items() if not key.startswith(_DROPPED_KEYS)}
     config |= {SCHEDULE: "@never", "boot.autostart": "false", "healthcheck": "false"}
-    disks = {name for volume in volumes for name in saved.disks_of(volume.saved)}
+    disks = {name for volume in volumes for name in instance.saved.disks_of(volume.saved)}
     devices = {name: device for name, device in devices.items() if name in disks or is_root(device)}
     config, devices = applicability.select(spec.type, config, devices)
     spec = replace(
@@ -151,4 +152,4 @@ def _isolated(view: View, saved: Manifest, plan: Plan) -> Plan:
         source_config=(config, devices),
         is_temporary=True,
     )
-    return replace(plan, volumes=volumes, spec=spec)
+    return replace(plan, volumes=volumes, instances=[replace(instance, spec=spec)])

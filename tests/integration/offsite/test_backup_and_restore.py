@@ -144,6 +144,148 @@ def test_deleted_instance_returns_with_its_volume_and_privileged_devices(cluster
 
 
 @pytest.mark.release
+def launch_group(server: Daemon, name: str, pool: str) -> tuple[str, str]:
+    """Start NAME-a and NAME-b, which has the higher priority, on m1 with the volume NAME at /data."""
+    server.lxc("storage", "volume", "create", pool, name, "--target", "m1")
+    for priority, one in enumerate((f"{name}-a", f"{name}-b")):
+        server.lxc("init", "busybox", one, "--target", "m1", "-s", pool, "-c", f"boot.autostart.priority={priority}")
+        server.lxc("storage", "volume", "attach", pool, name, one, "data", "/data")
+        server.lxc("start", one)
+        shell(server, one, f"echo {one} > /own; echo {one} >> /data/all")
+    return f"{name}-a", f"{name}-b"
+
+
+def check_group(server: Daemon, names: dict[str, str]) -> None:
+    """Start the restored instances of `launch_group`, given with their saved names, and check their files."""
+    server.lxc("start", *names)
+    for name, saved in names.items():
+        assert shell(server, name, "cat /own /data/all").split() == [saved, *names.values()]
+
+
+def test_deleted_group_returns_with_one_command(cluster: Cluster, directory: Path) -> None:
+    server = cluster[2]
+    first, second = launch_group(server, "pair", "fast")
+    assert backup(server, "run", second, first).count("Backed up") == 1
+    assert (status_of(server, first)["group"], len(backups_of(server, "fast/pair"))) == ([second], 2)
+    remove(server, f"{first} {second}", "pair")
+
+    assert f"in this order: {second}, {first}" in backup(server, "restore", first)
+
+    check_group(server, {first: first, second: second})
+    remove(server, f"{first} {second}", "pair")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("pool", ["fast", "default"])
+def test_group_is_restored_in_place_in_part_and_as_a_copy(cluster: Cluster, pool: str) -> None:
+    server = cluster[2]
+    name = f"team{pool}"
+    first, second = launch_group(server, name, pool)
+    backup(server, "run", first)
+    shell(server, second, "echo late > /own; echo late > /data/all")
+    assert f"{second}\n" in backup(server, "test", second, "--", "cat", "/own")
+    backup(server, "restore", second, "--file", "/own", "--file-to", "/data/own")
+    assert shell(server, first, "cat /data/own") == second
+
+    backup(server, "restore", second, "--name", "c", "--target", "m2")
+    check_group(server, {f"c-{first}": first, "c": second})
+    server.lxc("delete", "--force", "c", f"c-{first}")
+
+    server.lxc("delete", "--force", first)
+    assert f'"{second}" of the same backup exists' in refused(server, "restore", first)
+    assert "stop it first" in refused(server, "restore", first, "--replace")
+    backup(server, "restore", first, "--keep-volumes")
+    assert shell(server, second, "cat /own /data/all") == "late\nlate"
+
+    server.lxc("stop", "--force", second)
+    server.lxc("init", "--empty", "joined", "--target", "m1")
+    server.lxc("storage", "volume", "attach", pool, name, "joined", "/data")
+    assert "now serves joined" in refused(server, "restore", first, "--replace")
+    server.lxc("delete", "joined")
+    backup(server, "restore", first, "--replace")
+    check_group(server, {first: first, second: second})
+
+    server.lxc("config", "device", "remove", second, "data")
+    server.lxc("stop", "--force", first)
+    assert f"{second} no longer shares" in backup(server, "restore", first, "--replace")
+    backup(server, "delete", "--yes", backups_of(server, second)[0]["id"])
+    assert backups_of(server, first) == []
+    server.lxc("delete", "--force", first, second)
+    for volume in (name, f"c-{name}"):
+        server.lxc("storage", "volume", "delete", pool, volume)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("step", ["staged", "decided"])
+def test_killed_daemon_leaves_no_half_of_a_group(cluster: Cluster, step: str) -> None:
+    server = cluster[1]
+    first, second = launch_group(server, step, "fast")
+    backup(server, "run", first)
+    shell(server, second, "echo late > /own; echo late > /data/all")
+    server.lxc("delete", "--force", first)
+    server.lxc("stop", "--force", second)
+    with at(server, step) as held:
+        server.request("POST", f"{BACKUPS}/{backups_of(server, first)[0]['id']}/restore", {"replace": True})
+        within(60, "the step is reached", held.read_text)
+        server.kill()
+    server.start().wait_ready()
+    within(30, "the restore is concluded", lambda: not list(server.mounted.glob("notes/backup-restores/*")))
+    if step == "decided":
+        check_group(server, {first: first, second: second})
+        server.lxc("delete", "--force", first)
+    else:
+        assert f"/1.0/instances/{first}" not in server.get("/1.0/instances")
+        server.lxc("start", second)
+        assert shell(server, second, "cat /own /data/all") == "late\nlate"
+    remove(server, second, step)
+
+
+@pytest.mark.release
+def test_editor_of_one_instance_cannot_back_up_its_group(cluster: Cluster, tmp_path: Path) -> None:
+    server = cluster[1]
+    first, second = launch_group(server, "duo", "fast")
+    id = server.post(BACKUPS, {"name": first})["metadata"]["backups"][0]
+    client = Client.generate(tmp_path / "single")
+    permissions = [
+        {"entity_type": "instance", "url": f"/1.0/instances/{first}?project=default", "entitlement": one}
+        for one in ("can_view", "can_edit", "can_manage_backups")
+    ]
+    server.post("/1.0/auth/groups", {"name": "single", "permissions": permissions})
+    server.post("/1.0/auth/identities/tls", {"name": "single", "certificate": client.pem, "groups": ["single"]})
+    for url, body in ((BACKUPS, {"name": first}), (f"{BACKUPS}/{id}/restore", {})):
+        with pytest.raises(ApiError, match="not authorized"):
+            client.call(server, "POST", url, body)
+    with pytest.raises(ApiError, match=f'instance "{second}"'):
+        client.call(server, "PATCH", f"/1.0/instances/{first}", {"config": {"backups.schedule": "@hourly"}})
+    client.call(server, "PATCH", f"/1.0/instances/{first}", {"config": {"backups.schedule": "@never"}})
+    remove(server, f"{first} {second}", "duo")
+
+
+@pytest.mark.release
+def test_group_is_captured_at_one_moment_and_counts_towards_limits_as_a_whole(cluster: Cluster) -> None:
+    server = cluster[1]
+    first, second = launch_group(server, "race", "fast")
+    for name in (first, second):
+        count = f"i=0; while :; do i=$((i+1)); echo $i >> /count; echo $i >> /data/{name}; done"
+        shell(server, name, f"setsid sh -c '{count}' < /dev/null > /dev/null 2>&1 &")
+    backup(server, "run", first)
+    remove(server, f"{first} {second}", "race")
+    config = {"features.profiles": "false", "restricted": "true", "limits.instances": "1"}
+    server.post("/1.0/projects", {"name": "tight", "config": config})
+    assert "maximum" in refused(server, "restore", first, "--target-project", "tight")
+    assert server.get("/1.0/projects/tight")["used_by"] == []
+    server.patch("/1.0/projects/tight", {"config": config | {"limits.instances": "2"}})
+
+    backup(server, "restore", first, "--target-project", "tight")
+
+    for name in (first, second):
+        server.lxc("start", name, "--project", "tight")
+        own, shared = map(int, shell(server, name, f"wc -l < /count; wc -l < /data/{name}", "tight").split())
+        assert 0 < shared <= own <= shared + 1
+    server.lxc("delete", "--force", first, second, "--project", "tight")
+    server.lxc("storage", "volume", "delete", "fast", "race", "--project", "tight")
+
+
 def test_backups_follow_renamed_objects_and_tell_equal_names_apart(cluster: Cluster) -> None:
     server = cluster[1]
     for member in ("m1", "m2"):

@@ -34,6 +34,8 @@ for member in m1 m2; do
     lxc start on-$member
     lxc exec on-$member -- sh -c "echo $member > /data/origin"
 done
+lxc init bb peer --target m1
+lxc config device add peer data disk pool=default source=data path=/data
 lxc init bb till --project shop
 lxc init --empty deleted
 lxc init --empty unprotected --config backups.schedule=@never
@@ -138,13 +140,16 @@ def test_two_members_return_on_one_server_after_a_rehearsal_and_a_crash(hosts: C
     new.kill()
     new.start().wait_ready()
 
-    stopped = dict.fromkeys(("default/on-m1", "default/on-m2", "default/latecomer", "shop/register"), "Stopped")
+    stopped = dict.fromkeys(
+        ("default/on-m1", "default/on-m2", "default/peer", "default/latecomer", "shop/register"), "Stopped"
+    )
     assert states(new) == stopped
     assert "recovered from backups" in refused(new, "run")
     assert "recovered from backups" in refused(new, "target", "prune", "vault")
     assert b"recovered from backups" in new.command("doctor", check=False).stdout
     new.lxc("start", "on-m1")
     assert origin(new, "on-m1") == "m1"
+    assert status_of(new, "on-m1")["group"] == ["peer"]
     assert files_in(vault) == untouched
 
     destroy(hosts.members[:2])

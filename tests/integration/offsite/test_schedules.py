@@ -68,6 +68,23 @@ def test_configuration_follows_other_backups(cluster: Cluster) -> None:
     within(60, "it is the newer one", lambda: times() == sorted(times()))
 
 
+@pytest.mark.release
+def test_group_has_one_scheduled_backup_without_those_that_opt_out(cluster: Cluster) -> None:
+    api = cluster[1]
+    api.lxc("storage", "volume", "create", "default", "common", "--target=m1")
+    schedules = {"one": "@yearly", "two": "@yearly", "out": "@never"}
+    for name, schedule in schedules.items():
+        api.lxc("init", "--empty", name, "--target=m1", "-c", f"backups.schedule={schedule}")
+        api.lxc("storage", "volume", "attach", "default", "common", name, "/data")
+    assert status_of(api, "two")["status"] == "Pending"
+    make_due(cluster, 3)
+    for name in ("one", "two", "db"):
+        wait_for_status(api, name, "OK")
+    assert [[one["group"] for one in backups_of(api, name)] for name in schedules] == [[["two"]], [["one"]], []]
+    api.lxc("delete", *schedules)
+    api.lxc("storage", "volume", "delete", "default", "common")
+
+
 def test_missed_backup_is_overdue_and_made_up_once(cluster: Cluster) -> None:
     api = cluster[1]
     api.patch("/1.0", {"config": {"cluster.offline_threshold": "5"}})

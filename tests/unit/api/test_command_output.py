@@ -32,7 +32,7 @@ async def error(monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.Mo
 
 
 def failed(message: str) -> Coverage:
-    subject = Mock(project="shop", member=0, label="db", uncovered=())
+    subject = Mock(project="shop", member=0, label="db", uncovered=(), group={})
     state = Mock(subject=subject, state="Failed", message=message, last=None, due=0)
     state.series.test.succeeded_at = 0
     state.target.name = "vault"

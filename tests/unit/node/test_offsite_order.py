@@ -11,7 +11,16 @@ from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.catalog import Found
 from lxdnode.node.offsite_backups.coverage import RETRY_INTERVAL, next_attempt
 from lxdnode.node.offsite_backups.manifest import Entry, SavedCluster, SavedObject
-from lxdnode.node.offsite_backups.records import TARGETS, Backup, Outcome, Series, Target
+from lxdnode.node.offsite_backups.records import (
+    TARGETS,
+    Backup,
+    InstanceRef,
+    Outcome,
+    Series,
+    Target,
+    VolumeRef,
+    listings,
+)
 from lxdnode.node.offsite_backups.recovery_plan import Planner
 from tests.harness.fakes.db import FakeDatabase
 
@@ -66,3 +75,15 @@ def test_recovery_tells_deleted_from_new_instances_by_the_sequence() -> None:
     saved = SavedCluster(["m1"], [], [SavedObject("instance", "kept", "default", "kept")])
     plan = Planner(None, {"m1": "m1"}, saved, Backup(sequence=4, created_at=500)).plan(entries)
     assert [step.backup for step in plan.steps] == ["new5", "kept3"]
+
+
+def test_recovery_restores_the_volume_of_a_group_first_and_once() -> None:
+    group = [InstanceRef(id=name, name=name, was_running=name == "php") for name in ("web", "php", "deleted")]
+    volume = VolumeRef(id="v", project="default", pool="fast", name="html")
+    backup = Backup(id="b", sequence=1, location="m1", volumes=[volume], group=group)
+    entries = [Entry("cluster", *listed, []) for listed in listings(Series(project="default"), backup)]
+    objects = [SavedObject("instance", name, "default", name) for name in ("web", "php")]
+    saved = SavedCluster(["m1"], [], [*objects, SavedObject("volume", "v", "default", "html", "fast", "m1")])
+    steps = Planner(None, {"m1": "m1"}, saved, Backup(sequence=2)).plan(entries).steps
+    assert [(step.name, step.was_running) for step in steps] == [("html", False), ("web", False), ("php", True)]
+    assert [step.backup for step in steps[1:]] == ["b", "b-1"]

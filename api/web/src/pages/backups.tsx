@@ -217,6 +217,7 @@ function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject
                   render: (row) => (
                     <>
                       <Badge>{row.status}</Badge> {row.message}
+                      {row.group.length > 0 && <div>Backed up with {row.group.join(", ")}</div>}
                       {row.uncovered.length > 0 && <div>Not in any backup: {row.uncovered.join("; ")}</div>}
                     </>
                   ),
@@ -274,6 +275,7 @@ function Stored({
             ...(isAll ? [PROJECT] : []),
             { title: "Taken", render: (row) => format.time(row.created_at) },
             { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
+            { title: "Together with", text: (row) => row.group.join(", "), minor: true },
             { title: "Target", text: (row) => row.target, minor: true },
             { title: "Size", render: (row) => format.bytes(row.size), minor: true },
             { title: "ID", text: (row) => row.id, minor: true },
@@ -289,6 +291,7 @@ function Stored({
                   run={() => call("DELETE", backupUrl(row, urls.offsiteBackups.one))}
                 >
                   It is removed from target {row.target}, even if it is the last one.
+                  {row.group.length > 0 && ` It is also the backup of ${row.group.join(", ")}.`}
                 </Delete>
               )}
             </>
@@ -363,6 +366,12 @@ function Restore({ backup }: { backup: OffsiteBackup }) {
       result={ask}
     >
       {backup.status === "Suspect" && <Notice kind="warn">The target is damaged, and this backup may be too.</Notice>}
+      {backup.group.length > 0 && (
+        <p>
+          This also restores {backup.group.join(", ")}, unless you keep the existing volumes, or choose one volume or
+          file.
+        </p>
+      )}
       {backup.kind === "image" ? <p>The image is added to its project again.</p> : <RestoreFields backup={backup} />}
     </DialogAction>
   );

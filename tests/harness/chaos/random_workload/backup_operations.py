@@ -53,9 +53,9 @@ def recorded(listed: dict[str, Any], captures: Sequence[list[Item]]) -> Backup:
     contents: list[list[Item]] = []
     for items in captures:
         places = {(one.pool, one.name) for one in items if one.kind == "volume" and one.data is not None}
-        if places == set(ids) and items not in contents:
+        if (places <= set(ids) if listed["group"] else places == set(ids)) and items not in contents:
             contents.append(items)
-    return Backup(listed["id"], contents, ids)
+    return Backup(listed["id"], contents, ids, bool(listed["group"]))
 
 
 def schedule_backups(g: Generator) -> Operation:
@@ -77,8 +77,10 @@ def delete_backup(g: Generator) -> Operation:
 
 
 def _pick(g: Generator, kind: str = "") -> tuple[Backup, dict[str, Any]]:
-    """Return a backup, and its entry in the API, which has the present names of its objects."""
-    backup = g.one_of(one for one in g.backups.values() if kind in ("", one.contents[0][0].kind))
+    """Return a backup of a kind, or else one to restore as a whole, and its entry in the API with the present names."""
+    backup = g.one_of(
+        one for one in g.backups.values() if (one.contents[0][0].kind == kind if kind else not one.is_group)
+    )
     listed = call(g.site.api, "GET", f"{BACKUPS}/{backup.id}")
     g.about += [listed["name"], *(volume["name"] for volume in listed["volumes"])]
     g.require(g.is_near(*g.about))

@@ -34,11 +34,13 @@ class Backup:
     Attributes:
         contents: What it may contain, if it was made beside another operation: the object, followed by its volumes.
         volume_ids: The IDs that the API gives to the volumes in each of `contents`, by pool and saved name.
+        is_group: It also has other instances, which `contents` lacks. Only its files and restore tests are modelled.
     """
 
     id: str
     contents: list[list[Item]]
     volume_ids: dict[tuple[str, str], str]
+    is_group: bool = False
 
 
 def request(method: str, path: str, body: object = None) -> Callable[[Daemon], Any]:
