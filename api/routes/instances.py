@@ -34,6 +34,7 @@ from lxdnode.drivers.images.architectures import canonical, number
 from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.drivers.storage.snapshot_keys import is_never
 from lxdnode.node.auth.grants import Entitlement
+from lxdnode.node.cluster import groups as cluster_groups
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.evacuation.manager import Job
 from lxdnode.node.evacuation.policy import LIVE_MIGRATE, announce_pause, live_obstacle, moves_saved_state, needs_restart
@@ -42,6 +43,7 @@ from lxdnode.node.images.records import is_remote
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import groups, name_reservations, snapshot_db, states
 from lxdnode.node.instances.config import validation, volatile
+from lxdnode.node.instances.config.instance_keys import CLUSTER_GROUP
 from lxdnode.node.instances.intents import wait_for_recovery
 from lxdnode.node.instances.lifecycle import creation
 from lxdnode.node.instances.lifecycle.overrides import MoveOverrides
@@ -647,6 +649,7 @@ def _plan_member_move(
             which = f'Instance "{one.name}"' if others else "Instance"
             raise Invalid(f"{which} has backups, which a move would delete: download and delete them first ({backups})")
     ids = [one.id for one in others]
+    cluster_group = placement.with_target({}, request.query["target"]).get(CLUSTER_GROUP, "")
 
     async def move(operation: Operation) -> None:
         if is_running and (not live or moves_saved_state(view, instance)):
@@ -657,6 +660,9 @@ def _plan_member_move(
         else:
             send = partial(own.move_source.send, instance.id, target, name, operation.id, requestor)
             await send(live_migration=is_running, others=ids)
+        if changed := [one.id for one in group if one.config.get(CLUSTER_GROUP, "") != cluster_group]:
+            record = partial(cluster_groups.record, ids=changed, group=cluster_group)
+            await request.node.store.transact(record, requestor=requestor, request=f"move instance {name}")
         moved = sorted([name, *(one.name for one in others)])
         operation.update(metadata={"instances": moved, "location": name_of(view, target)})
 

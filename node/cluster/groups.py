@@ -93,17 +93,17 @@ def delete(tx: Tx, name: str) -> None:
     tx.event("cluster-group-deleted", url(name))
 
 
-def record(tx: Tx, id: str, group: str) -> None:
-    """Set the cluster group that the instance with an ID stays in, or with "", clear it."""
-    if status := tx.get(STATUS, id):
-        volatile = without_empty(status.volatile | {CLUSTER_GROUP: group})
-        tx.put(STATUS, id, msgspec.structs.replace(status, volatile=volatile))
+def record(tx: Tx, ids: Collection[str], group: str) -> None:
+    """Set the cluster group that the instances with these IDs stay in, or with "", clear it."""
+    for id in ids:
+        if status := tx.get(STATUS, id):
+            volatile = without_empty(status.volatile | {CLUSTER_GROUP: group})
+            tx.put(STATUS, id, msgspec.structs.replace(status, volatile=volatile))
 
 
 def _replace_in_instances(tx: Tx, old: str, new: str) -> None:
     # Read through the transaction, this would conflict with every start or stop.
-    for id in [id for id, status in tx.peek.all(STATUS) if status.volatile.get(CLUSTER_GROUP) == old]:
-        record(tx, id, new)
+    record(tx, [id for id, status in tx.peek.all(STATUS) if status.volatile.get(CLUSTER_GROUP) == old], new)
 
 
 def _groups_of(project: Project) -> list[str]:

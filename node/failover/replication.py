@@ -519,7 +519,8 @@ def _returned_standby(view: View, instance: Expanded, candidates: Set[int]) -> i
     outdated = [member for member, replica in replicas_of(view, instance.id) if replica.is_outdated]
     wanted = [one for one in outdated if one in candidates and db.is_wanted_as_standby(view, instance.id, one)]
     preferred = _preferred_standbys(view, instance, candidates, has_standby=False) if wanted else set()
-    return next((one for one in wanted if one in preferred and not placement.unscheduled(view, one)), 0)
+    workload = failover_policy.workload(instance)
+    return next((one for one in wanted if one in preferred and not placement.unscheduled_for(view, one, workload)), 0)
 
 
 def _preferred_standbys(view: View, instance: Expanded, candidates: Set[int], *, has_standby: bool) -> set[int]:
@@ -533,7 +534,8 @@ def _preferred_standbys(view: View, instance: Expanded, candidates: Set[int], *,
         # Of two instances whose standbys conflict, only one must change. Otherwise they could swap forever.
         elif id < instance.id or (id != instance.id and not has_standby):
             peers.update(standby for standby, replica in replicas_of(view, id) if replica.state == "current")
-    scheduled = [number for number in candidates if not placement.unscheduled(view, number)]
+    workload = failover_policy.workload(instance)
+    scheduled = [number for number in candidates if not placement.unscheduled_for(view, number, workload)]
     return set(placement_groups.best_members(group, peers, scheduled or candidates))
 
 

@@ -144,7 +144,10 @@ def cluster_obstacle(view: View, instance: Expanded) -> str:
     others = [member for member in members if member.number != instance.record.member]
     reasons = {member.name: placement.unsuitable(view, member, workload(instance)) for member in others}
     if not needs_replica(view, instance):  # Only a standby can be named explicitly.
-        reasons = {member.name: placement.unscheduled(view, member.number) or reasons[member.name] for member in others}
+        reasons = {
+            member.name: placement.unscheduled_for(view, member.number, workload(instance)) or reasons[member.name]
+            for member in others
+        }
     # An evacuated member is expected back.
     if all(reason and reason != placement.EVACUATED for reason in reasons.values()):
         return "no other member can run it: " + "; ".join(f"{name} {reason}" for name, reason in reasons.items())

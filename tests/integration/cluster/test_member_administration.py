@@ -138,8 +138,6 @@ def test_member_settings_are_edited_and_validated(servers: Cluster, api: Daemon)
     assert "cannot be dropped" in refusal(api, "cluster", "role", "remove", "m4", "database")
 
 
-@pytest.mark.extension("clustering_groups")
-@pytest.mark.extension("clustering_config")
 def test_evacuation_stays_in_the_cluster_group_of_the_launch(api: Daemon) -> None:
     def planned() -> dict[str, Any]:
         return dict(api.get(f"{MEMBERS}/m2/evacuation")["instances"][0])
@@ -152,11 +150,16 @@ def test_evacuation_stays_in_the_cluster_group_of_the_launch(api: Daemon) -> Non
     assert planned()["target"] == "m3"
 
     api.lxc("move", "a", "--target", "m1")
+    assert "volatile.cluster.group" not in api.get("/1.0/instances/a")["config"]
+    api.post("/1.0/instances/a?target=@edge", {"migration": True})
+    assert api.get("/1.0/instances/a")["config"]["volatile.cluster.group"] == "edge"
     api.patch("/1.0/cluster/groups/edge", {"members": []})
     api.delete("/1.0/cluster/groups/edge")
     assert "volatile.cluster.group" not in api.get("/1.0/instances/a")["config"]
 
 
+@pytest.mark.extension("clustering_groups")
+@pytest.mark.extension("clustering_config")
 def test_groups_and_scheduler_decide_the_placement(api: Daemon) -> None:
     api.lxc("cluster", "group", "create", "fast")
     api.lxc("cluster", "group", "assign", "m3", "default,fast")
