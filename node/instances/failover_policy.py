@@ -242,7 +242,8 @@ def check_transaction(tx: Tx) -> None:
         old, new = expand(tx.peek, id) if tx.peek.get(INSTANCES, id) else None, expand(view, id)
         if is_own and old and _relevant(old) != _relevant(new):
             check(tx, id)
-        if old is None or _attachments(old) != _attachments(new):
+        # A restored group is protected as far as it was, and its instances appear one by one.
+        if id not in tx.restored and (old is None or _attachments(old) != _attachments(new)):
             was_protected = is_own and old is not None and is_requested(tx.peek, old.record)
             _check_sharing(view, new, disks.of_instance(tx.peek, old) if old else [], was_protected=was_protected)
 
