@@ -1,4 +1,4 @@
-"""A stack of nginx, PHP-FPM, PostgreSQL and a job through an evacuation, a dead host and a restore, seen by a client."""
+"""nginx, PHP-FPM, PostgreSQL and a job through an evacuation, a dead host and a restore, as a client sees them."""
 
 import json
 import threading
