@@ -346,9 +346,10 @@ def fail_over_with_diverged_data(cluster: Cluster, api: Daemon) -> None:
 def test_diverged_data_outlives_its_renamed_and_deleted_instance(cluster: Cluster, web: Daemon) -> None:
     """The configured standby catches up from the common snapshot, although another member has a replica by then."""
     web.call("POST", f"{URL}/files?path=/root/large", large := os.urandom(8 << 20))
-    fail_over_with_diverged_data(cluster, web)
-    web.lxc("stop", "--force", NAME)
-    web.lxc("config", "set", NAME, "cluster.failover.standby=m1")
+    with without_spare(web):  # The common snapshot is deleted if m3 has its replica before m1 is asked for.
+        fail_over_with_diverged_data(cluster, web)
+        web.lxc("stop", "--force", NAME)
+        web.lxc("config", "set", NAME, "cluster.failover.standby=m1")
     assert failover.wait_protected(web, NAME)["standby"] == "m3"
     web.lxc("rename", NAME, "renamed")
     [copy] = failover.diverged_data(web)
@@ -714,3 +715,4 @@ def test_replica_of_a_forcibly_removed_member_can_be_adopted(cluster: Cluster, w
     within(30, "adoption", lambda: standby.command("adopt", "--yes", NAME))
     assert read(standby, "/root/note") == "replicated"
     within(30, "a replica whose name is taken is kept", lambda: list(containers.glob("blocked-div*")))
+    failover.forget_orphans(standby)
