@@ -13,7 +13,7 @@ from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import escape_unprintable, format_option, progress, show
 
-_COLUMNS = ("project", "name", "location", "status", "standby", "replica_age", "message")
+_COLUMNS = ("project", "name", "location", "status", "standby", "replica_age", "group", "message")
 _DIVERGED = "/1.0/diverged-data"
 
 
@@ -27,6 +27,8 @@ def failover() -> None:
 @format_option
 def list_instances(directory: str | None, style: str) -> None:
     """List the instances with cluster.failover=true, and the age of their replicas in seconds.
+
+    GROUP names the instances that share volumes with one, and so fail over with it.
 
     Below the table are the addresses that would not follow their instance to another member, and diverged data.
     """
@@ -61,7 +63,7 @@ def replicate(directory: str | None, project: str, name: str) -> None:
 @click.option("--copy", metavar="COPY", default="", help="The copy to start if the instance has no replica.")
 @click.argument("name")
 def force(directory: str | None, project: str, yes: bool, copy: str, name: str) -> None:
-    """Fail over the instance NAME now, after showing how much could be lost.
+    """Fail over the instance NAME and all that share its volumes now, after showing how much could be lost.
 
     It starts on another member once its own has confirmed that it is stopped, or that member's lease has expired.
 
@@ -73,6 +75,10 @@ def force(directory: str | None, project: str, yes: bool, copy: str, name: str) 
     status = next((one for one in statuses if (one["project"], one["name"]) == (project, name)), None)
     if status is None:
         raise ApiError(f'Project "{project}" has no instance "{name}" with cluster.failover=true')
+    if status["group"]:
+        click.echo(
+            f"{name} shares volumes with {', '.join(status['group'])}. All of them stop, and fail over together."
+        )
     if status["copies"]:
         copy = _choose_copy(status, copy, may_ask=not yes)
     elif status["replica_taken_at"]:
@@ -91,6 +97,8 @@ def force(directory: str | None, project: str, yes: bool, copy: str, name: str) 
     data = "the replica's data" if status["last_failover"]["lost_since"] else "all of its data"
     data = f"the data of {copy}" if copy else data
     click.echo(f"{name} of project {project} is now on {status['location']}, with {data}")
+    if status["group"]:
+        click.echo(f"{', '.join(status['group'])} failed over with it")
 
 
 def _choose_copy(status: dict[str, Any], given: str, *, may_ask: bool) -> str:
@@ -186,18 +194,22 @@ def drain(directory: str | None) -> None:
     if not int(server["config"].get("cluster.healing_threshold") or 0):
         return
     errors = []
+    tried = set[tuple[str, str]]()  # A group moves as a whole, and asking again would move it back.
     for status in client.request("GET", "/1.0/cluster/failover"):
         url = partial(_url, status["project"], status["name"])
         try:
             is_own = status["location"] == server["environment"]["server_name"]
-            if is_own and client.request("GET", url("state"))["status"] != "Stopped":
-                with progress(f"moving {status['name']}"):
+            is_due = is_own and (status["project"], status["name"]) not in tried
+            if is_due and client.request("GET", url("state"))["status"] != "Stopped":
+                tried.update((status["project"], name) for name in status["group"])
+                names = ", ".join(sorted([status["name"], *status["group"]]))
+                with progress(f"moving {names}"):
                     if status["standby"]:  # Its first replication may still be running.
                         client.request("POST", url("replica"))
                     client.request("POST", url("failover"), {})
                 if client.request("GET", url("state"))["failover"]["location"] == status["location"]:
                     raise ApiError(f'Instance "{status["name"]}" did not start on its standby, and has come back')
-                click.echo(f"Moved {status['name']} of project {status['project']}")
+                click.echo(f"Moved {names} of project {status['project']}")
         except ApiError as error:
             errors.append(str(error))
     for held in client.request("GET", ADDRESSES):

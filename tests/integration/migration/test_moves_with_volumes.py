@@ -539,6 +539,15 @@ def test_group_is_handed_over_when_its_host_shuts_down(cluster: Cluster, api: Da
 
 
 @pytest.mark.release
+def test_commands_fail_over_a_group_once_and_name_all_of_it(cluster: Cluster, api: Daemon) -> None:
+    group = protect(api)
+    assert cluster[1].command("failover", "drain").stdout == b"Moved back, front of project default\n"
+    assert group.check(boots=2) == "m2"
+    declined = api.command("failover", "force", "back", stdin=b"n\n", check=False)
+    assert b"back shares volumes with front. All of them stop" in declined.stdout
+
+
+@pytest.mark.release
 def test_group_stays_protected_when_its_oldest_instance_is_deleted(api: Daemon) -> None:
     group = protect(api)
     with pytest.raises(ApiError, match='Set cluster.failover=true on "third" too'):
