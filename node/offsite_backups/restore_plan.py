@@ -18,7 +18,7 @@ from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NotFound, Pre
 from lxdnode.node.exports import importer
 from lxdnode.node.instances import groups
 from lxdnode.node.instances.config import applicability
-from lxdnode.node.instances.config.validation import find_profiles_for_create
+from lxdnode.node.instances.config.validation import find_profiles_for_create, missing_networks
 from lxdnode.node.instances.db import InstanceSpec
 from lxdnode.node.instances.records import INSTANCES, Expanded, apply_profiles, expand
 from lxdnode.node.members.db import is_clustered, name_of
@@ -146,7 +146,7 @@ class PlannedInstance:
 
     Attributes:
         is_replaced: That instance exists.
-        warnings: What it loses with its present configuration.
+        warnings: What it loses with its present configuration, and what it lacks to start.
     """
 
     saved: SavedInstance
@@ -324,6 +324,7 @@ class Planner:
 
     def _instance(self, saved: SavedInstance, volumes: Sequence[PlannedVolume], warnings: list[str]) -> PlannedInstance:
         spec = self._spec(saved, volumes)
+        warnings = [*warnings, *missing_networks(self._view, spec.project, spec.devices)]
         if present := self._present.get(saved.id):
             return PlannedInstance(saved, spec, present.id, True, [*self._losses(present, spec), *warnings])
         return PlannedInstance(saved, spec, str(uuid.uuid4()), warnings=warnings)

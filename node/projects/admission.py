@@ -153,7 +153,8 @@ class _Admission:
         if old and _settings(old) == _settings(new) and old.record.pool == record.pool:
             return
         restrictions.check_pool(project, label(new.type, new.name), record.pool)
-        self._restrict_instance(project, label(new.type, new.name), record.type, *_settings(new))
+        earlier = new.devices if id in self._tx.restored else old.devices if old else {}
+        self._restrict_instance(project, label(new.type, new.name), record.type, *_settings(new), earlier=earlier)
         self._allocate_instance(project, id, limits.of_instance(old) if old else [], limits.of_instance(new))
 
     def _check_snapshot(self, instance: str, id: str) -> None:
@@ -254,12 +255,22 @@ class _Admission:
             for root in filter(is_root, profile.devices.values()):
                 restrictions.check_pool(project, subject, root.get("pool", ""))
 
-    def _restrict_instance(self, project: Project, subject: str, type: str, config: Config, devices: Devices) -> None:
+    def _restrict_instance(
+        self,
+        project: Project,
+        subject: str,
+        type: str,
+        config: Config,
+        devices: Devices,
+        earlier: Devices | None = None,
+    ) -> None:
+        """Check an instance or snapshot. `earlier` has those of its devices that are not new, by default all."""
         if restrictions.is_restricted(project):
             restrictions.check_config(project, subject, config)
             if type == CONTAINER:
                 restrictions.check_isolation(project, subject, config)
-            restrictions.check_devices(self._tx, project, subject, devices)
+            known = devices if earlier is None else earlier
+            restrictions.check_devices(self._tx, project, subject, devices, earlier=known.values())
 
     def _restrict_volume(self, project: Project, subject: str, pool_id: str, old: Config, new: Config) -> None:
         """Check a volume's new mount options, unless they are the default that an administrator chose for the pool."""

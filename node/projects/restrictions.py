@@ -4,7 +4,7 @@ Every instance key, device type and device key is declared here, and whatever is
 start with LXD's messages.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -364,6 +364,19 @@ def allowed_disk_path(project: Project, source: str) -> Path | None:
     return min(filter(path.is_relative_to, directories), key=lambda directory: len(directory.parts), default=None)
 
 
+def _lacks_overlay(view: View, project: Project, device: Device) -> bool:
+    """Return whether a device is a NIC that can only ever join an overlay of its project, and that does not exist."""
+    if device["type"] != "nic" or not device.get("network") or device.get("nictype") or device.get("parent"):
+        return False
+    has_own = network_project(view, project.name) != DEFAULT_PROJECT
+    return has_own and find_nic_network(view, device, project.name) is None
+
+
+def _check_acl_count(nic: Device) -> None:
+    if len(split_list(nic.get(acl.KEY, ""))) > MAX_ACLS:
+        raise _Violation(f"More than {MAX_ACLS} ACLs are forbidden", _NIC)
+
+
 def _check_nic(view: View, project: Project, device: Device) -> None:
     nic, mode = expand_network(device), _setting(project, _NIC)
     parent = nic.get("parent", "")
@@ -371,14 +384,15 @@ def _check_nic(view: View, project: Project, device: Device) -> None:
     if mode == "block":
         raise _Violation("Network devices are forbidden", _NIC)
     if mode == "managed":
+        if _lacks_overlay(view, project, device):
+            raise _Violation(f'Only managed network devices are allowed, so create the network "{parent}" first', _NIC)
         if network is None or network.project != network_project(view, project.name):
             raise _Violation("Only managed network devices are allowed", _NIC)
         if network.type == "physical":
             raise _Violation("Physical networks are forbidden, because a NIC takes the interface from the host", _NIC)
         if network.project == DEFAULT_PROJECT and any(map(nic.get, ACL_KEYS)):
             raise _Violation("ACLs on the NICs of a shared network are forbidden, as they could override its own", _NIC)
-        if len(split_list(nic.get(acl.KEY, ""))) > MAX_ACLS:
-            raise _Violation(f"More than {MAX_ACLS} ACLs are forbidden", _NIC)
+        _check_acl_count(nic)
     if parent and not allows_network(view, project, parent):
         raise _Violation("Network not allowed in project", _NETWORKS)
     # A routed NIC needs no parent to reach, and to take addresses from, any network of the host.
@@ -474,8 +488,15 @@ DEVICE_RULES = {
 """The rule for each device type, or None if the type is always allowed."""
 
 
-def check_devices(view: View, project: Project, subject: str, devices: Mapping[str, Device]) -> None:
-    """Raise Forbidden if a restricted project may not use one of the devices of `subject`, or so many of a kind."""
+def check_devices(
+    view: View, project: Project, subject: str, devices: Mapping[str, Device], *, earlier: Collection[Device] = ()
+) -> None:
+    """Raise Forbidden if a restricted project may not use one of the devices of `subject`, or so many of a kind.
+
+    Args:
+        earlier: The devices that `subject` has had before, as in its backup. Their overlays may have been deleted. Such
+            a NIC cannot start until its network exists again, and the creation of that is checked.
+    """
     nics = sum(device.get("type") == "nic" for device in devices.values())
     if nics > _MAX_NICS and _setting(project, _NIC) == "managed":
         raise Forbidden(
@@ -495,14 +516,17 @@ def check_devices(view: View, project: Project, subject: str, devices: Mapping[s
             raise Forbidden(f"{prefix}: a restricted project cannot use this type of device")
         try:
             if rule := DEVICE_RULES[device["type"]]:
-                _check_device(view, project, rule, device)
+                _check_device(view, project, rule, device, is_earlier=device in earlier)
         except _Violation as violation:
             reason, restriction = violation.args
             raise Forbidden(f"{prefix}: {reason} {_cite(project, restriction)}") from None
 
 
-def _check_device(view: View, project: Project, rule: _DeviceRule, device: Device) -> None:
-    rule.check(view, project, device)
+def _check_device(view: View, project: Project, rule: _DeviceRule, device: Device, *, is_earlier: bool) -> None:
+    if is_earlier and _setting(project, _NIC) == "managed" and _lacks_overlay(view, project, device):
+        _check_acl_count(device)
+    else:
+        rule.check(view, project, device)
     if _setting(project, rule.restriction) != "allow":
         for key in sorted(device.keys() - rule.managed_keys - {"type"}):
             if not key.startswith(("user.", "initial.user.")) and not DEVICE_TYPES[device["type"]].table.ignores(key):

@@ -274,6 +274,13 @@ def check_start(view: View, instance: Expanded) -> None:
             raise Invalid(f'Failed start validation for device "{name}": {message}')
 
 
+def missing_networks(view: View, project: str, devices: Devices) -> list[str]:
+    """Return a warning for each deleted network that the NICs of a restored instance name."""
+    names = {nic["network"] for nic in devices.values() if nic.get("type") == "nic" and nic.get("network")}
+    missing = sorted(name for name in names if not find_network(view, name, project))
+    return [f'Network "{name}" does not exist. The instance can start once it is created again' for name in missing]
+
+
 def unserved_addresses(view: View, instance: Expanded) -> list[str]:
     """Describe each static IP address of an instance that neither DHCP nor an IP filter would use."""
     reasons = (

@@ -102,6 +102,7 @@ class Undelete:
                 self._plan_volumes(tx, request, contents, result)
                 self._reserve(tx, request, "")
                 result.warnings += _volume_warnings(tx, request, contents, result)
+                result.warnings += validation.missing_networks(tx, request.project, expand(tx, request.id).devices)
             elif request.without_config or request.without_devices or request.without_profiles:
                 raise Invalid("Keys, devices and profiles can be left out only when an instance is restored")
             else:

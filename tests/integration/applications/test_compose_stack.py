@@ -184,7 +184,7 @@ def test_stack_survives_an_evacuation_a_dead_host_and_its_deletion(
     compose(api, path, "down", scope, "--volumes")
     assert not api.get(f"/1.0/instances?project={project}")
     for service in ("web", "db"):
-        offsite.backup(api, "restore", scope, f"shop-{service}")
+        assert "can start once it is created again" in offsite.backup(api, "restore", scope, f"shop-{service}")
     compose(api, path, *up)
     with client.writing():
         assert client.stored() >= backed_up

@@ -72,6 +72,33 @@ def creation(name: str, project: str = "p", **fields: Any) -> Callable[[Tx], obj
     return lambda tx: instance_db.reserve(tx, name, instance_db.InstanceSpec(name, project=project, **fields), HOST, "")
 
 
+@pytest.mark.parametrize(
+    ("config", "keys", "is_restored", "refusal"),
+    [
+        ({"features.networks": "true"}, {}, True, ""),
+        ({"features.networks": "true"}, {"network": "lxdbr0"}, True, ""),
+        ({"features.networks": "true"}, {}, False, 'create the network "gone" first'),
+        ({"features.networks": "true"}, {"host_name": "eth1"}, True, '"host_name" is forbidden'),
+        ({"features.networks": "true", "restricted.devices.nic": "block"}, {}, True, "Network devices are forbidden"),
+        ({}, {}, True, "Only managed network devices"),
+    ],
+)
+def test_instance_can_be_restored_before_its_overlay(
+    config: dict[str, str], keys: dict[str, str], is_restored: bool, refusal: str
+) -> None:
+    database = Database(RESTRICTED | config)
+    nic = {"type": "nic", "network": "gone"} | keys
+    create = creation("c", devices={"eth0": nic}, is_restored=is_restored)
+    if refusal:
+        with pytest.raises(Forbidden, match=refusal):
+            database.transact(create)
+    else:
+        database.transact(create)
+        assert expand(database.view, "c").networks == {"eth0": {"parent": f"p/{nic['network']}"}}  # No host has that.
+        record = replace(expand(database.view, "c").record, config={"user.note": "changed"})
+        database.transact(lambda tx: tx.put(INSTANCES, "c", record))
+
+
 def test_every_container_key_is_declared() -> None:
     assert [key.name for key in INSTANCE_KEYS if key.name not in restrictions.KEY_RULES] == []
     assert all(PROJECT_KEYS.find(rule.restriction) for rule in restrictions.KEY_RULES.values() if rule.restriction)
