@@ -42,6 +42,8 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
     for id in sorted(id for id in {*own, *stranded, *failing} - passing if view.get(INSTANCES, id)):
         instance = expand(view, id)
         current, errors = status.status_of(view, instance, context.require_daemon().node.members), failover.errors(id)
+        if current.message == status.NO_REPLICA and id not in stranded and failover.awaits_replica(id):
+            continue  # Its first replication is running, and the user has nothing to fix.
         if current.status == "Degraded" and id in own:
             kind = "Replica is out of date"
         elif current.status == "Unprotected" and id in own | stranded:

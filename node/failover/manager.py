@@ -61,7 +61,8 @@ _DELETE_DIVERGED = JobKind("delete diverged data", DIVERGED.name)
 _SWEEP = JobKind("delete unused parent copies", "")
 _SETTLE = JobKind("check the protection of", INSTANCES.name)
 _SETTLE_TIME = 60.0
-"""Seconds after a takeover in which the lack of a replica is no finding."""
+"""Seconds after a takeover, or a change of what is replicated, in which the lack of a replica is no finding."""
+_AWAIT_REPLICA = JobKind("check the first replica of", INSTANCES.name)
 _MAX_TAKEOVERS = 4
 _SHUTDOWN_TIMEOUT = 60.0
 """Seconds for the last replication before the host shuts down."""
@@ -204,6 +205,7 @@ class Failover:
         """Have an instance replicated with its new `group`, and the rest of its old one without it."""
         for one in dict.fromkeys([id, *self._groups.pop(id, ()), *group]):
             jobs.request(_REPLICATE, one, self._replicate)
+            jobs.request(_AWAIT_REPLICA, one, self._end_settling, _SETTLE_TIME)
         self._groups |= dict.fromkeys(group, group)
 
     def _follow_move(self, jobs: WorkQueue, view: View, id: str) -> None:
@@ -317,6 +319,10 @@ class Failover:
     def is_settling(self, id: str) -> bool:
         """Return whether an instance has only just been taken over, so that its new replica is not due yet."""
         return self._jobs is not None and self._jobs.has(_SETTLE, id)
+
+    def awaits_replica(self, id: str) -> bool:
+        """Return whether an instance or its group has only just been protected or changed, and nothing has failed."""
+        return self._jobs is not None and self._jobs.has(_AWAIT_REPLICA, id) and not self.errors(id)
 
     async def _end_settling(self, _id: str) -> None:
         self._node.diagnostics_due.set()

@@ -29,6 +29,7 @@ from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import to_datetime
 
+NO_REPLICA = "it has no complete replica yet"
 _NOT_STARTED = "it should run, but has not started yet"
 
 
@@ -234,7 +235,7 @@ def _why_unprotected(view: View, instance: Expanded, standbys: list[int], member
         return "this member has no quorum, so the instance may have been stopped or have failed over"
     if failover_policy.needs_replica(view, instance):
         if not standbys:
-            return "it has no complete replica yet"
+            return NO_REPLICA
         obstacles = db.standby_obstacles(view, instance, members)
         obstacles |= dict.fromkeys(set(standbys) - {member.number for member in members.online()}, "is offline")
         if all(obstacles.get(member) for member in standbys):

@@ -83,6 +83,24 @@ async def test_member_without_quorum_reports_only_that_and_advises_no_removal(tx
     assert [one.subject for one in offline if "remove" not in one.remedy] == ["m2", "m3"]
 
 
+@pytest.mark.parametrize(
+    ("message", "is_new", "count"),
+    [(status.NO_REPLICA, True, 0), (status.NO_REPLICA, False, 1), ("its standby m2 is offline", True, 1)],
+)
+async def test_running_first_replication_is_no_finding(
+    tx: Tx, monkeypatch: pytest.MonkeyPatch, message: str, is_new: bool, count: int
+) -> None:
+    current = status.FailoverStatus("db", "shop", "m1", "Unprotected", message)
+    monkeypatch.setattr(status, "status_of", lambda *_arguments: current)
+    context = context_of(tx, 1)
+    failover = context.require_daemon().failover
+    failover.lease.error = ""
+    failover.failing.return_value = set()
+    failover.is_settling.return_value = False
+    failover.awaits_replica.return_value = is_new
+    assert len(await check_failover(context)) == count
+
+
 async def test_commands_name_the_instance_and_its_project(tx: Tx) -> None:
     tx.put(FAILURES, "id", Failure(reason="it has exited with status 7", restarts=3, restarted_by=1))
     [finding] = await check_instances(context_of(tx, 1))
