@@ -274,7 +274,7 @@ def check_start(view: View, instance: Expanded) -> None:
             raise Invalid(f'Failed start validation for device "{name}": {message}')
 
 
-def missing_networks(view: View, project: str, devices: Devices) -> list[str]:
+def missing_networks(view: View, project: str, devices: Mapping[str, Mapping[str, str]]) -> list[str]:
     """Return a warning for each deleted network that the NICs of a restored instance name."""
     names = {nic["network"] for nic in devices.values() if nic.get("type") == "nic" and nic.get("network")}
     missing = sorted(name for name in names if not find_network(view, name, project))

@@ -137,9 +137,11 @@ def test_stack_survives_an_evacuation_a_dead_host_and_its_deletion(
         name = cluster[3].get(f"/1.0/instances/shop-{service}?project={project}")["location"]
         return next(member for member in cluster.members if member.name == name)
 
+    def statuses() -> list[str]:
+        return [one["status"] for one in cluster[3].get("/1.0/cluster/failover")]
+
     def wait_protected() -> None:
         wait_status(cluster[3], address, "Protected")
-        statuses = lambda: [one["status"] for one in cluster[3].get("/1.0/cluster/failover")]  # noqa: E731
         within(120, "all are protected", lambda: statuses() == ["Protected"] * 4)
 
     address = f"{neighbor.host.address.rpartition('.')[0]}.{200 + (project != 'default')}"
