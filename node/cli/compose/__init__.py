@@ -19,7 +19,7 @@ from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.compose import executor, local_files, plan
 from lxdnode.node.cli.compose.files import Files
-from lxdnode.node.cli.compose.model import COPY, KEYS, PULLED, SERVICE, Json, Options, Owner, Refused, Site, Stack
+from lxdnode.node.cli.compose.model import COPY, PULLED, SERVICE, Json, Options, Owner, Refused, Site, Stack
 from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.project import Project
 from lxdnode.node.cli.compose.translation import translate
@@ -88,7 +88,7 @@ def up(
     named_users = [name for name, one in document["services"].items() if re.search("[^0-9:]", str(one.get("user", "")))]
     site = project.observe(named_users)
     if protect is None:
-        protect = any("cluster.failover" in one["config"].get(KEYS, "") for one in target.instances(site))
+        protect = plan.is_protected(project.owner, site, document["services"])
     if address is None:
         address = plan.present_address(project.owner, site, document["services"])
     try:

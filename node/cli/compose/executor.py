@@ -71,6 +71,11 @@ class Executor:
 
     def up(self, stack: Stack, site: Site, steps: list[Step]) -> None:
         """Carry out a plan, which is made again whenever more has become known."""
+        # An instance without protection cannot attach the volume of one that still has it.
+        for service in (one for one in stack.services if one.instance in site.instances):
+            keys = plan.unprotection(service, site.instances[service.instance])
+            if keys:
+                self._project.set_keys(service.instance, keys)
         # New instances come first, stopped and without volumes. That downloads their images before anything is
         # interrupted, and tells their members, addresses, users and VOLUME paths.
         count = max((number for number, step in enumerate(steps, 1) if _is_creation(step)), default=0)

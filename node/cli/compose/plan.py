@@ -9,6 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from lxdnode.drivers.config import is_true
 from lxdnode.node.cli.application_spec import Devices
 from lxdnode.node.cli.compose.model import (
     ADDRESS,
@@ -30,6 +31,7 @@ from lxdnode.node.cli.compose.model import (
 Action = Literal["create", "change", "update", "start", "delete"]
 Kind = Literal["network", "instance", "volume", "forward"]
 
+_FAILOVER = "cluster.failover"
 _LIVE_KEYS = ("boot.", "cluster.", "healthcheck", "limits.cpu", "limits.memory", "limits.processes", "user.")
 """The beginnings of the keys whose change needs no restart."""
 
@@ -64,6 +66,13 @@ def present_address(owner: Owner, site: Site, services: Collection[str]) -> str:
     return next(filter(None, forwarded + recorded), "")
 
 
+def is_protected(owner: Owner, site: Site, services: Collection[str]) -> bool:
+    """Return whether an earlier `up` has protected a stack. Orphans count only if none of `services` exists."""
+    configs = [one["config"] for one in owned_instances(owner, site).values()]
+    current = [config for config in configs if config.get(SERVICE) in services]
+    return any(_FAILOVER in config.get(KEYS, "") for config in current or configs)
+
+
 def merged(service: Service, instance: Json) -> Json:
     """Return an instance's `config` and `devices` as the file wants them, with those that the user has added."""
     config = instance["config"]
@@ -73,6 +82,14 @@ def merged(service: Service, instance: Json) -> Json:
         result[part] = {key: value for key, value in instance[part].items() if key not in managed} | wanted
     result["config"] |= {KEYS: json.dumps(sorted(service.config)), DEVICES: json.dumps(sorted(service.devices))}
     return result
+
+
+def unprotection(service: Service, instance: Json) -> dict[str, str]:
+    """Return the keys to set on an instance that is to lose the protection of an earlier `up`, or none."""
+    managed = json.loads(instance["config"].get(KEYS) or "[]")
+    if _FAILOVER in service.config or _FAILOVER not in managed:
+        return {}
+    return {_FAILOVER: "", KEYS: json.dumps([key for key in managed if key != _FAILOVER])}
 
 
 def differences(service: Service, instance: Json) -> list[str]:
@@ -139,7 +156,10 @@ def _conflicts(stack: Stack, site: Site) -> list[str]:
         places = members(stack, site, service)
         if len(places) > 1:
             group = ", ".join(sorted(one.name for one in companions(stack, service)))
-            problems.append(f"{group} must be on one member, but have parts on {', '.join(sorted(places))}. Move them")
+            problems.append(
+                f"{group} must be on one member, but have parts on {', '.join(sorted(places))}. "
+                'Move them with "lxd-node move"'
+            )
     return problems
 
 
@@ -161,6 +181,33 @@ def _second_writers(stack: Stack, site: Site) -> list[str]:
         for name, orphan in orphans(stack, site).items()
         for _source, path in sorted(written(service.devices) & written(orphan["devices"]))
     ]
+
+
+def _split_groups(stack: Stack, site: Site, deleted: Collection[str]) -> list[str]:
+    """Return a problem for each instance outside of the file that a change of protection would leave behind.
+
+    Instances that share a volume fail over only if all of them ask for it.
+    """
+    known = {service.instance for service in stack.services}.union(deleted)
+    problems = {}
+    for service in stack.services:
+        wanted = _FAILOVER in service.config
+        instance = site.instances.get(service.instance)
+        if not (_FAILOVER in differences(service, instance) if instance else wanted):
+            continue
+        for name in sorted(site.instances.keys() - known):
+            other = site.instances[name]
+            disks = (one for one in (other.get("expanded_devices") or other["devices"]).values() if "pool" in one)
+            shares = any(disk.get("source", "").partition("/")[0] in service.volumes for disk in disks)
+            has_failover = is_true((other.get("expanded_config") or other["config"]).get(_FAILOVER))
+            if shares and other["location"] in members(stack, site, service) and has_failover != wanted:
+                command = f"lxc config set {name} {_FAILOVER}={str(wanted).lower()} --project {stack.owner.project}"
+                remove = ", or pass --remove-orphans" if name in orphans(stack, site) else ""
+                problems[name] = (
+                    f"{service.name} fails over only together with {name}, which shares its volume and is no active "
+                    f'service. Run "{command}" first{remove}'
+                )
+    return list(problems.values())
 
 
 def _service_steps(service: Service, instance: Json | None) -> list[Step]:
@@ -190,10 +237,11 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
     """Return the steps that bring up a stack, in their order.
 
     Raises:
-        Refused: A name belongs to something else, what must be on one member is on several, or an orphan has the
-            data of a new service.
+        Refused: A name belongs to something else, what must be on one member is on several, an orphan has the
+            data of a new service, or only a part of a group would be protected.
     """
     problems = _conflicts(stack, site) + ([] if remove_orphans else _second_writers(stack, site))
+    problems += _split_groups(stack, site, orphans(stack, site) if remove_orphans else ())
     if problems:
         raise Refused(problems)
     owner = stack.owner

@@ -71,6 +71,18 @@ def test_protected_stack_serves_its_address_after_a_failover(
     assert "Nothing to change" in compose(api, path, "down", scope, "--volumes")
 
 
+@pytest.mark.release
+def test_service_joins_a_group_that_loses_its_protection(cluster: Cluster, shell_image: str, tmp_path: Path) -> None:
+    service = {"image": shell_image, "init": True, "volumes": ["data:/data"]}
+    path = write_stack(tmp_path / "pair", {"services": {"old": service}, "volumes": {"data": None}})
+    compose(cluster[1], path, "up", "--protect")
+    write_stack(path.parent, {"services": {"new": service, "old": service}, "volumes": {"data": None}})
+    compose(cluster[1], path, "up", "--no-protect")
+    assert not cluster[1].get("/1.0/cluster/failover")
+    assert "Nothing to change" in compose(cluster[1], path, "up")
+    compose(cluster[1], path, "down", "--volumes")
+
+
 def test_shared_volume_and_several_networks(cluster: Cluster, shell_image: str, tmp_path: Path) -> None:
     base = {"image": shell_image, "init": True}
     services = {

@@ -172,7 +172,7 @@ def test_all_problems_are_named_at_once() -> None:
         "a-b": {"volumes": ["v:/v"], "ports": ["80:81"]},
     }
     with pytest.raises(Refused) as refusal:
-        stack_of(services, protect=True)
+        stack_of(services, replace(SITE, can_fail_over=False), protect=True)
     places = [problem.partition(":")[0] for problem in refusal.value.problems]
     assert places == ["a_b.privileged", "a_b.network_mode", "a_b.ports", "a_b", "--protect"]
 
@@ -347,6 +347,25 @@ def test_orphan_stays_with_what_it_uses_until_it_is_removed() -> None:
     stack = stack_of({"web": {}}, site)
     assert plan.up(stack, site) == []
     assert outline(plan.up(stack, site, remove_orphans=True)) == ["delete shop-old", "delete volume", "delete network"]
+
+
+@pytest.mark.parametrize("protect", [True, False])
+def test_change_of_protection_does_not_split_a_group(protect: bool) -> None:
+    service = {"volumes": ["v:/data"]}
+    top = {"volumes": {"v": None}}
+    site = brought_up(stack_of({"web": service, "old": service, "alone": {}}, top=top, protect=not protect))
+    stack = stack_of({"web": service}, site, top, protect=protect)
+    with pytest.raises(Refused, match=f"only together with shop-old.* cluster.failover={str(protect).lower()} "):
+        plan.up(stack, site)
+    assert "change shop-web" in outline(plan.up(stack, site, remove_orphans=True))
+    assert plan.up(stack_of({"web": service}, site, top, protect=not protect), site) == []
+
+
+def test_orphan_does_not_bring_protection_back() -> None:
+    site = brought_up(stack_of({"old": {}}, protect=True))
+    assert plan.is_protected(OWNER, site, ["web"])
+    site = replace(site, instances={**site.instances, **brought_up(stack_of({"web": {}})).instances})
+    assert not plan.is_protected(OWNER, site, ["web"])
 
 
 def test_service_of_an_inactive_profile_is_no_orphan() -> None:
