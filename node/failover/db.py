@@ -155,6 +155,10 @@ class GroupReplica:
 
 def group_replicas(view: View, group: Sequence[Expanded]) -> list[GroupReplica]:
     """Return the replicas of a group on other members than its own, in the order of `replicas_of`."""
+    return list(groups.once(view, group, group_replicas, lambda: _find_group_replicas(view, group)))
+
+
+def _find_group_replicas(view: View, group: Sequence[Expanded]) -> list[GroupReplica]:
     instances = with_replica(view, group)
     records = [dict(replicas_of(view, one.id)) for one in instances]
     found = []
@@ -184,11 +188,13 @@ def standby_obstacles(view: View, instance: Expanded, states: Members) -> dict[i
         workload = failover_policy.workload(one)
         return placement.unsuitable(view, member, workload) or _name_conflict(view, one, member.number)
 
-    return {
-        member.number: next(filter(None, (obstacle(member, one) for one in group)), "")
-        for member in members(view)
-        if member.number != instance.record.member
-    }
+    others = [member for member in members(view) if member.number != instance.record.member]
+
+    def find() -> dict[int, str]:
+        return {member.number: next(filter(None, (obstacle(member, one) for one in group)), "") for member in others}
+
+    failed = tuple(frozenset(states.failed_pools(member.number)) for member in others)
+    return dict(groups.once(view, group, (standby_obstacles, failed), find))
 
 
 def _name_conflict(view: View, instance: Expanded, member: int) -> str:

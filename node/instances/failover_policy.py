@@ -35,7 +35,7 @@ def is_eligible(view: View, id: str) -> bool:
     instance = view.get(INSTANCES, id)
     if instance is None or instance.phase in ("pending", "deleting") or not is_requested(view, instance):
         return False
-    return member_db.is_clustered(view) and not obstacle(view, expand(view, id))
+    return view.cached((is_eligible, id), lambda: member_db.is_clustered(view) and not obstacle(view, expand(view, id)))
 
 
 def threshold(view: View) -> int:
@@ -174,8 +174,12 @@ def _cannot_share(disk: disks.Disk, instance: Expanded, other: Expanded) -> str:
 
 def _sharing_obstacle(view: View, instance: Expanded, group: list[Expanded]) -> str:
     """Return why an instance's volumes, or the instances that share them, cannot come along, or ""."""
-    for other in (other for other in group if other.id != instance.id):
-        if reason := obstacle(view, other) or volume_obstacle(view, other):
+
+    def find() -> list[tuple[Expanded, str]]:
+        return [(one, obstacle(view, one) or volume_obstacle(view, one)) for one in group]
+
+    for other, reason in groups.once(view, group, _sharing_obstacle, find) if len(group) > 1 else ():
+        if reason and other.id != instance.id:
             return f'it shares a volume with "{other.name}", which cannot fail over: {reason}'
     return volume_obstacle(view, instance)
 
@@ -183,7 +187,7 @@ def _sharing_obstacle(view: View, instance: Expanded, group: list[Expanded]) -> 
 def group_obstacle(view: View, instance: Expanded) -> str:
     """Return why an instance could not fail over with all of its volumes and their other users, or "" if it could."""
     group = groups.of(view, instance)
-    missing = groups.names((one for one in group if not is_requested(view, one.record)), without=instance)
+    missing = groups.names((one for one in group if not is_true(one.config.get(FAILOVER, ""))), without=instance)
     unprotected = missing and f"it fails over only together with {missing}: set {FAILOVER}=true there too"
     return _sharing_obstacle(view, instance, group) or unprotected
 

@@ -5,22 +5,41 @@ that shares nothing is a group of one. No record describes a group: it follows f
 group, which every change of a device, profile or volume would have to keep up to date.
 """
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from typing import TypeVar
 
 import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.records import Expanded, int_config
+from lxdnode.node.instances.records import INSTANCES, Expanded, expand, int_config
 from lxdnode.node.storage import disks
 from lxdnode.node.store.tables import Tx, View
 
+T = TypeVar("T")
 START_PRIORITY = "boot.autostart.priority"
 STOP_PRIORITY = "boot.stop.priority"
 
 
 def of(view: View, instance: Expanded) -> list[Expanded]:
     """Return the group of an instance, oldest first. It has `instance` itself, whatever that one's phase."""
+    if not disks.local(view, instance):
+        return [instance]
+    known = _known(view)
+    group = known.get(instance.id, {})
+    if group.get(instance.id) != instance:
+        group = _find(view, instance)
+        if _is_settled(instance) and view.get(INSTANCES, instance.id) and instance == expand(view, instance.id):
+            known.update(dict.fromkeys(group, group))
+    return [instance if id == instance.id else one for id, one in group.items()]
+
+
+def _known(view: View) -> dict[str, Mapping[str, Expanded]]:
+    """Return the groups that have been found in a view, by the ID of each of their instances."""
+    return view.cached(_known, dict[str, Mapping[str, Expanded]])
+
+
+def _find(view: View, instance: Expanded) -> Mapping[str, Expanded]:
     group = {instance.id: instance}
     unvisited = [instance]
     seen = set[str]()
@@ -31,7 +50,14 @@ def of(view: View, instance: Expanded) -> list[Expanded]:
             if user.id not in group:
                 group[user.id] = user
                 unvisited.append(user)
-    return sorted(group.values(), key=_age)
+    return {one.id: one for one in sorted(group.values(), key=_age)}
+
+
+def once(view: View, group: Sequence[Expanded], key: Hashable, compute: Callable[[], T]) -> T:
+    """Return a fact about a whole group as `View.cached` does. Each instance asks for it, and there may be hundreds."""
+    known = _known(view).get(group[0].id, {})
+    is_known = len(known) == len(group) and all(one is known.get(one.id) or one == known.get(one.id) for one in group)
+    return view.cached((key, next(iter(known))), compute) if is_known else compute()
 
 
 def carries(view: View, instance: Expanded, volume: str) -> bool:
@@ -39,18 +65,24 @@ def carries(view: View, instance: Expanded, volume: str) -> bool:
 
     That is its oldest user, so that a new instance does not cause a complete transfer.
     """
-    return all(_age(instance) <= _age(user) for user in _sharing(view, instance, volume))
+    return all(_age(instance) <= _age(oldest) for oldest in _sharing(view, instance, volume)[:1])
 
 
-def _sharing(view: View, instance: Expanded, volume: str) -> list[Expanded]:
+def _sharing(view: View, instance: Expanded, volume: str) -> Sequence[Expanded]:
+    """Return the users of a volume that are in an instance's project and on its member, oldest first."""
     # Read through a transaction, this would conflict with every change of any instance.
-    users = disks.other_users(view.peek if isinstance(view, Tx) else view, instance, volume)
-    return [
-        user
-        for user in users
-        if (user.project, user.record.member) == (instance.project, instance.record.member)
-        and user.record.phase not in ("pending", "deleting")
-    ]
+    source = view.peek if isinstance(view, Tx) else view
+    place = (instance.project, instance.record.member)
+
+    def find() -> list[Expanded]:
+        users = (user for user in disks.users(source, volume) if (user.project, user.record.member) == place)
+        return sorted(filter(_is_settled, users), key=_age)
+
+    return source.cached((_sharing, volume, place), find)
+
+
+def _is_settled(instance: Expanded) -> bool:
+    return instance.record.phase not in ("pending", "deleting")
 
 
 def _age(instance: Expanded) -> tuple[float, str]:

@@ -77,12 +77,16 @@ def _explain_sharing(view: View, instance: Expanded, staying: list[Expanded], ta
 
 def carried_by_all(view: View, group: Sequence[Expanded], target: int, *, needs_all: bool = False) -> Carried:
     """Return the volumes of `carried` for all instances of a move."""
-    ids = [one.id for one in group]
+    ids = {one.id for one in group}
     return [parts for one in group for parts in carried(view, one, target, needs_all=needs_all, group=ids)]
 
 
 def obstacles(view: View, group: Sequence[Expanded], *, needs_all: bool = False) -> dict[int, str]:
     """Return the errors of `carried_by_all` for the other members, by member ID."""
+    return dict(groups.once(view, group, (obstacles, needs_all), lambda: _find_obstacles(view, group, needs_all)))
+
+
+def _find_obstacles(view: View, group: Sequence[Expanded], needs_all: bool) -> dict[int, str]:
     errors = {}
     for member in members(view):
         try:

@@ -5,7 +5,7 @@ deletion. Features therefore resolve a disk here, and compare volume IDs.
 """
 
 import operator
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from lxdnode.drivers.config import is_true
@@ -95,10 +95,16 @@ def volume_ids(view: View, instance: Expanded) -> list[str]:
     return sorted({disk.volume for disk in of_instance(view, instance) if disk.volume})
 
 
-def users(view: View, volume: str) -> Iterator[Expanded]:
-    """Yield the instances that attach the custom volume with an ID, directly or through a profile."""
+def users(view: View, volume: str) -> Sequence[Expanded]:
+    """Return the instances that attach the custom volume with an ID, directly or through a profile."""
+    return view.cached((users, volume), lambda: tuple(_find_users(view, volume)))
+
+
+def _find_users(view: View, volume: str) -> Iterator[Expanded]:
     pool, record = volumes_db.locate(view, volume)
-    for id in _name_index.of(view).get((pool, record.name), ()):
+    named = view.cached(_NameIndex, lambda: _name_index.of(view)).get((pool, record.name), ())
+    # Other members and projects may have thousands of instances with a volume of this name.
+    for id, _record in volumes_db.potential_users(view, pool, record, named):
         instance = expand(view, id)
         if volume in volume_ids(view, instance):
             yield instance

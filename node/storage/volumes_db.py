@@ -2,8 +2,7 @@
 
 import re
 import uuid
-from collections.abc import Iterator, Mapping
-from weakref import WeakKeyDictionary
+from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
@@ -88,19 +87,18 @@ def all_volumes(view: View, pool_id: str) -> Iterator[tuple[str, Volume]]:
 
 
 _Index = dict[tuple[str, str, str], dict[int, str]]
-_indexes: WeakKeyDictionary[View, dict[str, _Index]] = WeakKeyDictionary()
-"""By snapshot and pool ID, the IDs of volumes by name. Resolving the disks of all instances would be quadratic."""
 
 
 def ids_by_member(view: View, pool_id: str, project: str, name: str, kind: VolumeKind = "custom") -> dict[int, str]:
     """Return the IDs of the volumes with the given name and type in a pool and project, by member ID."""
-    indexes = _indexes.setdefault(view, {}) if type(view) is View else {}  # The other views change with each write.
-    if pool_id not in indexes:
+
+    def build() -> _Index:  # Resolving the disks of all instances would otherwise be quadratic.
         index: _Index = {}
         for id, volume in all_volumes(view, pool_id):
             index.setdefault((volume.project, volume.kind, volume.name), {})[volume.member] = id
-        indexes[pool_id] = index
-    return dict(indexes[pool_id].get((project, kind, name), {}))
+        return index
+
+    return dict(view.cached((ids_by_member, pool_id), build).get((project, kind, name), {}))
 
 
 def ids_for_disk(view: View, project: str, disk: Mapping[str, str]) -> dict[int, str]:
@@ -512,14 +510,21 @@ def _using_instances(view: View, pool: str, volume: Volume) -> list[tuple[str, I
     ]
 
 
-def potential_users(view: View, pool: str, volume: Volume) -> list[tuple[str, Instance]]:
-    """Return the instances that could use a volume: those that see it, on its member unless the pool is shared."""
+def potential_users(
+    view: View, pool: str, volume: Volume, among: Iterable[str] | None = None
+) -> list[tuple[str, Instance]]:
+    """Return the instances that could use a volume: those that see it, on its member unless the pool is shared.
+
+    Args:
+        among: IDs of the instances to consider, if not all.
+    """
+    instances = view.all(INSTANCES) if among is None else ((id, view.get(INSTANCES, id)) for id in among)
     pool_record = view.get(POOLS, view.find(KIND, pool) or "")
     is_shared = pool_record is not None and registry.find(pool_record.driver).is_shared
     return [
         (id, instance)
-        for id, instance in view.all(INSTANCES)
-        if (is_shared or instance.member == volume.member) and _sees(view, instance.project, volume)
+        for id, instance in instances
+        if instance and (is_shared or instance.member == volume.member) and _sees(view, instance.project, volume)
     ]
 
 

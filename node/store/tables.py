@@ -6,9 +6,9 @@ Also maintains the indexes of names, references and claims on unique resources (
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from functools import cache
-from typing import Any, Generic, TypeVar, get_args, get_origin
+from typing import Any, ClassVar, Generic, TypeVar, cast, get_args, get_origin
 
 import msgspec
 
@@ -20,6 +20,7 @@ DEFAULT_PROJECT = "default"
 """The project that always exists. The names of global objects, such as pools and members, are indexed under it too."""
 
 R = TypeVar("R", bound="Record")
+T = TypeVar("T")
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -149,6 +150,9 @@ aliases use it.
 """
 
 
+_Results = dict[Hashable, object]
+
+
 class View:
     """Read-only snapshot of the cluster database that decodes records. It is cheap to create.
 
@@ -156,9 +160,27 @@ class View:
         on_read: Called before each record is decoded. It may raise to abort a long computation.
     """
 
+    _latest: ClassVar[tuple[State | None, _Results]] = (None, {})
+
     def __init__(self, state: State, on_read: Callable[[], None] | None = None) -> None:
         self.state = state
         self._on_read = on_read
+        self._results: _Results | None = None
+
+    def cached(self, key: Hashable, compute: Callable[[], T]) -> T:
+        """Return the result of `compute`, which views of the same data share under `key`. It must not be changed.
+
+        `compute` may depend on nothing but this view and the key. A transaction always calls it, to record its reads.
+        """
+        if self._results is None:
+            latest = View._latest  # One attribute, because slow transactions run in threads.
+            if latest[0] is not self.state:
+                latest = (self.state, {})
+                View._latest = latest
+            self._results = latest[1]
+        if key not in self._results:
+            self._results[key] = compute()
+        return cast(T, self._results[key])
 
     def raw_record(self, table: str, group: str, name: str) -> RawRecord | None:
         """Return the undecoded record stored under a key, or None."""
@@ -224,9 +246,11 @@ class _Preview(View):
         state: State,
         writes: Mapping[tuple[str, str], Mapping[str, bytes | None]],
         on_read: Callable[[], None] | None,
+        results: _Results,
     ) -> None:
         super().__init__(state, on_read)
         self._writes = writes
+        self._results = results
 
     def raw_record(self, table: str, group: str, name: str) -> RawRecord | None:
         if name not in self._writes.get((table, group), ()):
@@ -256,6 +280,7 @@ class Tx(View):
     def __init__(self, state: State, on_read: Callable[[], None] | None = None) -> None:
         super().__init__(state, on_read)
         self.peek = View(state, on_read)
+        self._preview_results: _Results = {}
         self.level = state.level
         self.is_mandatory = False
         """Whether this records what has happened on a host, so that budgets and address checks must not refuse it."""
@@ -297,6 +322,7 @@ class Tx(View):
         self._set(table.name, group, id, None)
 
     def _set(self, table: str, group: str, name: str, value: bytes | None) -> None:
+        self._preview_results.clear()
         self._writes[table, group, name] = value
         self._by_group.setdefault((table, group), {})[name] = value
 
@@ -356,7 +382,10 @@ class Tx(View):
 
     def preview(self) -> View:
         """Return a view that includes this transaction's writes, and whose reads cause no conflicts."""
-        return _Preview(self.state, self._by_group, self._on_read)
+        return _Preview(self.state, self._by_group, self._on_read, self._preview_results)
+
+    def cached(self, key: Hashable, compute: Callable[[], T]) -> T:
+        return compute()
 
     def fork(self) -> "Tx":
         """Return a transaction with the same writes, in which to try further ones. It must not be committed."""

@@ -1,13 +1,14 @@
 """Which instances form a group, and what moves, protection and failovers make of it."""
 
 from collections.abc import Callable, Mapping
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.failover import db
+from lxdnode.node.failover import db, status
 from lxdnode.node.failover.records import (
     DIVERGED,
     DIVERGENCES,
@@ -194,3 +195,38 @@ def test_forced_failover_starts_the_diverged_data_of_all() -> None:
     cluster.take_over(1)
     assert {db.chosen_copy(cluster.view, name, 1) for name in "ab"} == set(left)
     assert len(groups.of(cluster.view, cluster["a"])) == 2
+
+
+def test_work_for_each_instance_of_a_group_does_not_repeat_that_for_the_group() -> None:
+    members = Mock(
+        failed_pools=lambda _member: (),
+        reachable=lambda: {1, 2, 3},
+        replication_report=lambda _member: b"",
+        has_lost_quorum=lambda: False,
+        online=lambda: [Member(number=2, name="m2")],
+    )
+
+    def reads(names: str) -> int:
+        cluster = Database(dict.fromkeys(names, "x"), names)
+        cluster.replicate(names, 2)
+        on_read = Mock()
+        view = View(cluster.view.state, on_read)
+        edit = Tx(view.state, on_read)
+        for name in names:
+            status.status_of(view, cluster[name], members)
+            volumes.obstacles(view, groups.of(view, cluster[name]))
+            config = PROTECTED | {"cluster.failover.standby": "m2"}
+            edit.put(INSTANCES, name, msgspec.structs.replace(cluster[name].record, config=config))
+        failover_policy.check_transaction(edit)
+        return on_read.call_count
+
+    assert reads("abcdefghijkl") <= 2 * reads("abcdef")
+
+
+def test_group_follows_the_writes_of_a_transaction() -> None:
+    cluster = Database({"a": "x", "b": "x"})
+    tx = Tx(cluster.view.state)
+    view = tx.preview()
+    assert len(groups.of(view, cluster["a"])) == 2
+    tx.put(INSTANCES, "b", msgspec.structs.replace(cluster["b"].record, devices={}))
+    assert [len(groups.of(one, cluster["a"])) for one in (view, cluster.view)] == [1, 2]
