@@ -278,6 +278,17 @@ def put_replica(tx: Tx, id: str, owner: int, standby: int, replica: Replica, mov
     tx.put(REPLICAS, str(standby), replica, id)
 
 
+def discard_unneeded(tx: Tx, id: str) -> None:
+    """Discard the replicas of those in an instance's group that have nothing to replicate any longer.
+
+    Their roots are on shared storage, and others carry their volumes. Such a replica is not updated, and would count
+    as complete again if those others left.
+    """
+    for one in (one for one in groups.of(tx.peek, expand(tx.peek, id)) if not replicated_volumes(tx.peek, one)):
+        for member, replica in list(replicas_of(tx, one.id)):
+            tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="discarded"), one.id)
+
+
 def _is_returned_standby(view: View, id: str, member: int, replica: Replica) -> bool:
     """Return whether a replica is the one from which the configured standby is about to catch up."""
     return replica.is_outdated and _is_configured_standby(view, expand(view, id), member)

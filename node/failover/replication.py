@@ -19,7 +19,7 @@ import trio
 from lxdnode.drivers.storage import registry, rsync
 from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume
 from lxdnode.drivers.storage.replicas import Captured, Replicas
-from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.failover import db, freshness, status
 from lxdnode.node.failover.change_detection import ChangeDetector
 from lxdnode.node.failover.records import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
@@ -155,6 +155,8 @@ class Replication:
         replicas = {
             one.id: view.get(REPLICAS, str(standby), one.id) or Replica() for one in db.with_replica(view, group)
         }
+        if not replicas:  # The status says why.
+            return
         key = freshness.key_of(db.merge(list(replicas.values())))
         now = time.time()
         if progress.outdated == key or not self._has_all_volumes(view, group, replicas):
@@ -226,7 +228,11 @@ class Replication:
     async def _replicate(self, ids: list[str], current: Mapping[str, Replica] | None) -> float:
         node = self._node
         await node.store.confirm()
-        standby = await self._assign_standby(self._unchanged_group(ids))
+        group = self._unchanged_group(ids)
+        if not db.with_replica(node.store.view(), group):
+            reason = failover_policy.group_obstacle(node.store.view(), group[0])
+            raise Invalid(f'Instance "{group[0].name}" has nothing to replicate: {reason or "it is on shared storage"}')
+        standby = await self._assign_standby(group)
         view = node.store.view()
         sent = db.with_replica(view, self._unchanged_group(ids))
         previous = {one.id: db.current_replica(view, one.id, node.member, standby) for one in sent}
@@ -247,6 +253,8 @@ class Replication:
                 raise NodeError(str(error)) if standby in node.members.reachable() else error from None
             for id, request in requests.items():
                 await self._prune(id, request.replica)
+            for id in set(ids) - requests.keys():  # See `db.discard_unneeded`.
+                await prune_all(self._storage, SENT + id, partial(self._cached_parents, id))
             return _taken_at(requests)
         raise Interrupted("The transfer was aborted for another operation on the instance")
 

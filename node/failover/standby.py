@@ -51,6 +51,7 @@ class Standby:
         def put_all(tx: Tx) -> None:
             for one, own in requests.items():
                 db.put_replica(tx, one, request.member, node.member, own.replica, request.move)
+            db.discard_unneeded(tx, id)
 
         async with node.locks.hold_all_named((RECEIVED + one for one in requests), "replicate"):
             await (node.store.catch_up() if request.move else node.store.confirm())

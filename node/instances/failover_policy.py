@@ -275,7 +275,13 @@ def _check_sharing(view: View, instance: Expanded, old: list[disks.Disk], *, was
     for disk in disks.added(old, disks.of_instance(view, instance)):
         refusal = f'Cannot attach volume "{disk.name}" to instance "{instance.name}"'
         for user in disks.other_users(view, instance, disk.volume) if disk.volume else ():
-            if not is_requested(view, user.record):
+            if user.project != instance.project:  # The client may not know of that instance.
+                if was_protected or is_requested(view, user.record):
+                    raise Invalid(
+                        f"{refusal}: an instance of another project attaches it, and one of the two has "
+                        f"{FAILOVER}=true. Use another volume"
+                    )
+            elif not is_requested(view, user.record):
                 if was_protected:
                     raise Invalid(f'{refusal}: "{user.name}" attaches it too. Set {FAILOVER}=true there first')
             elif _cannot_share(disk, instance, user) or (is_own and obstacle(view, instance)):

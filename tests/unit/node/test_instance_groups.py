@@ -1,10 +1,11 @@
 """Which instances form a group, and what moves, protection and failovers make of it."""
 
 from collections.abc import Callable, Mapping
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
 import msgspec
 import pytest
+import trio
 
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.errors import Invalid, NodeError
@@ -20,11 +21,15 @@ from lxdnode.node.failover.records import (
     Lease,
     Replica,
 )
+from lxdnode.node.failover.replication import ReplicaRequest, Replication
+from lxdnode.node.failover.standby import Standby
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.records import INSTANCES, Expanded, Instance, expand
+from lxdnode.node.locks import Locks
 from lxdnode.node.members.records import CLUSTERS, MEMBERS, Cluster, Member
 from lxdnode.node.moves import volumes
+from lxdnode.node.projects.records import PROJECTS, Project
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
 from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, Volume
@@ -230,3 +235,66 @@ def test_group_follows_the_writes_of_a_transaction() -> None:
     assert len(groups.of(view, cluster["a"])) == 2
     tx.put(INSTANCES, "b", msgspec.structs.replace(cluster["b"].record, devices={}))
     assert [len(groups.of(one, cluster["a"])) for one in (view, cluster.view)] == [1, 2]
+
+
+def on_ceph(cluster: Database, name: str) -> None:
+    """Put an instance's root disk on shared storage."""
+
+    def add_pool(tx: Tx) -> None:
+        tx.put(POOLS, "ceph", Pool(name="ceph", driver="ceph"))
+        tx.register_name(KIND, "ceph", "ceph")
+
+    cluster.commit(add_pool)
+    cluster.change(name, pool="ceph")
+
+
+async def never(_argument: object) -> None:
+    await trio.sleep_forever()
+
+
+def node_of(cluster: Database) -> MagicMock:
+    async def transact(func: Callable[[Tx], object], **_details: object) -> None:
+        cluster.commit(func)
+
+    store = AsyncMock(view=lambda: cluster.view, transact=transact)
+    return MagicMock(member=2, store=store, locks=Locks(), watermark=AsyncMock())
+
+
+async def test_replica_is_discarded_when_an_older_instance_carries_all_its_volumes() -> None:
+    cluster = Database({"a": "", "b": "x"}, "ab")
+    on_ceph(cluster, "b")
+    cluster.replicate("ab", 2)
+    cluster.change("a", devices=devices("x"))
+    copies = tuple(
+        Copy(parts[-1], f"new-{parts[-1].id}") for parts in db.replicated_volumes(cluster.view, cluster["a"])
+    )
+    node = node_of(cluster)
+    node.peers.wait_offline = never
+    node.log.wait_until = never
+    with patch.multiple(Standby, _prepare=AsyncMock(), _fetch=AsyncMock(), _prune=AsyncMock()):
+        await Standby(node, Mock()).receive("a", ReplicaRequest(1, Replica(copies, 99), {"new-x": ""}))
+    cluster.change("a", devices={})
+    assert not any(found.is_usable for found in db.group_replicas(cluster.view, [cluster["b"]]))
+
+
+async def test_nothing_is_replicated_while_only_an_unprotected_instance_has_anything_to_send() -> None:
+    cluster = Database({"a": "x", "b": "x"}, "b")
+    on_ceph(cluster, "b")
+    node = node_of(cluster)
+    node.member = 1
+    node.local_state.get.return_value = None
+    replication = Replication(node, Mock(), Mock(), Mock(expand_with_pending=cluster.__getitem__))
+    await replication.refresh("b")
+    with pytest.raises(Invalid, match="only together with a"):
+        await replication.replicate("b")
+
+
+@pytest.mark.parametrize("protected", ["a", "b", "ab"])
+def test_refusal_names_no_instance_of_another_project(protected: str) -> None:
+    cluster = Database({"a": "x", "b": ""}, protected)
+    cluster.commit(lambda tx: tx.put(PROJECTS, "other", Project(name="other")))
+    cluster.commit(lambda tx: tx.register_name(PROJECTS.kind, "other", "other"))
+    cluster.change("b", project="other")
+    with pytest.raises(Invalid, match="an instance of another project") as refusal:
+        cluster.change("b", devices=devices("x"))
+    assert '"a"' not in str(refusal.value)

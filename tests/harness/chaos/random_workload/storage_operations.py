@@ -217,7 +217,7 @@ def trash_restore(model: Model, one: Item, name: str) -> Operation:
         try:
             return request("POST", path, {"name": name})(member)
         except ApiError as error:
-            if not re.search("would attach another volume|it fails over together with", str(error)):
+            if not re.search("would attach another volume|fails over together with|another project", str(error)):
                 raise
         return request("POST", path, {"name": name, "without_devices": [*one.disks]})(member)
 
