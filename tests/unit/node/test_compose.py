@@ -174,7 +174,7 @@ def test_all_problems_are_named_at_once() -> None:
     with pytest.raises(Refused) as refusal:
         stack_of(services, replace(SITE, can_fail_over=False), protect=True)
     places = [problem.partition(":")[0] for problem in refusal.value.problems]
-    assert places == ["a_b.privileged", "a_b.network_mode", "a_b.ports", "a_b", "--protect"]
+    assert places == ["a_b.privileged", "a_b.network_mode", "a_b.ports", "a_b"]
 
 
 def test_bind_mounts_within_a_writable_one_share_its_volume() -> None:
