@@ -344,6 +344,7 @@ class Evacuations:
 
     async def _start_or_return(self, job: Job, ids: list[str], source: int, former_name: str = "") -> None:
         """Start instances that have been moved. If one cannot start there, move all back to `source` and start them."""
+        ids = [id for id in ids if self._node.store.view().get(INSTANCES, id)] or ids
         target = self._get(ids[0]).record.member
         try:
             await self._start(job, ids)
@@ -376,9 +377,13 @@ class Evacuations:
         await self._on_owner(id, "relocate", request, partial(self.steps.relocate, id, request, job.requestor))
 
     async def _start(self, job: Job, ids: Sequence[str]) -> None:
-        await groups.start_in_order(map(self._get, ids), partial(self._start_one, job))
+        view = self._node.store.view()
+        existing = (expand(view, id) for id in ids if view.get(INSTANCES, id))  # A client may have deleted one.
+        await groups.start_in_order(existing, partial(self._start_one, job))
 
     async def _start_one(self, job: Job, id: str) -> bool:
+        if self._node.store.view().get(INSTANCES, id) is None:
+            return False
         instance = self._get(id)
         if not (instance.status.stopped_for or (instance.status.state == STOPPED and policy.should_run(instance))):
             return False
