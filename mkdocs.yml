@@ -62,6 +62,7 @@ nav:
   - Reference:
       - reference/configuration.md
       - reference/commands.md
+      - command-output.md
       - reference/rest-api.md
       - reference/extensions.md
       - reference/entitlements.md

@@ -52,7 +52,9 @@ class _LazyCommands(UserDict[str, Any]):
     """Imports a command's module when the command is looked up. Importing all of them takes a third of a second."""
 
     def __getitem__(self, name: str) -> Any:
-        return getattr(import_module(f"{__name__}.{self.data[name]}"), name.replace("-", "_"))
+        from lxdnode.node.cli.output import with_whole_summaries  # Not before, because it imports yaml.
+
+        return with_whole_summaries(getattr(import_module(f"{__name__}.{self.data[name]}"), name.replace("-", "_")))
 
 
 @click.group(commands=_LazyCommands(_MODULES), context_settings={"help_option_names": ["-h", "--help"]})

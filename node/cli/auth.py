@@ -12,7 +12,7 @@ from lxdnode.node.cli.auth_arguments import IDENTITIES, find_identity, identity_
 from lxdnode.node.cli.auth_groups import group
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable, format_option, show
+from lxdnode.node.cli.output import confirm, escape_unprintable, format_option, show, yes_option
 
 _GRANTS = "/1.0/auth/grants"
 _EXIT_DENIED = 3
@@ -174,7 +174,12 @@ def create(directory: str | None, groups: tuple[str, ...], name: str, certificat
 @identity.command()
 @directory_option
 @click.argument("who", metavar="IDENTITY")
-def delete(directory: str | None, who: str) -> None:
+@yes_option
+def delete(directory: str | None, who: str, yes: bool) -> None:
     """Delete an identity. A person can log in again: to prevent that, use `auth block`."""
     client = Client(state_directory(directory))
-    client.request("DELETE", identity_url(client, who))
+    url = identity_url(client, who)
+    found = client.request("GET", url)
+    effect = f"{arguments.shorten(arguments.reference(found))} ({found['name']}) will lose all of its roles and groups"
+    confirm(client, f"Delete the identity {who}?", yes, effect=effect, is_routine=True)
+    client.request("DELETE", url)

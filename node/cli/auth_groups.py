@@ -9,7 +9,7 @@ from lxdnode.node.cli import auth_arguments as arguments
 from lxdnode.node.cli.auth_arguments import identity_url, object_url, on_instance, on_project
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import format_option, show
+from lxdnode.node.cli.output import confirm, format_option, show, yes_option
 
 _GROUPS = "/1.0/auth/groups"
 _MAPPINGS = "/1.0/auth/identity-provider-groups"
@@ -57,9 +57,14 @@ def rename(directory: str | None, name: str, new_name: str) -> None:
 @group.command()
 @directory_option
 @click.argument("name", metavar="GROUP")
-def delete(directory: str | None, name: str) -> None:
+@yes_option
+def delete(directory: str | None, name: str, yes: bool) -> None:
     """Delete a group. Its members lose its permissions."""
-    Client(state_directory(directory)).request("DELETE", object_url(_GROUPS, name))
+    client = Client(state_directory(directory))
+    permissions = client.request("GET", object_url(_GROUPS, name))["permissions"]
+    effect = f"The members of {name} will lose its permissions: {', '.join(map(_describe, permissions)) or 'none'}"
+    confirm(client, f"Delete the group {name}?", yes, effect=effect, is_routine=True)
+    client.request("DELETE", object_url(_GROUPS, name))
 
 
 @group.command()

@@ -14,11 +14,12 @@ from lxdnode.node.cli.arguments import parse_settings
 from lxdnode.node.cli.backup_targets import Login, login_options, read_key, run_operation
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable, progress, show
+from lxdnode.node.cli.output import TIME_FORMAT, confirm, escape_unprintable, format_time, progress, show, yes_option
 
 _RECOVERY = "/internal/backup-recovery"
 _STANDALONE = "none"
 _AGAIN = "lxd-node backup recover"
+_TIME = click.DateTime([*click.DateTime().formats, TIME_FORMAT])
 
 
 @click.command()
@@ -34,12 +35,17 @@ _AGAIN = "lxd-node backup recover"
 @click.option(
     "--member", "members", multiple=True, metavar="OLD=NEW", help="Put an old member's workloads on a new one."
 )
-@click.option("--before", type=click.DateTime(), help="Ignore the backups after this time, in UTC.")
+@click.option(
+    "--before",
+    type=_TIME,
+    metavar="TIME",
+    help="Ignore the backups after this time in UTC, such as 2027-01-31T18:00:00.",
+)
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
 @click.option("--configuration-only", is_flag=True, help="Stop before the workloads, so that other servers can join.")
 @click.option("--old-cluster-is-gone", is_flag=True, help="Start the workloads, and resume backups and pruning.")
 @click.option("--ignore-failures", is_flag=True, help="Confirm even though some objects cannot be restored.")
-@click.option("--yes", is_flag=True, help="Do not ask before carrying out the plan.")
+@yes_option
 @click.argument("location", required=False)
 def recover(
     directory: str | None,
@@ -74,9 +80,9 @@ def recover(
     _show_plan(client, plan, new_pools)
     if dry_run:
         return
-    if not yes and not (plan["is_begun"] and all(step["is_done"] for step in plan["steps"])):
+    if not (plan["is_begun"] and all(step["is_done"] for step in plan["steps"])):
         question = "Continue?" if plan["is_begun"] else "This replaces the configuration of this server. Continue?"
-        click.confirm(question, abort=True)
+        confirm(client, question, yes)
     if not plan["is_begun"]:
         _restore_configuration(client, body | {"configuration": plan["configuration"]}, new_pools)
         plan = _plan(client, {"members": body["members"]})
@@ -110,10 +116,6 @@ def _parse_pools(pools: tuple[str, ...], plan: Any) -> dict[str, tuple[str, str]
     return parsed
 
 
-def _time(seconds: float) -> str:
-    return f"{datetime.fromtimestamp(seconds, UTC):%F %H:%M} UTC"
-
-
 def _members(step: Any, is_begun: bool) -> str:
     new = step["member"] if is_begun and step["member"] != _STANDALONE else "this server"
     return new if step["source"] == _STANDALONE else f"{step['source']} -> {new}"
@@ -121,7 +123,7 @@ def _members(step: Any, is_begun: bool) -> str:
 
 def _show_plan(client: Client, plan: Any, new_pools: dict[str, tuple[str, str]]) -> None:
     state = "has been restored" if plan["is_begun"] else "will be restored"
-    click.echo(f"The configuration of {_time(plan['created_at'])} {state}")
+    click.echo(f"The configuration of {format_time(plan['created_at'])} {state}")
     present = {pool["name"]: pool["driver"] for pool in client.request("GET", "/1.0/storage-pools?recursion=1")}
     for pool in [] if plan["is_begun"] else plan["pools"]:
         name = pool["name"]
@@ -145,7 +147,7 @@ def _show_plan(client: Client, plan: Any, new_pools: dict[str, tuple[str, str]])
     rows = [
         step
         | {
-            "backup_of": _time(step["created_at"]) if step["backup"] else "none: it is created empty",
+            "backup_of": format_time(step["created_at"]) if step["backup"] else "none: it is created empty",
             "size": format_size(step["size"]),
             "member": _members(step, plan["is_begun"]),
             "volumes": " ".join(step["volume_names"].values()) if step["kind"] == "instance" else "",

@@ -15,12 +15,19 @@ from typing import Any
 from urllib.parse import quote, urlsplit
 
 import click
-import yaml
 
 from lxdnode.node.cli.arguments import parse_settings
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import format_option, progress, show
+from lxdnode.node.cli.output import (
+    confirm,
+    format_option,
+    object_format_option,
+    progress,
+    show,
+    show_object,
+    yes_option,
+)
 
 _TARGETS = "/1.0/backup-targets"
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -112,11 +119,11 @@ def _ask_for_host_key(location: str) -> str:
         raise ApiError(f"{url.hostname} does not answer on SSH. Check the location: sftp://USER@HOST[:PORT]/PATH")
     kind, key = next((key for key in keys if key[0] == "ssh-ed25519"), keys[0])
     fingerprint = base64.b64encode(hashlib.sha256(base64.b64decode(key)).digest()).decode().rstrip("=")
-    click.confirm(f"The {kind} key of {url.hostname} is SHA256:{fingerprint}. Is that correct?", abort=True)
+    confirm(url.hostname, f"Is SHA256:{fingerprint} its {kind} key?", False, option="--ssh-host-key")
     return f"{kind} {key}"
 
 
-def _new_key(file: Path | None) -> str:
+def _new_key(client: Client, file: Path | None) -> str:
     """Return the key in a file, or else a new one that the administrator has been given."""
     if file and file.exists():
         return _read(file)
@@ -125,7 +132,7 @@ def _new_key(file: Path | None) -> str:
         if not sys.stdin.isatty():
             raise click.UsageError("Without a terminal, name the file for the repository's key with --key-file")
         click.echo(f"The backups will be encrypted with this key. Without it, nothing can be restored:\n\n  {key}\n")
-        click.confirm("Have you saved it outside this cluster?", abort=True)
+        confirm(client, "Have you saved the key outside this cluster?", False, option="--key-file")
         return key
     try:
         with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as opened:
@@ -184,7 +191,7 @@ def add(
     client = Client(state_directory(directory))
     fields = login.fields(location)
     fields["config"] |= parse_settings(settings) | ({"append_only": "true"} if append_only else {})
-    body = {"name": name, "location": location, "description": description, "key": _new_key(key_file), **fields}
+    body = {"name": name, "location": location, "description": description, "key": _new_key(client, key_file), **fields}
     run_operation(client, "checking the target", "POST", _TARGETS, body)
     click.echo(f'Added backup target "{name}"')
     if not client.request("GET", "/1.0")["config"].get("backups.schedule"):
@@ -198,24 +205,16 @@ def list_targets(directory: str | None, style: str) -> None:
     """List the targets."""
     rows = Client(state_directory(directory)).request("GET", f"{_TARGETS}?recursion=1")
     rows = [row | {"problem": row["damage"] or row["error"]} for row in rows]
-    show(with_short_times(rows, style), ("name", "location", "verified_at", "pruned_at", "problem"), style)
-
-
-def with_short_times(rows: list[dict[str, Any]], style: str) -> list[dict[str, Any]]:
-    """Return rows for a table with their `*_at` fields cut to the minute, in UTC."""
-
-    def short(name: str, value: Any) -> Any:
-        return f"{value[:16].replace('T', ' ')} UTC" if value and name.endswith("_at") and style == "table" else value
-
-    return [{name: short(name, value) for name, value in row.items()} for row in rows]
+    show(rows, ("name", "location", "verified_at", "pruned_at", "problem"), style)
 
 
 @target.command("show")
 @directory_option
+@object_format_option
 @click.argument("name")
-def show_target(directory: str | None, name: str) -> None:
+def show_target(directory: str | None, style: str, name: str) -> None:
     """Show the target NAME, without its key and credentials."""
-    click.echo(yaml.safe_dump(Client(state_directory(directory)).request("GET", _url(name)), sort_keys=False), nl=False)
+    show_object(Client(state_directory(directory)).request("GET", _url(name)), style)
 
 
 @target.command("set")
@@ -250,14 +249,14 @@ def set_target(
 
 @target.command()
 @directory_option
-@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+@yes_option
 @click.argument("name")
 def remove(directory: str | None, yes: bool, name: str) -> None:
     """Remove the target NAME and forget its key. The backups stay in the repository."""
     client = Client(state_directory(directory))
-    client.request("GET", _url(name))
-    if not yes:
-        click.confirm(f'The backups on "{name}" can then be read only with your copy of the key. Continue?', abort=True)
+    location = client.request("GET", _url(name))["location"]
+    effect = f"The backups in {location} can then be read only with your copy of the key"
+    confirm(client, f"Remove the backup target {name}?", yes, effect=effect)
     client.request("DELETE", _url(name))
 
 

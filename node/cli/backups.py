@@ -1,7 +1,6 @@
 """The `lxd-node backup` commands."""
 
 import shlex
-import sys
 from contextlib import suppress
 from typing import Any
 from urllib.parse import quote, urlencode
@@ -11,10 +10,10 @@ import click
 from lxdnode.drivers.config import format_size
 from lxdnode.node.cli.arguments import current_project, project_option, report_change
 from lxdnode.node.cli.backup_recovery import recover
-from lxdnode.node.cli.backup_targets import follow, run_operation, target, with_short_times
+from lxdnode.node.cli.backup_targets import follow, run_operation, target
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable, format_option, show
+from lxdnode.node.cli.output import confirm, escape_unprintable, format_option, format_time, show, yes_option
 
 _BACKUPS = "/1.0/offsite-backups"
 _SEE_LIST = 'See "lxd-node backup list"'
@@ -60,7 +59,7 @@ def status(directory: str | None, style: str, project: str | None) -> None:
     rows = Client(state_directory(directory)).request("GET", f"/1.0/backup-status?{urlencode(_scope(project))}")
     rows = rows["subjects"]
     columns = ("project", "kind", "name", "target", "schedule", "status", "last_backup_at", "next_backup_at")
-    show(with_short_times(rows, style), columns, style)
+    show(rows, columns, style)
     for line in dict.fromkeys(f"{_label(row)} uses {data}" for row in rows for data in row["uncovered"]):
         click.echo(f"Not in any backup: {escape_unprintable(line)}", err=True)
     problems: dict[str, list[str]] = {}
@@ -202,7 +201,7 @@ def list_backups(directory: str | None, style: str, project: str | None, name: s
         "status",
         "group",
     )
-    show(with_short_times(rows, style), columns, style)
+    show(rows, columns, style)
 
 
 def _choose(
@@ -263,7 +262,7 @@ def _choose(
 )
 @click.option("--file-to", "destination", default="", metavar="PATH", help="Another path for --file.")
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
-@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+@yes_option
 @click.argument("name")
 def restore(
     directory: str | None,
@@ -304,8 +303,7 @@ def restore(
     }
     url = f"{_BACKUPS}/{row['id']}/restore?{urlencode({'target': member} if member else {})}"
     plan = run_operation(client, "planning", "POST", url, body | {"dry_run": True})["plan"]
-    taken_at = with_short_times([row], "table")[0]["created_at"]
-    click.echo(f"Backup {row['id']} of {taken_at}:")
+    click.echo(f"Backup {row['id']} of {format_time(row['created_at'])}:")
     for change in plan:
         click.echo(escape_unprintable(f"  {_describe(change)}"))
         for warning in change["warnings"]:
@@ -313,8 +311,8 @@ def restore(
     if dry_run:
         return
     is_risky = any(one["action"] == "overwrite" or one["used_by"] or one["warnings"] for one in plan)
-    if is_risky and not yes and sys.stdin.isatty():
-        click.confirm("Continue?", abort=True)
+    if is_risky:
+        confirm(client, "Continue?", yes, is_routine=True)
     done = run_operation(client, f"restoring {escape_unprintable(name)}", "POST", url, body | {"plan": plan})
     group = [] if path else [one["name"] for one in plan if one["kind"] == "instance"]
     others = [one for one in group if one != (new_name or name)]
@@ -372,14 +370,15 @@ def test(
 
 @backup.command()
 @directory_option
-@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+@yes_option
 @click.argument("id")
 def delete(directory: str | None, yes: bool, id: str) -> None:
     """Delete the backup with an ID from its target, even if it is the last one of its object."""
     client = Client(state_directory(directory))
     url = f"{_BACKUPS}/{quote(id, safe='')}"
     row = client.request("GET", url)
-    if not yes:
-        click.confirm(f"Delete this backup of {_label(row)}{_with_group(row['group'])} for good?", abort=True)
+    objects = _label(row) + _with_group(row["group"])
+    effect = f"Backup {row['id']} on {row['target']} has {objects} as of {format_time(row['created_at'])}"
+    confirm(client, "Permanently delete this backup?", yes, effect=effect)
     run_operation(client, "deleting", "DELETE", url)
     click.echo(f"Deleted backup {row['id']} of {_label(row)}{_with_group(row['group'])}")

@@ -7,8 +7,10 @@ import click
 
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import confirm, yes_option
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+_EFFECT = "The present key will be deleted. Clients that have pinned its certificate must accept the new one"
 
 
 @click.command()
@@ -18,14 +20,17 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 @click.option(
     "--member", metavar="NAME", help="Replace the certificate of cluster member NAME instead of the local one."
 )
-def certificate(directory: str | None, certificate: Path, key: Path, member: str | None) -> None:
+@yes_option
+def certificate(directory: str | None, certificate: Path, key: Path, member: str | None, yes: bool) -> None:
     """Replace a member's own certificate and key with the PEM files CERTIFICATE and KEY.
 
     A standalone server presents this certificate to its clients. In a cluster, members use it to authenticate each
     other, and all members must be online.
     """
     path = "/internal/certificate" + (f"?target={quote(member, safe='')}" if member else "")
-    Client(state_directory(directory)).request("PUT", path, {"certificate": _text(certificate), "key": _text(key)})
+    client = Client(state_directory(directory))
+    confirm(client, f"Replace the certificate of {member or 'the server'}?", yes, effect=_EFFECT, is_routine=True)
+    client.request("PUT", path, {"certificate": _text(certificate), "key": _text(key)})
     click.echo("The certificate was replaced")
 
 
@@ -33,13 +38,16 @@ def certificate(directory: str | None, certificate: Path, key: Path, member: str
 @directory_option
 @click.argument("certificate", type=_FILE)
 @click.argument("key", type=_FILE)
-def cluster_certificate(directory: str | None, certificate: Path, key: Path) -> None:
+@yes_option
+def cluster_certificate(directory: str | None, certificate: Path, key: Path, yes: bool) -> None:
     """Replace the cluster's certificate and key with the PEM files CERTIFICATE and KEY.
 
     Offline members switch when they come back. Clients that pinned the old certificate must accept the new one.
     """
     body = {"cluster_certificate": _text(certificate), "cluster_certificate_key": _text(key)}
-    Client(state_directory(directory)).request("PUT", "/1.0/cluster/certificate", body)
+    client = Client(state_directory(directory))
+    confirm(client, "Replace the cluster's certificate?", yes, effect=_EFFECT, is_routine=True)
+    client.request("PUT", "/1.0/cluster/certificate", body)
     click.echo("The cluster's certificate was replaced")
 
 

@@ -46,6 +46,9 @@ class Client:
         self.socket = directory / "unix.socket"
         self._timeout = timeout
 
+    def __str__(self) -> str:
+        return "this server"
+
     def request(self, method: str, path: str, body: object = None) -> Any:
         """Send an API request and return the response's `metadata`.
 

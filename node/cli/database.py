@@ -55,11 +55,12 @@ def history(directory: str | None, style: str, diff: bool, **wanted: Any) -> Non
     disk, tail = contents.disk, history_files.clip(contents.tail, 0, contents.commit)
 
     def ask(values: dict[str, str]) -> Any:
+        view = View(contents.state)
         try:
-            matches = queries.find(disk, queries.parse_query(values, View(contents.state)), [tail])
+            matches = queries.find(disk, queries.parse_query(values, view), [tail])
         except Invalid as error:
             raise ApiError(str(error)) from error
-        return msgspec.to_builtins(matches)
+        return msgspec.to_builtins(queries.with_member_names(view, matches))
 
     print_history(collect(ask, wanted), style, diff)
 

@@ -1,6 +1,5 @@
 """The `lxd-node failover` commands."""
 
-from datetime import datetime
 from functools import partial
 from typing import Any
 from urllib.parse import quote
@@ -11,7 +10,7 @@ from lxdnode.node.cli.addresses import ADDRESSES
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable, format_option, progress, show
+from lxdnode.node.cli.output import confirm, escape_unprintable, format_option, format_time, progress, show, yes_option
 
 _COLUMNS = ("project", "name", "location", "status", "standby", "replica_age", "group", "message")
 _DIVERGED = "/1.0/diverged-data"
@@ -59,7 +58,7 @@ def replicate(directory: str | None, project: str, name: str) -> None:
 @failover.command()
 @directory_option
 @project_option
-@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+@yes_option
 @click.option("--copy", metavar="COPY", default="", help="The copy to start if the instance has no replica.")
 @click.argument("name")
 def force(directory: str | None, project: str, yes: bool, copy: str, name: str) -> None:
@@ -82,15 +81,13 @@ def force(directory: str | None, project: str, yes: bool, copy: str, name: str) 
     if status["copies"]:
         copy = _choose_copy(status, copy, may_ask=not yes)
     elif status["replica_taken_at"]:
-        taken_at = datetime.fromisoformat(status["replica_taken_at"])
         click.echo(
-            f"The replica on {status['standby']} is from {taken_at:%F %T} UTC. "
+            f"The replica on {status['standby']} is from {format_time(status['replica_taken_at'])}. "
             f"Unless {status['location']} can still send them, the writes of the last {status['replica_age']} seconds "
             "will be missing. They then stay on that member as diverged data."
         )
-    if not yes:
-        where = f"from {copy}" if copy else "on another member"
-        click.confirm(f"Stop {name} of project {project} on {status['location']}, and start it {where}?", abort=True)
+    where = f"from {copy}" if copy else "on another member"
+    confirm(client, f"Stop {name} of project {project} on {status['location']}, and start it {where}?", yes)
     with progress(f"waiting until {name} has certainly stopped, and failing over"):
         client.request("POST", _url(project, name, "failover"), {"accept_loss": True, "copy": copy})
     status = client.request("GET", _url(project, name, "state"))["failover"]
@@ -118,13 +115,7 @@ def _choose_copy(status: dict[str, Any], given: str, *, may_ask: bool) -> str:
 
 def _show_copies(copies: list[dict[str, Any]], style: str, *first: str) -> None:
     """Print copies in a format of `show`, with the columns `first` before the usual ones."""
-    if style == "table":
-        copies = [copy | {key: _utc(copy[key]) for key in ("since", "until")} for copy in copies]
     show(copies, (*first, "name", "location", "since", "until", "problem"), style)
-
-
-def _utc(time: str | None) -> str:
-    return f"{datetime.fromisoformat(time):%F %T} UTC" if time else ""
 
 
 @failover.group()
@@ -165,14 +156,13 @@ def open_diverged(directory: str | None, project: str, name: str) -> None:
 @diverged.command("discard")
 @directory_option
 @project_option
-@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+@yes_option
 @click.argument("name")
 def discard_diverged(directory: str | None, project: str, yes: bool, name: str) -> None:
     """Delete the diverged data NAME permanently. A member that is offline does so when it returns."""
     client = Client(state_directory(directory))
-    if not yes:
-        _show_copies([client.request("GET", _diverged_url(project, name))], "table", "project", "instance")
-        click.confirm("Permanently delete the only copy of these writes?", abort=True)
+    _show_copies([client.request("GET", _diverged_url(project, name))], "table", "project", "instance")
+    confirm(client, "Permanently delete the only copy of these writes?", yes)
     client.request("DELETE", _diverged_url(project, name))
     report_change(f"Discarded {name}", project)
 

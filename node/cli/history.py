@@ -1,6 +1,7 @@
 """The `lxd-node history` command, which shows the audit history of database changes."""
 
 import difflib
+import re
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
@@ -10,7 +11,7 @@ import yaml
 
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable, format_option, show
+from lxdnode.node.cli.output import escape_unprintable, format_option, format_time, show
 
 _COLUMNS = ("index", "time", "author", "name", "member", "request")
 _PAGE = 1000
@@ -30,7 +31,8 @@ def history_options(command: F) -> F:
         ),
         click.option(
             "--author",
-            help="Filter by name, email address or requestor, such as unix:UID, certificate:FINGERPRINT or oidc:ID.",
+            help="Filter by name, email address or requestor, such as unix:UID, certificate:FINGERPRINT, oidc:ID or "
+            "member:NAME.",
         ),
         click.option(
             "--limit",
@@ -96,12 +98,28 @@ def collect(fetch_page: Callable[[dict[str, str]], Any], wanted: dict[str, Any])
         for row in rows if left is None else rows[:left]:
             while gaps and gaps[0][1] <= row["index"]:
                 yield _gap(*gaps.pop(0))
-            yield row
+            yield _with_member_names(row, response["members"])
         yield from (_gap(*gap) for gap in gaps)
         if len(rows) < page or "since" not in values:
             return
         left = None if left is None else left - len(rows)
         values["since"] = str(rows[-1]["index"])
+
+
+def _with_member_names(row: dict[str, Any], members: dict[str, str]) -> dict[str, Any]:
+    """Add `member_name` to a history entry, and give it an `author_name` if a member has made the change itself."""
+    names = {"member_name": members.get(str(row["member"]), f"(removed, ID {row['member']})")}
+    kind, _colon, id = row["author"].partition(":")
+    if kind == "member":
+        names["author_name"] = members.get(id, "")
+    return row | names
+
+
+def _author(row: dict[str, Any]) -> str:
+    """Return the requestor of a history entry in the shortest form that --author accepts, and a member by name."""
+    if row["author"].startswith("member:") and row["author_name"]:
+        return f"member:{row['author_name']}"
+    return re.sub(r"^(\w+:[0-9a-f]{12})[0-9a-f]{20,}$", r"\1", row["author"])
 
 
 def _gap(after: int, index: int) -> dict[str, Any]:
@@ -123,12 +141,12 @@ def _table_row(row: dict[str, Any]) -> dict[str, Any]:
     """Convert a history entry to a compact table row."""
     if "gap" in row:
         return {"index": row["gap"][0], "request": _gap_message(row)}
-    kind, _colon, name = row["author"].partition(":")
     return {
         **row,
         "index": row.get("id", row["index"]),
-        "time": row["at"][:19],
-        "author": f"{kind}:{name[:12]}" if name else kind,
+        "time": row["at"],
+        "author": _author(row),
+        "member": row["member_name"],
         "name": row.get("author_name", ""),
     }
 
@@ -142,7 +160,9 @@ def _format_diff(row: dict[str, Any]) -> str:
     if "gap" in row:
         return f"{_gap_message(row)}\n"
     author = f"{row['author']} ({row['author_name']})" if row.get("author_name") else row["author"]
-    lines = [f"{row.get('id', row['index'])}  {row['at']}  {author}  member {row['member']}", row["request"]]
+    author = _author(row) if author.startswith("member:") else author
+    lines = [f"{row.get('id', row['index'])}  {format_time(row['at'])}  {author}  member {row['member_name']}"]
+    lines += [row["request"]]
     for change in row["changes"]:
         lines += [f"  {change['key']}", *(f"    {line}" for line in _difference(change["before"], change["after"]))]
     lines += [f"  {event['action']} {event['source']}" for event in row["events"]]

@@ -6,12 +6,11 @@ from typing import Any
 from urllib.parse import quote
 
 import click
-import yaml
 
 from lxdnode.node.cli.arguments import parse_settings, project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import format_option, show
+from lxdnode.node.cli.output import confirm, format_option, object_format_option, show, show_object, yes_option
 
 _CHANGES = {"POST": "Created", "PATCH": "Updated", "DELETE": "Deleted"}
 
@@ -83,11 +82,11 @@ def create(balancer: _Balancer, settings: tuple[str, ...]) -> None:
 
 
 @load_balancer.command("show")
+@object_format_option
 @_with_balancer
-def show_balancer(balancer: _Balancer) -> None:
+def show_balancer(balancer: _Balancer, style: str) -> None:
     """Show a load balancer and the health of its backends."""
-    click.echo(yaml.safe_dump(balancer.request("GET"), sort_keys=False), nl=False)
-    click.echo(yaml.safe_dump(balancer.request("GET", suffix="/state"), sort_keys=False), nl=False)
+    show_object(balancer.request("GET") | balancer.request("GET", suffix="/state"), style)
 
 
 @load_balancer.command("set")
@@ -99,9 +98,13 @@ def set_keys(balancer: _Balancer, settings: tuple[str, ...]) -> None:
 
 
 @load_balancer.command()
+@yes_option
 @_with_balancer
-def delete(balancer: _Balancer) -> None:
+def delete(balancer: _Balancer, yes: bool) -> None:
     """Delete a load balancer."""
+    ports = ", ".join(f"{one['listen_port']}/{one['protocol']}" for one in balancer.request("GET")["ports"])
+    effect = f"{balancer.address} will no longer serve its ports: {ports or 'none'}"
+    confirm(balancer.client, "Delete the load balancer?", yes, effect=effect, is_routine=True)
     balancer.request("DELETE")
 
 

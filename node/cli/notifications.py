@@ -4,12 +4,19 @@ import sys
 from urllib.parse import quote
 
 import click
-import yaml
 
 from lxdnode.node.cli.arguments import parse_settings
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable, format_option, show
+from lxdnode.node.cli.output import (
+    confirm,
+    escape_unprintable,
+    format_option,
+    object_format_option,
+    show,
+    show_object,
+    yes_option,
+)
 
 _ALL = "/1.0/notification-channels"
 _SECRET_KEYS = ("webhook.url", "webhook.authorization", "smtp.password")
@@ -32,10 +39,11 @@ def list_channels(directory: str | None, style: str) -> None:
 
 @notification.command("show")
 @directory_option
+@object_format_option
 @click.argument("name")
-def show_channel(directory: str | None, name: str) -> None:
+def show_channel(directory: str | None, style: str, name: str) -> None:
     """Show the channel NAME, without its secrets."""
-    click.echo(yaml.safe_dump(Client(state_directory(directory)).request("GET", _url(name)), sort_keys=False), nl=False)
+    show_object(Client(state_directory(directory)).request("GET", _url(name)), style)
 
 
 @notification.command()
@@ -73,9 +81,14 @@ def set_keys(directory: str | None, name: str, settings: tuple[str, ...]) -> Non
 @notification.command()
 @directory_option
 @click.argument("name")
-def remove(directory: str | None, name: str) -> None:
+@yes_option
+def remove(directory: str | None, name: str, yes: bool) -> None:
     """Remove the channel NAME."""
-    Client(state_directory(directory)).request("DELETE", _url(name))
+    client = Client(state_directory(directory))
+    kind = client.request("GET", _url(name))["type"]
+    effect = f"The {kind} channel {name} will get no more notifications, and its secrets will be deleted"
+    confirm(client, "Remove the channel?", yes, effect=effect, is_routine=True)
+    client.request("DELETE", _url(name))
 
 
 @notification.command()

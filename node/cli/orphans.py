@@ -7,17 +7,16 @@ import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import progress
+from lxdnode.node.cli.output import confirm, progress, yes_option
 
 _dry_run = click.option("--dry-run", is_flag=True, help="Only show what would be done.")
-_yes = click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
 _names = click.argument("names", nargs=-1, metavar="[NAME]...")
 
 
 @click.command()
 @directory_option
 @_dry_run
-@_yes
+@yes_option
 @_names
 def adopt(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str]) -> None:
     """Recover instances, snapshots and custom volumes that exist on this member's pools but not in the database.
@@ -35,15 +34,14 @@ def adopt(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str])
     adoptable = [item["name"] for item in selected if not item["problem"]]
     if dry_run or not adoptable:
         return
-    if not yes:
-        click.confirm("Adopt them?", abort=True)
+    confirm(client, "Adopt them?", yes)
     _run_action(client, "adopt", adoptable)
 
 
 @click.command()
 @directory_option
 @_dry_run
-@_yes
+@yes_option
 @_names
 def forget(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str]) -> None:
     """Delete data that exists on this member's pools but not in the database.
@@ -58,8 +56,7 @@ def forget(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str]
         return
     if not names:
         raise ApiError("specify what to delete: lxd-node forget NAME...")
-    if not yes:
-        click.confirm("Permanently delete their data?", abort=True)
+    confirm(client, "Permanently delete their data?", yes)
     _run_action(client, "forget", [item["name"] for item in selected])
 
 

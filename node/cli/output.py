@@ -1,56 +1,161 @@
-"""Output helpers for the command line: tables, JSON, YAML, CSV and progress indicators."""
+"""The rules for the output of all commands: tables and other formats, times, questions, progress and help."""
 
+import csv
+import inspect
+import io
 import json
+import re
+import shutil
 import sys
+import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from typing import Any
 
 import click
 import yaml
 
-format_option = click.option(
-    "--format",
-    "style",
-    type=click.Choice(["table", "json", "yaml", "csv"]),
-    default="table",
-    show_default=True,
-    help="Output format.",
-)
+TIME_FORMAT = "%Y-%m-%d %H:%M:%S UTC"
+"""The format of every time in a table, in CSV and in a sentence. The daemon's messages have it too."""
+_TIME_COLUMN = re.compile(r".*_at|time|since|until")
+_GAP = "  "
+_MIN_WRAP_WIDTH = 24
+"""The fewest terminal columns into which text is wrapped. A time fits."""
+_EXIT_DECLINED = 130
+
+
+def _format_option(*styles: str) -> Callable[[Any], Any]:
+    return click.option(
+        "--format", "style", type=click.Choice(styles), default=styles[0], show_default=True, help="Output format."
+    )
+
+
+format_option = _format_option("table", "json", "yaml", "csv")
+"""The option of a command that calls `show`."""
+object_format_option = _format_option("yaml", "json")
+"""The option of a command that calls `show_object`."""
+yes_option = click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+"""The option of a command that calls `confirm`."""
 
 
 def show(rows: Sequence[dict[str, Any]], columns: Sequence[str], style: str) -> None:
-    """Print rows in the given format. Tables and CSV show only `columns`; JSON and YAML show all fields."""
-    if style == "json":
-        click.echo(json.dumps(rows, indent=2))
-    elif style == "yaml":
-        click.echo(yaml.safe_dump(list(rows), sort_keys=False), nl=False)
-    elif style == "csv":
-        for row in rows:
-            click.echo(",".join(_text(row.get(column)) for column in columns))
+    """Print rows in the given format. Tables and CSV show only `columns`; JSON and YAML show all fields.
+
+    The columns `time`, `since`, `until` and `*_at` hold what `format_time` takes.
+    """
+    if style in ("json", "yaml"):
+        show_object(list(rows), style)
+        return
+    cells = [[_cell(column, row.get(column)) for column in columns] for row in rows]
+    if style == "csv":
+        text = io.StringIO()
+        csv.writer(text, lineterminator="\n").writerows(map(_escape_within_lines, row) for row in cells)
+        click.echo(text.getvalue(), nl=False)
     else:
-        _show_table(rows, columns)
+        header = [column.replace("_", " ").upper() for column in columns]
+        click.echo("\n".join(_table_lines([header, *cells], _terminal_width())))
 
 
-def _show_table(rows: Sequence[dict[str, Any]], columns: Sequence[str]) -> None:
-    # rich is slow to import, and most commands do not need it.
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table(*(column.replace("_", " ").upper() for column in columns))
-    for row in rows:
-        table.add_row(*(Text(_text(row.get(column))) for column in columns))
-    # Do not wrap at 80 columns without a terminal: scripts parse the lines.
-    Console(width=None if sys.stdout.isatty() else 200).print(table)
+def show_object(value: object, style: str) -> None:
+    """Print a value of the API as one document of `json` or `yaml`."""
+    if style == "json":
+        click.echo(json.dumps(value, indent=2))
+    else:
+        click.echo(yaml.safe_dump(value, sort_keys=False), nl=False)
 
 
-def _text(value: object) -> str:
+def _terminal_width() -> int:
+    return shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
+
+
+def _table_lines(rows: list[list[str]], width: int) -> Iterator[str]:
+    """Align rows for a terminal of a width, or 0 for none. No cell is shortened, and no word is split.
+
+    Only the last column, where messages are, is wrapped. If the others leave no room for that, the lines are wider than
+    the terminal, as those of lxc are. There are no borders, because they would take a third of 80 columns.
+    """
+    from rich.cells import cell_len  # Most commands do not need rich.
+
+    rows = [[escape_unprintable(cell) or "-" for cell in row] for row in rows]
+    widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)][:-1]
+    indent = sum(widths) + len(_GAP) * len(widths)
+    room = width - indent
+    for *cells, last in rows:
+        start = "".join(cell + " " * (size - cell_len(cell)) + _GAP for cell, size in zip(cells, widths, strict=True))
+        parts = [last]
+        if room >= _MIN_WRAP_WIDTH:
+            parts = textwrap.wrap(last, room, break_long_words=False, break_on_hyphens=False)
+        yield start + "".join(parts[:1])
+        yield from (" " * indent + part for part in parts[1:])
+
+
+def _cell(column: str, value: Any) -> str:
+    if _TIME_COLUMN.fullmatch(column):
+        return format_time(value)
     if isinstance(value, bool):
         return "YES" if value else "NO"
     if isinstance(value, list):
-        return " ".join(map(_text, value))
-    return "" if value is None else escape_unprintable(str(value))
+        return " ".join(map(str, value))
+    return "" if value is None else str(value)
+
+
+def format_time(time: str | float | None) -> str:
+    """Return an RFC 3339 time or a Unix time in `TIME_FORMAT`. No time is "", and the API's latest one is `never`."""
+    if not time:
+        return ""
+    parsed = datetime.fromisoformat(time) if isinstance(time, str) else datetime.fromtimestamp(time, UTC)
+    if parsed.year == datetime.min.year:  # LXD's value for a time that is not set.
+        return ""
+    return "never" if parsed.year == datetime.max.year else parsed.astimezone(UTC).strftime(TIME_FORMAT)
+
+
+def confirm(
+    server: object, question: str, yes: bool, *, effect: str = "", is_routine: bool = False, option: str = "--yes"
+) -> None:
+    """Print what a command is about to do, and end the command unless the user agrees. Change nothing before this.
+
+    Without a terminal, the answer is read from standard input, and the command fails if there is none: `ssh HOST
+    COMMAND` has no terminal either, and must not lose data without consent.
+
+    Args:
+        server: The `Client` or host that the question is about. The question names it.
+        yes: The user has agreed in advance.
+        effect: Lines to print first, even with `yes`, unless the caller has already shown a plan.
+        is_routine: Without a terminal, go ahead, as the same command of lxc or Docker does. This is not for a command
+            that deletes the last resort, such as a backup or the trash, or that overrules a member.
+        option: What a script gives instead of an answer.
+    """
+    if effect:
+        click.echo(escape_lines(effect))
+    has_terminal = sys.stdin is not None and sys.stdin.isatty()
+    if yes or (is_routine and not has_terminal):
+        return
+    try:
+        # On stderr, so that the question is seen even if the output is redirected.
+        is_agreed = click.confirm(escape_unprintable(f"On {server}: {question}"), err=True)
+    except click.Abort as error:
+        if has_terminal or isinstance(error.__context__, KeyboardInterrupt):
+            raise
+        click.echo(err=True)
+        raise click.ClickException(f"Nothing was changed: there is no terminal to ask on. Use {option}") from None
+    if not is_agreed:
+        click.echo("Nothing was changed", err=True)
+        raise click.exceptions.Exit(_EXIT_DECLINED)
+
+
+def with_whole_summaries(command: click.Command) -> click.Command:
+    """Make the first sentence of the help the summary of a command and its subcommands. click would cut it off."""
+    paragraph = " ".join(inspect.cleandoc(command.help or "").partition("\n\n")[0].split())
+    command.short_help = re.split(r"(?<=\.) ", paragraph)[0]
+    if isinstance(command, click.Group):
+        for child in command.commands.values():
+            with_whole_summaries(child)
+    return command
+
+
+def _escape_within_lines(text: str) -> str:
+    return "\n".join(map(escape_unprintable, text.split("\n")))
 
 
 def escape_unprintable(text: str) -> str:
@@ -60,7 +165,7 @@ def escape_unprintable(text: str) -> str:
 
 def escape_lines(text: str) -> str:
     """Like `escape_unprintable`, but keep line breaks, and expand tabs."""
-    return "\n".join(map(escape_unprintable, text.expandtabs().split("\n")))
+    return _escape_within_lines(text.expandtabs())
 
 
 @contextmanager
@@ -76,6 +181,6 @@ def progress(what: str) -> Iterator[Callable[[str], None]]:
 def show_dropped(lost: Sequence[str]) -> None:
     """Print the objects that will be dropped from the cluster database. Their data stays on disk."""
     if lost:
-        click.echo("Dropped from the database (the data stays on disk):")
+        click.echo("To be dropped from the database (the data stays on disk):")
     for member in sorted(lost):
         click.echo(f"  {escape_unprintable(member)}")

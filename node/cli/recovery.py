@@ -10,12 +10,12 @@ import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable, progress, show_dropped
+from lxdnode.node.cli.output import confirm, escape_unprintable, progress, show_dropped, yes_option
 
 
 @click.command()
 @directory_option
-@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+@yes_option
 def recover(directory: str | None, yes: bool) -> None:
     """Make this member writable again after a majority of the voters has been permanently lost.
 
@@ -28,9 +28,8 @@ def recover(directory: str | None, yes: bool) -> None:
     """
     client = Client(state_directory(directory))
     show_dropped(client.request("GET", "/internal/cluster/recover"))
-    if not yes:
-        click.echo("Members that are offline now become read-only when they reach this member, and must join again.")
-        click.confirm("Is the majority permanently lost, and not just disconnected?", abort=True)
+    effect = "Members that are offline now become read-only when they reach this member, and must join again."
+    confirm(client, "Is the majority permanently lost, and not just disconnected?", yes, effect=effect)
     with progress("comparing the survivors"):
         result = client.request("POST", "/internal/cluster/recover")
     compared = ", ".join(result["asked"]) or "no other member responded"
@@ -83,7 +82,7 @@ def _open_backup_file(file: Path) -> BinaryIO:
 @click.command()
 @directory_option
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+@yes_option
 def restore(directory: str | None, file: Path, yes: bool) -> None:
     """Restore the cluster database from the backup FILE, with this server as the only member of a new epoch.
 
@@ -106,8 +105,7 @@ def restore(directory: str | None, file: Path, yes: bool) -> None:
     if plan["new_pools"]:
         click.echo(escape_unprintable(f"Storage pools to be created empty: {', '.join(plan['new_pools'])}"))
     show_dropped(plan["dropped"])
-    if not yes:
-        click.confirm(f"All changes made since {file} was written will be lost. Continue?", abort=True)
+    confirm(client, "Restore the database?", yes, effect=f"All changes made since {file} was written will be lost")
     with progress("restoring"):
         result = client.request("POST", "/internal/cluster/restore", data)
     click.echo(f"Restored the database to index {result['index']}, in epoch {result['epoch']}")

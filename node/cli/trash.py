@@ -1,16 +1,23 @@
 """The `lxd-node trash` commands, which list, restore and permanently delete deleted instances and volumes."""
 
-from datetime import datetime
 from typing import Any
 from urllib.parse import quote
 
 import click
-import yaml
 
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable, format_option, show
+from lxdnode.node.cli.output import (
+    confirm,
+    escape_unprintable,
+    format_option,
+    format_time,
+    object_format_option,
+    show,
+    show_object,
+    yes_option,
+)
 
 _SHORT_ID = 8
 _FULL_ID = 36
@@ -32,12 +39,12 @@ def trash() -> None:
 @format_option
 def list_entries(directory: str | None, project: str, all_projects: bool, style: str) -> None:
     """List what can be restored, newest first."""
-    entries = _entries(Client(state_directory(directory)), project, all_projects)
+    _show_entries(_entries(Client(state_directory(directory)), project, all_projects), style, all_projects)
+
+
+def _show_entries(entries: list[dict[str, Any]], style: str, all_projects: bool) -> None:
     if style == "table":
-        entries = [
-            one | {"id": one["id"][:_SHORT_ID]} | {key: _local(one[key]) for key in ("deleted_at", "expires_at")}
-            for one in entries
-        ]
+        entries = [one | {"id": one["id"][:_SHORT_ID]} for one in entries]
     columns = ("id", "name", "type", "pool", "location", "snapshots", "deleted_at", "expires_at")
     show(entries, ("project", *columns) if all_projects else columns, style)
 
@@ -45,12 +52,13 @@ def list_entries(directory: str | None, project: str, all_projects: bool, style:
 @trash.command("show")
 @directory_option
 @project_option
+@object_format_option
 @click.argument("entry")
-def show_entry(directory: str | None, project: str, entry: str) -> None:
+def show_entry(directory: str | None, project: str, style: str, entry: str) -> None:
     """Show ENTRY with its configuration."""
     client = Client(state_directory(directory))
     found = client.request("GET", _url(project, _find(client, project, entry)))
-    click.echo(yaml.safe_dump(found, sort_keys=False), nl=False)
+    show_object(found, style)
 
 
 @trash.command()
@@ -76,10 +84,15 @@ def restore(directory: str | None, project: str, entry: str, **body: object) -> 
 @directory_option
 @project_option
 @click.argument("entries", nargs=-1, required=True, metavar="ENTRY...")
-def delete(directory: str | None, project: str, entries: tuple[str, ...]) -> None:
+@yes_option
+def delete(directory: str | None, project: str, entries: tuple[str, ...], yes: bool) -> None:
     """Delete each ENTRY permanently."""
     client = Client(state_directory(directory))
-    for id, entry in {_find(client, project, entry): entry for entry in entries}.items():
+    chosen = {_find(client, project, entry): entry for entry in entries}
+    listed = {one["id"]: one for one in _entries(client, project)}
+    _show_entries([listed.get(id, {"id": id}) for id in chosen], "table", False)
+    confirm(client, f"Permanently delete this from the trash of project {project}?", yes)
+    for id, entry in chosen.items():
         client.request("DELETE", _url(project, id))
         report_change(f"Deleted {entry} from the trash", project)
 
@@ -88,15 +101,16 @@ def delete(directory: str | None, project: str, entries: tuple[str, ...]) -> Non
 @directory_option
 @project_option
 @_all_projects
-@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+@yes_option
 def empty(directory: str | None, project: str, all_projects: bool, yes: bool) -> None:
     """Delete everything in the trash permanently."""
     client = Client(state_directory(directory))
     entries = _entries(client, project, all_projects)
     projects = sorted({entry["project"] for entry in entries})
-    if entries and not yes:
+    if entries:
+        _show_entries(entries, "table", all_projects)
         question = f"Permanently delete everything in the trash of {', '.join(projects)} (entries: {len(entries)})?"
-        click.confirm(escape_unprintable(question), abort=True)
+        confirm(client, question, yes)
     for name in projects:
         client.request("DELETE", _url(name))
         report_change("Emptied the trash", name)
@@ -113,7 +127,7 @@ def _find(client: Client, project: str, text: str) -> str:
     matches = matches or [one for one in entries if len(text) >= _SHORT_ID and one["id"].startswith(text)]
     if len(matches) > 1:
         choices = (
-            f"\n  {one['id'][:_SHORT_ID]}  {one['type']}, deleted {_local(one['deleted_at'])}" for one in matches
+            f"\n  {one['id'][:_SHORT_ID]}  {one['type']}, deleted {format_time(one['deleted_at'])}" for one in matches
         )
         raise ApiError(f'The trash has several entries for "{text}". Give one of these IDs instead:{"".join(choices)}')
     if matches:
@@ -121,11 +135,6 @@ def _find(client: Client, project: str, text: str) -> str:
     if len(text) == _FULL_ID:  # The entry of a failed deletion is not listed.
         return text
     raise ApiError(f'The trash of project "{project}" has no "{text}". See: lxd-node trash list --all-projects')
-
-
-def _local(time: str) -> str:
-    parsed = datetime.fromisoformat(time)
-    return "never" if parsed.year == datetime.max.year else f"{parsed.astimezone():%Y-%m-%d %H:%M:%S}"
 
 
 def _url(project: str, id: str = "") -> str:

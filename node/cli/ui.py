@@ -69,8 +69,6 @@ def _default_source_address() -> str:
 def list_logins(outer_directory: str | None, /, directory: str | None, style: str) -> None:
     """List the logins to the web UI, including the links that have not been used yet."""
     logins = Client(state_directory(directory or outer_directory)).request("GET", "/1.0/logins?recursion=1")
-    if style == "table":
-        logins = [login | {key: login[key][:19] for key in ("created_at", "expires_at")} for login in logins]
     show(logins, ("id", "author", "redeemed", "created_at", "expires_at"), style)
 
 

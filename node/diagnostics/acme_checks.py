@@ -34,4 +34,4 @@ def check_acme(context: Context) -> Iterator[Finding]:
 
 
 def _minute(timestamp: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(timestamp))
+    return time.strftime("%F %T UTC", time.gmtime(timestamp))

@@ -11,7 +11,7 @@ import trio
 
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.history import readable
-from lxdnode.node.history.queries import QueryResult, find, find_transaction, parse_query
+from lxdnode.node.history.queries import QueryResult, find, find_transaction, parse_query, with_member_names
 from lxdnode.node.members.db import members
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.settings.records import SETTINGS
@@ -116,7 +116,7 @@ class History:
             result = find(disk, query)
             if is_readable:
                 result = QueryResult([readable.rewrite(view, entry) for entry in result.entries], result.gaps)
-            return msgspec.Raw(msgspec.json.encode(result))
+            return msgspec.Raw(msgspec.json.encode(with_member_names(view, result)))
 
         return await self._store.log.history.read(run)
 

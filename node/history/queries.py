@@ -53,6 +53,8 @@ MAX_ENTRIES = 1000
 ENTRY_ID = re.compile(r"([0-9]{1,18})(?:\.([0-9]{1,9}))?")
 """The ID of an entry: its log index, followed by its place unless that is 0."""
 _DIGITS = 18
+_SHORT_AUTHOR = re.compile(r"\w+:[0-9a-f]{12}")
+"""A requestor whose fingerprint is abbreviated, as in the table of `lxd-node history`."""
 _FEATURES = {
     "/1.0/images/": IMAGES_FEATURE,
     "/1.0/(networks|network-acls)/": NETWORKS_FEATURE,
@@ -110,10 +112,14 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class QueryResult(msgspec.Struct, frozen=True):
-    """Result of a history query: entries in log order, and the index ranges (start, end] missing on this member."""
+    """Result of a history query: entries in log order, and the index ranges (start, end] missing on this member.
+
+    `members` has the names of the cluster's members by the IDs that the entries use.
+    """
 
     entries: list[Entry]
     gaps: list[tuple[int, int]]
+    members: dict[str, str] = {}
 
 
 @dataclass(frozen=True)
@@ -168,12 +174,24 @@ def parse_query(values: Mapping[str, str], view: View) -> HistoryQuery:
         0.0 if since_at is None else since_at,
         float("inf") if until_at is None else until_at,
         object,
-        values.get("author", ""),
+        _parse_author(view, values.get("author", "")),
         int(limit),
         bool(values.get("since")),
         frozenset(filter(None, (view.find(*name, project) for name in names))),
         frozenset((NAMES.name, names_group(kind, project), name) for kind, name in names),
     )
+
+
+def with_member_names(view: View, result: QueryResult) -> QueryResult:
+    """Return the result of a query with its `members`."""
+    return msgspec.structs.replace(result, members={id: member.name for id, member in view.all(MEMBERS)})
+
+
+def _parse_author(view: View, author: str) -> str:
+    """Return the requestor `member:ID` for `member:NAME`, and any other author unchanged."""
+    kind, _, name = author.partition(":")
+    number = view.find("member", name) if kind == "member" else None
+    return f"member:{number}" if number else author
 
 
 def _owner(view: View, path: str, project: str) -> str:
@@ -197,7 +215,7 @@ def _parse_bound(name: str, text: str) -> tuple[int | None, float | None]:
     if text.isdecimal() and len(text) <= _DIGITS:
         return int(text), None
     try:
-        time = datetime.fromisoformat(text)
+        time = datetime.fromisoformat(text.removesuffix(" UTC"))
     except ValueError:
         raise Invalid(f"{name} '{text}' is neither an index nor a time such as 2026-01-31T12:00:00Z") from None
     return None, (time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp()
@@ -281,6 +299,8 @@ def _rows(entry: HistoryEntry, query: HistoryQuery) -> list[Entry]:
 def _is_by(transaction: Transaction, author: str) -> bool:
     if not author:
         return transaction.author not in (REPLICATION, RENEWAL)
+    if _SHORT_AUTHOR.fullmatch(author):
+        return transaction.author.startswith(author)
     # A client that names itself `unix:0` must not appear among the changes of root.
     return author == transaction.author or (":" not in author and author == person_of(transaction.requestor))
 

@@ -26,7 +26,7 @@ from lxdnode.node.cli.compose.translation import translate
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.logs import read_output
 from lxdnode.node.cli.oci_images import image_source
-from lxdnode.node.cli.output import escape_unprintable, format_option, show
+from lxdnode.node.cli.output import confirm, escape_unprintable, format_option, show, yes_option
 
 
 @dataclass(frozen=True)
@@ -74,9 +74,16 @@ def compose() -> None:
 @click.option("--remove-orphans", is_flag=True, help="Delete the instances of services that are not in the file.")
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
 @click.option("-d", "--detach", is_flag=True, expose_value=False, hidden=True)
+@yes_option
 @_with_target
 def up(
-    target: _Target, protect: bool | None, address: str | None, volume_size: str, remove_orphans: bool, dry_run: bool
+    target: _Target,
+    protect: bool | None,
+    address: str | None,
+    volume_size: str,
+    remove_orphans: bool,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
     """Show what differs from the Compose file, change that, and start the services in the background.
 
@@ -111,6 +118,8 @@ def up(
         click.echo(escape_unprintable(f"Note: {note}"))
     _show_plan(steps)
     if steps and not dry_run:
+        if any((step.action, step.kind) == ("delete", "instance") for step in steps):
+            confirm(project.client, f"Carry this out in project {project.owner.project}?", yes, is_routine=True)
         executor.Executor(project, survey).up(stack, site, steps)
         report_change(f"Brought up {project.owner.stack}", project.owner.project)
         stack, site, _steps = survey()
@@ -139,13 +148,16 @@ def _show_plan(steps: list[Step]) -> None:
 
 @compose.command()
 @click.option("-v", "--volumes", is_flag=True, help="Also delete the stack's volumes, with all of their data.")
+@yes_option
 @_with_target
-def down(target: _Target, volumes: bool) -> None:
+def down(target: _Target, volumes: bool, yes: bool) -> None:
     """Stop and delete the stack's instances, networks and external address. Its volumes are kept."""
     owner = target.project.owner
     site = target.project.observe()
     steps = plan.down(owner, site, with_data=volumes, external=_external_volumes(target) if volumes else ())
     _show_plan(steps)
+    if steps:
+        confirm(target.project.client, f"Delete these from project {owner.project}?", yes, is_routine=True)
     executor.carry_out(steps, partial(executor.delete, target.project, site))
     if steps:
         report_change(f"Brought down {owner.stack}", owner.project)

@@ -120,7 +120,7 @@ def test_member_with_lost_database_rejoins_after_replacement(three: Cluster, tmp
     shutil.rmtree(lost.directory / "raft")
     pair = generate()
     output = three[1].command("cluster", "certificate", *save_pair(tmp_path, pair)).stdout.decode()
-    assert output == "The cluster's certificate was replaced\n"
+    assert output.endswith("\nThe cluster's certificate was replaced\n")
     lost.start().wait_ready()
     wait_all_present(three, pair.fingerprint)
     all_write(three, "after-loss")
@@ -385,7 +385,7 @@ def test_removed_member_cannot_impersonate_a_member(directory: Path, tmp_path: P
                 tmp_path / "as", "server", keypair.load(keys, pair) or pytest.fail(f"the {pair} key pair is missing")
             )
             assert reads_as(first, tmp_path / "as") == ("200" if pair == "server" else "403")
-        first.command("cluster", "remove", "--force", thief.name)
+        first.command("cluster", "remove", "--force", "--yes", thief.name)
         assert reads_as(first, keys) == "403"
         within(
             5,

@@ -111,7 +111,7 @@ def test_pending_joiner_can_be_removed(cluster: Cluster, tmp_path: Path, options
     name = f"ghost{len(options)}"
     assert _status(_post(cluster[1], tmp_path, ACCEPT, _joiner(name, PASSWORD))) == 200
     given = (cluster[1].directory / "cluster.key").read_text()
-    cluster[1].command("cluster", "remove", name, *options)
+    cluster[1].command("cluster", "remove", "--yes", name, *options)
     key = cluster[1].directory / "cluster.key"
     within(5, "the cluster key changes only on forced removal", lambda: (key.read_text() != given) == bool(options))
     assert _status(_post(cluster[1], tmp_path, "/1.0/profiles", {"name": name})) == 403
@@ -174,6 +174,6 @@ def test_forced_joiner_removal_replaces_cluster_key_atomically(cluster: Cluster,
     save(tmp_path, "client", generate())
     assert _status(_post(cluster[1], tmp_path, ACCEPT, _joiner("once", PASSWORD))) == 200
     before = cluster[1].get("/internal/cluster/status")["store"]["applied"]
-    cluster[1].command("cluster", "remove", "once", "--force")
+    cluster[1].command("cluster", "remove", "once", "--force", "--yes")
     rows = json.loads(cluster[1].command("history", "--diff", "--since", str(before), "--format", "json").stdout)
     assert any({"members", "cluster"} <= {one["key"].partition("/")[0] for one in row["changes"]} for row in rows), rows

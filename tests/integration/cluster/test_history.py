@@ -124,7 +124,10 @@ def test_forwarded_request_is_attributed_to_client(cluster: Cluster, tmp_path: P
     operation = curl({"name": "passed", "source": {"type": "none"}}, "containers?target=m3")["operation"]
     assert cluster[1].get(f"{operation}/wait")["status_code"] == 200
     rows = history(cluster[2], "--object", "/1.0/containers/passed", "--since", "0")
-    assert {(row["author"], row["member"]) for row in rows} == {(author, 3)}
+    assert {(row["author"], row["member"], row["member_name"]) for row in rows} == {(author, 3, "m3")}
+    abbreviated = author[: author.index(":") + 13]
+    assert f" {abbreviated} " in cluster[2].command("history", "--author", abbreviated).stdout.decode()
+    assert {row["author"] for row in history(cluster[2], "--author", "member:m1")} == {"member:1"}
     assert [event["action"] for row in rows for event in row["events"]] == ["instance-created"]
     assert history(cluster[2], "--author", author, "--limit", "5")
 

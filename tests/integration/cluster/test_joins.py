@@ -75,7 +75,7 @@ def test_joiner_crash_leaves_clean_server_or_member(two: Cluster, delay: float) 
 def test_member_removes_itself(two: Cluster) -> None:
     first, leaving = two.members
     two.join(leaving)
-    assert leaving.command("cluster", "remove", "m2").stdout.decode() == "m2 was removed\n"
+    assert leaving.command("cluster", "remove", "m2").stdout.decode().endswith("\nm2 was removed\n")
     assert names(first) == {"m1"}
     within(10, "the removed member is standalone", lambda: not leaving.get("/1.0/cluster")["enabled"])
 

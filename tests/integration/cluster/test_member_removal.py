@@ -124,8 +124,12 @@ def test_member_removed_while_offline_keeps_its_data(three: Cluster) -> None:
     three[3].terminate()  # This drops the daemon's mounts, as a reboot does.
     disks = three[3].directory / "disks"
     disks.rename(disks.with_name("away"))
-    reported = three[1].command("cluster", "remove", "--force", "m3").stdout.decode()
-    assert "Dropped from the database (the data stays on disk):\n  instance precious of m3\n" in reported
+    unconfirmed = three[1].command("cluster", "remove", "--force", "m3", check=False)
+    reported = unconfirmed.stdout.decode()
+    assert "To be dropped from the database (the data stays on disk):\n  instance precious of m3\n" in reported
+    assert "the cluster certificate will be replaced" in reported
+    assert unconfirmed.returncode == 1 and three[1].get("/1.0/instances/precious")
+    three[1].command("cluster", "remove", "--force", "--yes", "m3")
     three[3].start()
     within(20, "m3 logs the data it keeps", lambda: "storage pool fast, not mounted" in three[3].output())
     message = 'server was removed from its cluster but still holds data.* "lxd-node cluster leave", which converts it'

@@ -149,7 +149,7 @@ def test_restored_instance_never_gets_another_volume_unnoticed(api: Daemon) -> N
     api.post("/1.0/profiles", {"name": "data", "devices": {"c": disks.pop("c")}})
     discard(api, "default", "web", devices=disks, profiles=["default", "data"])
     api.delete(f"{VOLUMES}/a")
-    trash(api, "delete a")
+    trash(api, "delete --yes a")
     create(api, "default", "heir", target="m1", devices={"b": disks["b"]})
     api.post("/1.0/instances/heir?target=m2", {"migration": True})
     api.post(f"{VOLUMES}/c", {"name": "old"})
@@ -227,7 +227,7 @@ def test_restore_follows_renames_and_names_what_is_missing(api: Daemon) -> None:
     api.delete(f"{VOLUMES}/b")
     api.post(f"{VOLUMES}?target=m1", {"name": "b"})
     api.delete(f"{VOLUMES}/c")
-    trash(api, "delete c")
+    trash(api, "delete --yes c")
     id = api.get("/1.0/trash?recursion=1")[1]["id"][:8]
     assert f"{id}  instance" in refusal(api, "restore web")
     assert 'its profile "deleted" has been deleted' in refusal(api, f"restore {id}")
@@ -469,7 +469,7 @@ def test_member_removal_and_database_restore(pair: Cluster, tmp_path: Path) -> N
     api.delete("/1.0/instances/purged")
     api.command("cluster", "backup", str(tmp_path / "backup"))
     api.delete("/1.0/instances/newer")
-    trash(api, "delete purged")
+    trash(api, "delete --yes purged")
     wait_freed(api)
     api.command("cluster", "restore", "--yes", str(tmp_path / "backup"))
     assert names(api) == ["newer", "older"]
