@@ -17,6 +17,7 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instance_migration import send_instance
 from lxdnode.api.routes.instances import find_local_instance, start_operation
 from lxdnode.api.types.instances import Snapshot, SnapshotPost, SnapshotPut, SnapshotsPost
+from lxdnode.drivers.instance_type import lxd_message
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.instances import db as instance_db
@@ -156,7 +157,7 @@ async def rename_snapshot(request: ApiRequest) -> Response:
     view, old = request.node.store.view(), request.arguments["snapshot"]
     snapshot_db.find(view, instance.id, old)
     if body.migration:
-        _check_migration(instance.name, body)
+        _check_migration(instance.name, instance.type, body)
         return await send_instance(request, instance, body.target, snapshot=old)
     check_name(body.name)
     snapshot_db.check_name_available(view, instance.project, f"{instance.name}/{body.name}")
@@ -166,9 +167,9 @@ async def rename_snapshot(request: ApiRequest) -> Response:
     )
 
 
-def _check_migration(instance: str, body: SnapshotPost) -> None:
+def _check_migration(instance: str, instance_type: str, body: SnapshotPost) -> None:
     if not body.name:
-        raise Invalid("A new name for the container must be provided")
+        raise Invalid(lxd_message("A new name for the container must be provided", instance_type))
     if body.live and body.name != instance:
         raise Invalid(
             f'Copying stateful instances requires that source "{instance}" and target "{body.name}" name be identical'

@@ -94,6 +94,9 @@ def test_virtual_machine_is_not_called_a_container(api: Daemon) -> None:
     for name, options in (("v", "--vm"), ("c", "")):
         lxc(api, f"init --empty {name} {options} -c security.protection.delete=true")
     errors = [refusal(api, "delete v"), refusal(api, "pause v"), refusal(api, "delete c")]
+    lxc(api, "snapshot v s")
+    with pytest.raises(ApiError, match="A new name for the instance must be provided"):
+        api.post("/1.0/instances/v/snapshots/s", {"migration": True})
     history = api.command("history").stdout.decode()
     for name in "vc":
         lxc(api, f"config unset {name} security.protection.delete")
