@@ -19,7 +19,7 @@ from lxdnode.drivers.hardware.types import Inventory
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.server.environment import addresses_of, environment
-from lxdnode.node.settings.keys import PASSWORD, render
+from lxdnode.node.settings.keys import HEALING_THRESHOLD, PASSWORD, render
 from lxdnode.node.settings.settings import effective
 from lxdnode.node.store.tables import View
 
@@ -39,7 +39,10 @@ async def list_versions(request: ApiRequest) -> Response:
     "GET", "/1.0", permission=Permission.CLIENT, allow_untrusted=True, needs_slot=False, target=True, query=("project",)
 )
 async def show_server(request: ApiRequest) -> Response:
-    """Get the server's API information. Trusted clients also get its environment, administrators its configuration."""
+    """Get the server's API information. Trusted clients also get its environment, administrators its configuration.
+
+    Of the configuration, other trusted clients get only `cluster.healing_threshold`.
+    """
     if not request.caller.trusted:
         return sync(_public_info(request))
     if (target := request.other_target(request.node.store.view())) is not None:
@@ -82,7 +85,9 @@ class _InfoCache:
             (request.caller.is_admin, request.project, _is_incus(request)),
         )
         if key != self._key:
-            config = render(node.settings.all()) if request.caller.is_admin else {}
+            config = render(node.settings.all())
+            if not request.caller.is_admin:  # Whoever protects an instance must know whether failover is on.
+                config = {name: value for name, value in config.items() if name == HEALING_THRESHOLD}
             etag = etag_of(config)
             if _is_incus(request) and PASSWORD in config:
                 config[PASSWORD] = "true"
