@@ -7,7 +7,9 @@ from typing import Any
 
 import click
 
+from lxdnode.node.cli import command_setup
 from lxdnode.node.cli.client import ApiError
+from lxdnode.node.cli.output import escape_lines, with_whole_summaries
 
 _EXIT_FAILED, _EXIT_BEHIND, _EXIT_INTERRUPTED = 1, 2, 130
 _PRECONDITION = 412
@@ -52,16 +54,28 @@ class _LazyCommands(UserDict[str, Any]):
     """Imports a command's module when the command is looked up. Importing all of them takes a third of a second."""
 
     def __getitem__(self, name: str) -> Any:
-        from lxdnode.node.cli.output import with_whole_summaries  # Not before, because it imports yaml.
+        module = f"{__name__}.{self.data[name]}"
+        return with_whole_summaries(
+            command_setup.load(name, lambda: getattr(import_module(module), name.replace("-", "_")))
+        )
 
-        return with_whole_summaries(getattr(import_module(f"{__name__}.{self.data[name]}"), name.replace("-", "_")))
+
+def _print_version(context: click.Context, _option: click.Parameter, is_given: bool) -> None:
+    if is_given and not context.resilient_parsing:
+        context.invoke(lxd_node.commands["version"])
+        context.exit()
 
 
 @click.group(commands=_LazyCommands(_MODULES), context_settings={"help_option_names": ["-h", "--help"]})
+@click.option(
+    "--version", is_flag=True, is_eager=True, expose_value=False, callback=_print_version, help="Print the version."
+)
 def lxd_node() -> None:
     """Run lxd-node, a container manager with LXD's API, and administer its cluster.
 
-    Every command uses one state directory: --dir, else $LXD_DIR, else /var/lib/lxd-node.
+    A command uses the default remote of `lxc`, or the one in --remote or before a name, as in `lxd-node logs prod:web`.
+    The remote `local` is the daemon whose state directory is --dir, else $LXD_DIR, else /var/lib/lxd-node. Commands
+    about this host, such as `init` and `shutdown`, always use that one.
 
     To set up a server or a cluster member, run `lxd-node init`. The Debian package starts the daemon; without it, start
     `lxd-node daemon` first.
@@ -88,8 +102,6 @@ def main() -> None:
     try:
         sys.exit(lxd_node.main(prog_name="lxd-node", standalone_mode=False) or 0)
     except ApiError as error:
-        from lxdnode.node.cli.output import escape_lines  # Not before, because it imports yaml.
-
         click.echo(escape_lines(f"Error: {error}"), err=True)  # It may quote a file or an image.
         sys.exit(_EXIT_BEHIND if error.code == _PRECONDITION else _EXIT_FAILED)
     except click.ClickException as error:

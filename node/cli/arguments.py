@@ -1,33 +1,19 @@
 """Options and arguments that several commands share."""
 
-import os
-from pathlib import Path
-
 import click
-import yaml
 
-from lxdnode.node.cli.client import ApiError
+from lxdnode.node.cli import remotes
 from lxdnode.node.cli.output import escape_unprintable
 
 
 def current_project() -> str:
-    """Return the project that `lxc project switch` has chosen for the remote `local`, which is the Unix socket.
+    """Return the project that `lxc project switch` has chosen for the running command's remote.
 
     Raises:
-        ApiError: The configuration of `lxc` exists but cannot be read. A guess could change the wrong project.
+        ApiError: The configuration of `lxc` exists but cannot be read, or the remote is ambiguous.
     """
-    directory = os.environ.get("LXD_CONF") or f"{os.environ.get('HOME') or Path.home()}/.config/lxc"
-    path = Path(os.path.expandvars(directory), "config.yml")
-    try:
-        # BaseLoader reads a project named 2024 or `no` as a string, as lxc does.
-        value = yaml.load(path.read_bytes(), yaml.BaseLoader)
-        for key in ("remotes", "local", "project"):
-            value = value.get(key) if value else None
-    except (FileNotFoundError, NotADirectoryError):
-        return "default"
-    except (OSError, yaml.YAMLError, AttributeError) as error:
-        raise ApiError(f"Cannot read the current project from {path}: {error}. Correct it, or use --project") from None
-    return str(value or "default")
+    name = remotes.chosen_name(click.get_current_context())
+    return remotes.read_configuration().remotes.get(name, {}).get("project") or "default"
 
 
 project_option = click.option(

@@ -9,7 +9,6 @@ from urllib.parse import quote, urlencode
 import click
 
 from lxdnode.drivers.config import format_size
-from lxdnode.drivers.storage.keys import BLOCK, known_volume_keys
 from lxdnode.node.cli.arguments import parse_settings
 from lxdnode.node.cli.backup_targets import Login, login_options, read_key, run_operation
 from lxdnode.node.cli.client import ApiError, Client, state_directory
@@ -194,6 +193,8 @@ def _restore_workloads(client: Client, plan: Any) -> int:
 
 
 def _carry_out(client: Client, step: Any, label: str, query: dict[str, str]) -> None:
+    from lxdnode.drivers.storage.keys import BLOCK, known_volume_keys  # A client's installation cannot import it.
+
     if empty := step["empty"]:
         query = query | {"project": step["project"]}
         path = f"/1.0/storage-pools/{quote(empty['pool'], safe='')}/volumes/custom?{urlencode(query)}"

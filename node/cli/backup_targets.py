@@ -7,7 +7,6 @@ import secrets
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
@@ -45,13 +44,8 @@ def run_operation(client: Client, what: str, method: str, path: str, body: objec
 
 def follow(client: Client, what: str, operation: str) -> Any:
     """Like `run_operation`, for one that has been started."""
-    try:
-        with progress(what) as detail:
-            return client.wait(operation, lambda metadata: detail(metadata.get("backup_progress", "")))
-    except KeyboardInterrupt:
-        with suppress(ApiError):  # It may be too late.
-            client.request("DELETE", operation)
-        raise
+    with progress(what) as detail:
+        return client.wait(operation, lambda metadata: detail(metadata.get("backup_progress", "")))
 
 
 @dataclass(frozen=True)
@@ -195,7 +189,8 @@ def add(
     run_operation(client, "checking the target", "POST", _TARGETS, body)
     click.echo(f'Added backup target "{name}"')
     if not client.request("GET", "/1.0")["config"].get("backups.schedule"):
-        click.echo("To back up everything each day, run: lxc config set backups.schedule @daily")
+        remote = client.prefix and f"{client.prefix} "
+        click.echo(f"To back up everything each day, run: lxc config set {remote}backups.schedule @daily")
 
 
 @target.command("list")

@@ -1,7 +1,6 @@
 """The `lxd-node backup` commands."""
 
 import shlex
-from contextlib import suppress
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -144,27 +143,21 @@ def _back_up(client: Client, subjects: list[dict[str, Any]], destination: str, i
         failures += 1
         click.echo(f"Error: cannot back up {_label(subject)}: {escape_unprintable(str(error))}", err=True)
 
-    try:
-        for subject in subjects:
-            query = {"project": subject["project"] or "default"}
-            if subject["kind"] == "volume" and subject["location"] and is_clustered:
-                query["target"] = subject["location"]
-            body = {name: subject[name] for name in ("kind", "name", "pool")} | {"backup_target": destination}
-            try:
-                started[client.start("POST", f"{_BACKUPS}?{urlencode(query)}", body)] = subject
-            except ApiError as error:
-                report(subject, error)
-        for operation, subject in started.items():
-            try:
-                done = follow(client, f"backing up {_label(subject)}", operation)
-                click.echo(f"Backed up {_label(subject)}{_with_group(done['group'])} as {', '.join(done['backups'])}")
-            except ApiError as error:
-                report(subject, error)
-    except KeyboardInterrupt:
-        for operation in started:
-            with suppress(ApiError):  # It has ended.
-                client.request("DELETE", operation)
-        raise
+    for subject in subjects:
+        query = {"project": subject["project"] or "default"}
+        if subject["kind"] == "volume" and subject["location"] and is_clustered:
+            query["target"] = subject["location"]
+        body = {name: subject[name] for name in ("kind", "name", "pool")} | {"backup_target": destination}
+        try:
+            started[client.start("POST", f"{_BACKUPS}?{urlencode(query)}", body)] = subject
+        except ApiError as error:
+            report(subject, error)
+    for operation, subject in started.items():
+        try:
+            done = follow(client, f"backing up {_label(subject)}", operation)
+            click.echo(f"Backed up {_label(subject)}{_with_group(done['group'])} as {', '.join(done['backups'])}")
+        except ApiError as error:
+            report(subject, error)
     return failures
 
 

@@ -1,14 +1,36 @@
-"""Synchronous API client for the local daemon's Unix socket, used by the command line."""
+"""Synchronous API client of the command line, for the local daemon's Unix socket and for the remotes of `lxc`."""
 
 import errno
 import json
 import os
+import signal
+import socket
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from lxdnode.node.cli.output import escape_unprintable
+
+if TYPE_CHECKING:
+    import ssl
 
 DEFAULT_DIRECTORY = "/var/lib/lxd-node"
+CHOSEN_REMOTE = "lxdnode.remote"
+"""The key in click's `Context.meta` of the running command's `Remote`. Without one, the command uses this host."""
+_CONNECT_TIMEOUT = 10.0
+_KEEPALIVE = [(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)] + [
+    (socket.IPPROTO_TCP, getattr(socket, name), value)
+    for name, value in (("TCP_KEEPIDLE", 15), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 6))
+    if hasattr(socket, name)
+]
+"""Ends the wait for an operation if the remote's host has died, and keeps a NAT from forgetting the connection."""
 
 
 class ApiError(Exception):
@@ -17,6 +39,61 @@ class ApiError(Exception):
     def __init__(self, message: str, code: int = 0) -> None:
         super().__init__(message)
         self.code = code
+
+
+@dataclass(frozen=True)
+class Remote:
+    """A remote of `lxc`.
+
+    Attributes:
+        address: `https://HOST:PORT` or `unix://PATH`.
+        certificate: The file with the server's pinned certificate. It is absent if a public authority has signed that.
+        keys: The directory with client.crt and client.key.
+    """
+
+    name: str
+    address: str
+    certificate: Path
+    keys: Path
+
+    @property
+    def socket(self) -> Path | None:
+        """The Unix socket, or None for HTTPS."""
+        if not self.address.startswith("unix:"):
+            return None
+        return Path(self.address.removeprefix("unix:").removeprefix("//") or state_directory() / "unix.socket")
+
+
+@cache
+def _tls(remote: Remote) -> "tuple[ssl.SSLContext, str | None]":
+    """Return the TLS context for a remote, and the name to verify if it is not the host of the address.
+
+    As for `lxc`, the server needs the pinned certificate, or one for the same name from an authority.
+    """
+    import ssl  # These are slow to import, and the Unix socket needs neither.
+
+    from lxdnode.node.tls.keypair import dns_names
+
+    def ask_password() -> str:
+        context = click.get_current_context(silent=True)
+        if context is None or context.resilient_parsing:  # Completion must not ask.
+            return ""
+        return str(click.prompt("Password for client.key", hide_input=True, err=True))
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The pinned certificate need not be self-signed.
+    context.load_default_certs()
+    try:
+        for file in filter(Path.exists, (remote.certificate, remote.keys / "client.ca")):
+            context.load_verify_locations(file)
+        names = dns_names(remote.certificate.read_text()) if remote.certificate.exists() else []
+        context.load_cert_chain(remote.keys / "client.crt", remote.keys / "client.key", ask_password)
+    except (OSError, ValueError) as error:
+        raise ApiError(
+            f'Cannot load the certificates for the remote "{remote.name}" from {remote.keys}: {error}. '
+            '"lxc remote add" creates client.crt, client.key and the file in servercerts'
+        ) from error
+    return context, next(iter(names), None)
 
 
 def state_directory(given: str | None = None) -> Path:
@@ -33,21 +110,55 @@ def _is_denied(error: Exception) -> bool:
     return f"[Errno {errno.EACCES}]" in str(error)  # httpcore keeps only the text of the OSError.
 
 
-def _advice(error: Exception) -> str:
-    if _is_denied(error):
-        return "Run this as root, or as a member of the socket's group (lxd-node)"
-    return "Is the daemon running? (systemctl start lxd-node, or lxd-node daemon)"
+@contextmanager
+def _first_interrupt_delayed() -> Iterator[threading.Event]:
+    """Yield an event that the first Ctrl-C in the block sets, instead of raising KeyboardInterrupt."""
+    interrupted = threading.Event()
+    is_main = threading.current_thread() is threading.main_thread()
+    if not is_main or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        yield interrupted
+        return
+
+    def delay(_number: int, _frame: object) -> None:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        interrupted.set()
+        os.write(2, b"\nWaiting for the server's response. Ctrl-C again exits, and the request may still take effect\n")
+
+    signal.signal(signal.SIGINT, delay)
+    try:
+        yield interrupted
+    finally:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 class Client:
-    """API client for the daemon that uses the state directory `directory`."""
+    """API client for the remote that the running command has chosen, or else for the daemon in `directory`.
+
+    Ctrl-C cancels the operations that the client has started, and then raises KeyboardInterrupt.
+
+    Attributes:
+        remote: None for the daemon in `directory`.
+        prefix: `REMOTE:`, for the commands that a message suggests, or "" if there is no remote.
+    """
 
     def __init__(self, directory: Path, timeout: float | None = None) -> None:
-        self.socket = directory / "unix.socket"
+        context = click.get_current_context(silent=True)
+        self.remote: Remote | None = context.meta.get(CHOSEN_REMOTE) if context else None
+        self.prefix = f"{self.remote.name}:" if self.remote else ""
+        self.socket = (self.remote and self.remote.socket) or directory / "unix.socket"
+        self._https = None if self.remote is None or self.remote.socket else self.remote
         self._timeout = timeout
+        self._unfinished: list[str] = []
+        """The operations that `start` has started, and whose end `wait` has not seen."""
+        if context:
+            context.with_resource(self._cancelling_unfinished())
+        if self._https:
+            _tls(self._https)  # It may ask for a password, which a progress display would hide.
 
     def __str__(self) -> str:
-        return "this server"
+        if self.remote:
+            return f'remote "{self.remote.name}" ({self.remote.address})'
+        return f'remote "local" ({self.socket.parent} on {socket.gethostname()})'
 
     def request(self, method: str, path: str, body: object = None) -> Any:
         """Send an API request and return the response's `metadata`.
@@ -62,7 +173,9 @@ class Client:
 
     def start(self, method: str, path: str, body: object = None) -> str:
         """Send a request that starts a background operation, and return the operation's URL."""
-        return str(self._envelope(method, path, body)["operation"])
+        operation = str(self._envelope(method, path, body)["operation"])
+        self._unfinished.append(operation)
+        return operation
 
     def update(self, path: str, change: Callable[[Any], object]) -> None:
         """Replace an object with what `change` makes of it. This fails if someone else changes it in between."""
@@ -71,6 +184,51 @@ class Client:
 
     def _envelope(self, method: str, path: str, body: object, if_match: str = "") -> Any:
         """Return the decoded response, with its ETag under `etag`."""
+        if method == "GET":
+            return self._decoded(method, path, body, if_match)
+        # Only the response names the operation that Ctrl-C must cancel.
+        with _first_interrupt_delayed() as interrupted:
+            try:
+                envelope = self._decoded(method, path, body, if_match)
+            except ApiError as error:
+                if not interrupted.is_set():
+                    raise
+                click.echo(escape_unprintable(f"Error: {error}"), err=True)
+                raise KeyboardInterrupt from None
+        if not interrupted.is_set():
+            return envelope
+        if envelope.get("type") == "async":
+            self._cancel(envelope["operation"])
+        else:
+            click.echo("The request was carried out before it could be cancelled", err=True)
+        raise KeyboardInterrupt
+
+    @contextmanager
+    def _cancelling_unfinished(self) -> Iterator[None]:
+        try:
+            yield
+        except KeyboardInterrupt:
+            while self._unfinished:
+                self._cancel(self._unfinished[-1])  # The last first, or it would get the turn of an earlier one.
+            raise
+
+    def _forget(self, operation: str) -> None:
+        with suppress(ValueError):
+            self._unfinished.remove(operation)
+
+    def _cancel(self, operation: str) -> None:
+        """Cancel an operation, wait for its rollback, and say what has become of it."""
+        self._forget(operation)
+        try:
+            self._decoded("DELETE", operation, None)
+        except ApiError as error:
+            id = operation.rpartition("/")[2]
+            outcome = f"The operation was not cancelled: {error}. See: lxc operation show {self.prefix}{id}"
+        else:
+            outcome = "The operation was cancelled"
+        click.echo(escape_unprintable(outcome), err=True)
+
+    def _decoded(self, method: str, path: str, body: object, if_match: str = "") -> Any:
         data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
         status, response, etag = self._exchange(method, path, data, [("If-Match", if_match)] if if_match else [])
         try:
@@ -78,8 +236,26 @@ class Client:
         except json.JSONDecodeError as error:
             raise ApiError(f"{method} {path}: the response is not valid JSON: {error}") from error
         if status >= 400:
-            raise ApiError(_error_text(envelope) or f"HTTP status {status}", status)
+            raise self._failure(status, envelope)
         return envelope | {"etag": etag}
+
+    def _failure(self, status: int, envelope: dict[str, Any]) -> ApiError:
+        """Return the error for a response. A remote's `not authorized` or `not found` may not be about the object."""
+        text = _error_text(envelope) or f"HTTP status {status}"
+        server: dict[str, Any] = {}
+        if self.remote and status in (403, 404):
+            with suppress(ApiError, ValueError):
+                server = json.loads(self._exchange("GET", "/1.0", None, [])[1]).get("metadata") or {}
+        if server.get("auth") == "untrusted":
+            text = (
+                f"The {self} does not trust your certificate. "
+                'Ask an administrator for a token from "lxc config trust add", and add the remote again with it'
+            )
+        elif server and "lxd_node_version" not in server.get("environment", {}):
+            text += f". The {self} does not run lxd-node"
+        elif server and status == 403:
+            text += f'. The {self} restricts your access: check the project, or ask for a role ("lxd-node auth grant")'
+        return ApiError(text, status)
 
     def fetch(self, path: str, limit: int = 0) -> bytes:
         """Send a GET request and return the raw response body, or only the first `limit` bytes of a file."""
@@ -89,7 +265,7 @@ class Client:
         if limit and status == 416:  # The file is empty.
             return b""
         if status >= 400:
-            raise ApiError(_error_text(json.loads(response)) or f"HTTP status {status}", status)
+            raise self._failure(status, json.loads(response))
         return response
 
     def _exchange(
@@ -98,19 +274,48 @@ class Client:
         import httpcore  # Imported here, so that commands that send no request do not wait for it.
 
         kind = "application/json" if body is None or body[:1] in (b"{", b"[") else "application/octet-stream"
+        timeouts = dict.fromkeys(("connect", "read", "write"), self._timeout)
         try:
-            with httpcore.ConnectionPool(uds=str(self.socket)) as pool:
+            if self._https:
+                context, name = _tls(self._https)
+                pool = httpcore.ConnectionPool(ssl_context=context, socket_options=_KEEPALIVE)
+                origin = httpcore.URL(self._https.address)
+                timeouts["connect"] = self._timeout or _CONNECT_TIMEOUT
+            else:
+                name = None
+                pool = httpcore.ConnectionPool(uds=str(self.socket))
+                origin = httpcore.URL("http://lxd-node")
+            host = b"[%b]" % origin.host if b":" in origin.host else origin.host  # httpcore omits the brackets.
+            with pool:
                 response = pool.request(
                     method,
-                    httpcore.URL(scheme="http", host="lxd-node", target=path),
-                    headers=[("Content-Type", kind), *headers],
+                    httpcore.URL(scheme=origin.scheme, host=origin.host, port=origin.port, target=path),
+                    headers=[("Host", host), ("Content-Type", kind), *headers],
                     content=body,
-                    extensions={"timeout": dict.fromkeys(("connect", "read", "write"), self._timeout)},
+                    extensions={"timeout": timeouts, "sni_hostname": name},
                 )
         except (httpcore.NetworkError, httpcore.TimeoutException, httpcore.ProtocolError) as error:
-            raise ApiError(f"{self.socket}: {error}. {_advice(error)}") from error
+            raise ApiError(self._connection_problem(error)) from error
         etag = next((value.decode() for name, value in response.headers if name.lower() == b"etag"), "")
         return response.status, response.content, etag
+
+    def _connection_problem(self, error: Exception) -> str:
+        if self._https and "CERTIFICATE_VERIFY_FAILED" in str(error):
+            return (
+                f"The certificate of the {self} is not the one that lxc has accepted, or has expired: {error}. "
+                'If it was replaced, compare its fingerprint with "lxc info" on a member, and add the remote again'
+            )
+        if self._https:
+            return (
+                f"No response from the {self}: {error}. "
+                f'If that member is down, use another: "lxc remote set-url {self._https.name} ADDRESS"'
+            )
+        if _is_denied(error):
+            return f"{self.socket}: {error}. Run this as root, or as a member of the socket's group (lxd-node)"
+        advice = "Is the daemon running? (systemctl start lxd-node, or lxd-node daemon)"
+        if not self.socket.parent.exists():
+            advice += '. To manage a cluster from here, add it with "lxc remote add" and name it with --remote'
+        return f"{self.socket}: {error}. {advice}"
 
     def exists(self, path: str) -> bool:
         """Return whether an API resource exists, that is, whether a GET succeeds rather than returning 404."""
@@ -143,9 +348,14 @@ class Client:
 
     def wait(self, operation: str, show: Callable[[dict[str, Any]], None] | None = None) -> Any:
         """Wait for the operation at a URL and return its `metadata`, which `show` gets every second meanwhile."""
-        while (done := self.request("GET", f"{operation}/wait?timeout={1 if show else -1}"))["status_code"] < 200:
-            if show:
-                show(done["metadata"] or {})
+        try:
+            while (done := self.request("GET", f"{operation}/wait?timeout={1 if show else -1}"))["status_code"] < 200:
+                if show:
+                    show(done["metadata"] or {})
+        except KeyboardInterrupt:
+            self._cancel(operation)
+            raise
+        self._forget(operation)
         if done["status_code"] >= 400:
             raise ApiError(_error_text(done) or done["status"], 500)
         return done["metadata"]

@@ -12,12 +12,11 @@ from lxdnode.node.cli import recovery
 from lxdnode.node.cli.certificates import cluster_certificate
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.join import confirm_certificate, fetch_certificate, own_address, with_token
 from lxdnode.node.cli.output import confirm, escape_unprintable, format_option, progress, show, show_dropped, yes_option
-from lxdnode.node.members.records import STANDALONE
-from lxdnode.node.settings.keys import with_port
+from lxdnode.node.settings.addresses import with_port
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 
+_STANDALONE = "none"
 _RENEWED = (
     "The member keeps the cluster's key, so the cluster certificate will be replaced: clients must accept the new one"
 )
@@ -44,7 +43,11 @@ def list_members(directory: str | None, style: str) -> None:
     rows = _members(client)
     show(rows, _LIST, style)
     if style == "table" and len(rows) > 1:
-        click.echo(_fault_tolerance(client.request("GET", "/internal/cluster/status")))
+        try:
+            click.echo(_fault_tolerance(client.request("GET", "/internal/cluster/status")))
+        except ApiError as error:
+            if error.code != 403:  # Every client may see the members, but only administrators the state of Raft.
+                raise
 
 
 @cluster.command("show")
@@ -83,7 +86,7 @@ def status(directory: str | None, style: str) -> None:
     if style == "table":
         store = response["store"]
         leader, level = response["leader"] or "(none)", store["level"]
-        role = "standalone server" if leader == STANDALONE else f"leader {leader}"
+        role = "standalone server" if leader == _STANDALONE else f"leader {leader}"
         click.echo(f"{role}, term {store['term']}, index {store['applied']}, schema version {level}")
     show(response["members"], _STATUS, style)
     for line in _problems(response) if style == "table" else ():
@@ -155,6 +158,8 @@ def join(
     With `-`, the token is read from standard input. In place of a token, give a member's address (host[:port]) to join
     with the trust password. Does nothing if this server is already in that cluster.
     """
+    from lxdnode.node.cli.join import with_token  # A client's installation cannot import it.
+
     client, token = Client(state_directory(directory)), input() if token == "-" else token
     # An empty list would require this server to have the cluster's pools and networks already.
     member_config = [{"entity": "storage-pool", "name": "", "key": "source", "value": ""}]
@@ -187,6 +192,8 @@ def _member_config(entity: str, options: tuple[str, ...]) -> Iterator[dict[str, 
 def _with_password(
     client: Client, address: str, body: dict[str, Any], password: str | None, fingerprint: str | None
 ) -> dict[str, Any]:
+    from lxdnode.node.cli.join import confirm_certificate, fetch_certificate, own_address
+
     if password is None:
         password = click.prompt("Password", hide_input=True)
     certificate = fetch_certificate(address)

@@ -5,17 +5,19 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.command_setup import INSTALL_DAEMON
 from lxdnode.node.cli.output import progress
 from lxdnode.node.errors import NodeError
 from lxdnode.node.version import LXD_VERSION
 
 directory_option: Callable[[Any], Any] = click.option(
-    "--dir", "directory", metavar="DIR", help="State directory (default: $LXD_DIR, else /var/lib/lxd-node)."
+    "--dir", "directory", metavar="DIR", help="Use the daemon of this host that has this state directory."
 )
 
 
@@ -41,6 +43,8 @@ def daemon(directory: str | None, logfile: str | None, group: str | None, verbos
 
     SIGTERM and SIGINT stop the daemon and leave instances running. SIGPWR stops the instances first.
     """
+    if not any(Path(__file__).parents[2].glob("drivers/lxc/_interposer*.so")):
+        raise ApiError(f"This installation was built without the daemon's C code and web UI. {INSTALL_DAEMON}")
     with _importing_daemon():
         from lxdnode.node.daemon import run
 

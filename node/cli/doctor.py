@@ -7,10 +7,10 @@ from typing import Any
 from urllib.parse import quote
 
 import click
-import msgspec
 
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.command_setup import has_daemon
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.doctor_vm import Trial
 from lxdnode.node.cli.output import escape_unprintable
@@ -52,13 +52,16 @@ def doctor(directory: str | None, target: str | None, style: str, boots_vm: bool
 
 def _collect(directory: Path, target: str | None) -> Any:
     """Have the daemon run the checks, since its namespaces and limits are what matters, or else run them here."""
+    client = Client(directory, scaled_timeout(_RESPONSE_TIMEOUT))
     try:
-        Client(directory, scaled_timeout(_RESPONSE_TIMEOUT)).request("GET", "/1.0")
+        client.request("GET", "/1.0")
     except ApiError as error:
-        if target or error.code:
+        if target or error.code or client.remote or not has_daemon():
             raise
         if os.geteuid() != 0:
             raise ApiError(f"{error}. Run this command as root to check the host without the daemon") from error
+        import msgspec
+
         from lxdnode.node.diagnostics.checks import check_without_daemon  # Slow to import.
 
         cause = f"Cannot reach the daemon at {directory}/unix.socket: {error.__cause__}"

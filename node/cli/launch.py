@@ -217,9 +217,7 @@ class _Launcher:
         try:
             wait_with_progress(self._client, operation)
         except KeyboardInterrupt:
-            with suppress(ApiError):  # It may be too late to cancel.
-                self._client.request("DELETE", operation)
-            with suppress(ApiError):
+            with suppress(ApiError):  # It may have been too late to cancel.
                 self._client.wait(operation)
                 self.undo.callback(self._delete)
             raise

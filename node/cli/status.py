@@ -26,12 +26,13 @@ def status(directory: str | None, style: str) -> int:
     This needs no quorum, and does not wait for a member that does not respond.
 
     The exit code is 4 if a service is down, 3 if something is at risk or was not checked, 0 if all is well, and 1 if
-    the local daemon does not respond.
+    the daemon does not respond.
     """
+    client = Client(state_directory(directory), _RESPONSE_TIMEOUT)
     try:
-        report = Client(state_directory(directory), _RESPONSE_TIMEOUT).request("GET", "/1.0/health-checks")
+        report = client.request("GET", "/1.0/health-checks")
     except ApiError as error:
-        if error.code:
+        if error.code or client.remote:
             raise
         raise ApiError(f'{error}. Run "lxd-node doctor" here, or "lxd-node status" on another member') from error
     if style == "json":

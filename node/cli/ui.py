@@ -4,14 +4,14 @@ import os
 import socket
 from contextlib import suppress
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import format_option, show
-from lxdnode.node.settings.keys import with_port
+from lxdnode.node.settings.addresses import with_port
 
 _LOCAL_NOTE = (
     "This member cannot write to the cluster database, probably for lack of quorum. The login is therefore valid only "
@@ -24,12 +24,15 @@ _LOCAL_NOTE = (
 @click.option("--address", metavar="HOST[:PORT]", help="The address at which your browser reaches this server.")
 @click.pass_context
 def ui(context: click.Context, /, directory: str | None, address: str | None) -> None:
-    """Print a link that logs a browser in to the web UI as an administrator. It works once, within an hour."""
+    """Print a link that logs a browser in to the web UI with your access. It works once, within an hour."""
     if context.invoked_subcommand:
         context.obj = directory
         return
     client = Client(state_directory(directory))
-    own = _own_address(client.request("GET", "/1.0"))
+    if client.remote and not client.remote.socket:
+        own = urlsplit(client.remote.address).netloc
+    else:
+        own = _own_address(client.request("GET", "/1.0"))
     link = client.request("POST", "/1.0/logins")
     if link["local"]:
         click.echo(_LOCAL_NOTE, err=True)

@@ -16,6 +16,7 @@ from lxdnode.drivers.qemu.layout import CPU_PATTERN
 from lxdnode.drivers.storage.keys import check_expiry
 from lxdnode.drivers.storage.snapshot_keys import check_backup_schedule
 from lxdnode.node.settings import acme_keys, oidc
+from lxdnode.node.settings.addresses import with_port as with_port
 
 
 @accepts("bool")
@@ -617,18 +618,6 @@ def matches_password(stored: str, password: str) -> bool:
     """Return whether a password matches a stored hash. Deliberately slow (about 40 ms), so call it in a thread."""
     raw = bytes.fromhex(stored)
     return hmac.compare_digest(raw[32:], hashlib.scrypt(password.encode(), salt=raw[:32], **_SCRYPT))
-
-
-def with_port(address: str, default: int = 8443) -> str:
-    """Normalize `host[:port]` by adding the default port and bracketing a bare IPv6 address. "" is unchanged."""
-    if not address:
-        return ""
-    if address.startswith("["):
-        return address if "]:" in address else f"{address}:{default}"
-    if address.count(":") > 1:
-        return f"[{address}]:{default}"
-    host, colon, port = address.partition(":")
-    return f"{host}:{port}" if colon and port else f"{host}:{default}"
 
 
 def default_to_loopback(address: str) -> str:

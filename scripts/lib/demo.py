@@ -161,7 +161,7 @@ def _print_next_steps(members: list[Daemon], directory: Path) -> None:
     first = members[0]
     show = ["env", f"LXD_DIR={first.directory}"]
     subprocess.run([*show, "lxc", "list"], check=True)
-    subprocess.run([*show, str(LXD_NODE), "cluster", "list"], check=True)
+    subprocess.run([str(LXD_NODE), "cluster", "list", "--dir", str(first.directory)], check=True)
     option = f" --dir {directory}" if directory != DEFAULT else ""
     if LXD_NODE.with_name("lxc").exists():
         print(f'First:   export PATH="{LXD_NODE.parent}:$PATH"     for the lxc client')

@@ -103,7 +103,12 @@ def up(
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--address") from None
     options = Options(
-        owner=project.owner, directory=str(files.directory), protect=protect, address=address, volume_size=volume_size
+        owner=project.owner,
+        directory=str(files.directory),
+        protect=protect,
+        address=address,
+        volume_size=volume_size,
+        is_remote=bool(project.client.remote and not project.client.remote.socket),
     )
 
     def survey(seen: Site | None = None) -> tuple[Stack, Site, list[Step]]:
@@ -124,7 +129,8 @@ def up(
         report_change(f"Brought up {project.owner.stack}", project.owner.project)
         stack, site, _steps = survey()
     for name in plan.unused_volumes(stack, site):
-        command = f"lxc storage volume delete {site.volumes[name]['pool']} {name} --project {project.owner.project}"
+        pool = project.client.prefix + site.volumes[name]["pool"]
+        command = f"lxc storage volume delete {pool} {name} --project {project.owner.project}"
         click.echo(escape_unprintable(f'Note: no service mounts the volume {name}. "{command}" deletes its data'))
 
 

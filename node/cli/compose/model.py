@@ -110,13 +110,17 @@ class Site:
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """The options of `up`. `directory` is that of the Compose file, and `address` an external address or ""."""
+    """The options of `up`. `directory` is that of the Compose file, and `address` an external address or "".
+
+    With `is_remote`, the command does not run on the member, and so sees other files than that has.
+    """
 
     owner: Owner
     directory: str
     protect: bool = False
     address: str = ""
     volume_size: str = ""
+    is_remote: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

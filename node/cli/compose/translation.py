@@ -609,6 +609,11 @@ class _Translation:
             return self._copy(name, target, self._files.version(content) if content else "", content)
         if self._blocks("devices.disk"):
             raise ValueError(f"the project cannot mount {source} of the host. Use a named volume")
+        if self._options.is_remote:
+            raise ValueError(
+                f"{source} would be a path of a member, not of this machine. Use a named volume, move it into the "
+                "file's directory, or run this command on that member"
+            )
         access = f"The service can {'read' if read_only else 'change'} it as root of this host"
         self._notes.append(f"{name}: {source} stays on this host, and is in no backup. {access}")
         disk = {"type": "disk", "source": source, "path": target, "shift": "true"}

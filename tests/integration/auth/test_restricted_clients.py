@@ -5,7 +5,9 @@ The project `ours` belongs to the client `tenant`. Everything that it must not s
 
 import json
 import re
+import shutil
 import socket
+import subprocess
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,7 +23,7 @@ from lxdnode.api.auth import PROJECTS_HEADER, REQUESTOR_HEADER, UNTRUSTED_HEADER
 from lxdnode.api.route import ANY, Route
 from lxdnode.drivers.linux.netlink import network_namespace
 from scripts.lib import busybox
-from tests.harness.daemons import ApiError, Cluster, Daemon
+from tests.harness.daemons import LXD_NODE, ApiError, Cluster, Daemon, within
 from tests.harness.namespaces import run
 from tests.harness.oidc import catch_up
 from tests.harness.projects import INHERITS_ALL, create, temporary_project
@@ -195,6 +197,40 @@ def test_lists_contain_own_objects(cluster: Cluster, tenant: Client) -> None:
     assert {(volume["type"], volume["name"]) for volume in volumes} == {("container", "web"), ("custom", "web")}
     refusal(tenant, cluster[2], "GET", f"/1.0/instances/{MARK}?project={FOREIGN}&all-projects=true")
     assert tenant.request(cluster[2], "GET", "/1.0/networks/lo/state?project=ours")[0] == 404
+
+
+def test_lxd_node_uses_the_remote_of_lxc(cluster: Cluster, newcomer: Client) -> None:
+    member = cluster[2]
+    conf = newcomer.pair.parent
+
+    def run(*arguments: str, **variables: str) -> str:
+        environment = member.environment | {"LXD_CONF": str(conf), "LXD_DIR": ""} | variables
+        argv = [*host_of(member).enter, str(LXD_NODE), *arguments]
+        return subprocess.run(argv, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True).stdout
+
+    newcomer.trust(cluster.members, ["ours"])
+    newcomer.lxc(member, "remote", "add", "corp", member.address, "--accept-certificate")
+    assert run("placement-group", "create", "corp:apart", "policy=spread", "rigor=strict").endswith("project ours\n")
+    completion = {"_LXD_NODE_COMPLETE": "bash_complete", "COMP_WORDS": "lxd-node logs corp : w", "COMP_CWORD": "4"}
+    assert run(**completion) == "plain,web\n"
+    newcomer.lxc(member, "remote", "switch", "corp")
+    assert run("placement-group", "delete", "apart").startswith("Deleted")
+    members = run("cluster", "list")
+    assert "m3" in members and "Error" not in members
+    assert "restricts your access" in run("history")
+    member.delete(newcomer.url)
+    within(30, "the client is not trusted", lambda: "does not trust your certificate" in run("trash", "list"))
+    shutil.copy(conf / "client.crt", conf / "servercerts/corp.crt")
+    assert "is not the one that lxc has accepted" in run("trash", "list")
+
+
+def test_client_sees_only_whether_failover_is_on(cluster: Cluster, tenant: Client) -> None:
+    """`launch --protect` and `compose up --protect` refuse to work while it is off."""
+    cluster[1].patch("/1.0", {"config": {"cluster.healing_threshold": "30"}})
+    try:
+        assert tenant.call(cluster[1], "GET", "/1.0")["config"] == {"cluster.healing_threshold": "30"}
+    finally:
+        cluster[1].patch("/1.0", {"config": {"cluster.healing_threshold": ""}})
 
 
 @pytest.mark.extension("certificate_project")

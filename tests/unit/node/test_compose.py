@@ -142,6 +142,7 @@ def test_ports_of_both_versions(entry: Any, port: Port) -> None:
         ({"user": "bob"}, {"site": replace(SITE, accounts={("shop-web", "passwd"): ""})}, '"bob"'),
         ({"ports": ["80:80"]}, {"site": RESTRICTED}, "Use --address"),
         ({"volumes": ["/srv:/a"]}, {"site": RESTRICTED}, "cannot mount /srv"),
+        ({"volumes": ["/srv:/a"]}, {"is_remote": True}, "not of this machine"),
         ({"volumes": ["/a"]}, {"site": replace(SITE, project={"limits.disk": "1GB"})}, "--volume-size"),
         ({"volumes": ["/srv:/a"]}, {"protect": True}, "files of this host"),
         ({"ports": ["10.0.0.1:80:80"]}, {"protect": True}, "would not follow"),

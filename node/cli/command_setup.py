@@ -1,0 +1,149 @@
+"""Give every command its remotes and its completion, or keep it on this host.
+
+A command gets them by having `directory_option`. Its `Client` then talks to the chosen remote.
+"""
+
+from collections.abc import Callable
+from functools import wraps
+from importlib.util import find_spec
+from typing import Any
+
+import click
+
+from lxdnode.node.cli import completion, remotes
+from lxdnode.node.cli.client import CHOSEN_REMOTE, ApiError
+
+HOST_COMMANDS = frozenset(
+    {
+        "activateifneeded",
+        "adopt",
+        "backup recover",
+        "certificate",
+        "cluster join",
+        "cluster leave",
+        "cluster recover",
+        "cluster restore",
+        "daemon",
+        "failover drain",
+        "forget",
+        "init",
+        "shutdown",
+        "store",
+        "waitready",
+    }
+)
+"""The commands and groups that are about the host on which they run. They never use a remote."""
+_IGNORE_DEFAULT_REMOTE = ("doctor",)
+"""The commands that are about this host unless their command line names a remote."""
+_PREFIXED = ("name", "names", "id", "ids", "instance", "entry", "entries", "network", "services", "who")
+"""The first argument of a command that has one of these names takes the prefix REMOTE:."""
+
+INSTALL_DAEMON = (
+    "On a server, install the Debian package lxd-node. Or, in a clone, with a compiler, liblxc and Node.js: "
+    "LXD_NODE_BUILD_DAEMON=1 pip install '.[daemon]'"
+)
+
+
+def has_daemon() -> bool:
+    """Return whether the extra `daemon` is installed, as opposed to only the client."""
+    return find_spec("pysyncobj") is not None
+
+
+def load(path: str, define: Callable[[], click.Command]) -> click.Command:
+    """Return the command or group at `path`, such as `trash list`, ready to run.
+
+    Args:
+        define: Returns the command as its module defines it. It is not called if that needs the missing daemon.
+    """
+    if path in HOST_COMMANDS:
+        return define() if has_daemon() else _placeholder(path)
+    command = define()
+    if isinstance(command, click.Group):
+        for name, child in command.commands.items():
+            command.commands[name] = load(f"{path} {name}", lambda: child)  # noqa: B023  # It is called at once.
+    names = {parameter.name for parameter in command.params}
+    if "directory" in names and "remote" not in names:
+        follows_default = path not in _IGNORE_DEFAULT_REMOTE
+        _add_remotes(command, follows_default)
+        completion.add_names(path, command, _prefixed_argument(command), follows_default=follows_default)
+    return command
+
+
+def _placeholder(path: str) -> click.Command:
+    @click.command(
+        path.split()[-1],
+        help=f"Not installed: runs only on a server.\n\n{INSTALL_DAEMON}",
+        context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
+    )
+    def refuse() -> None:
+        raise ApiError(f'"lxd-node {path}" is about the host that runs it, which has only the client. {INSTALL_DAEMON}')
+
+    return refuse
+
+
+def _add_remotes(command: click.Command, follows_default: bool) -> None:
+    instead = "the default remote" if follows_default else "this host"
+    option = click.Option(
+        ["--remote"],
+        metavar="REMOTE",
+        help=f"A remote of lxc, instead of {instead}.",
+        expose_value=False,
+        callback=_take_option,
+    )
+    command.params.insert([one.name for one in command.params].index("directory"), option)
+    if not isinstance(command, click.Group) and not any(isinstance(one, click.Argument) for one in command.params):
+        command.params.append(click.Argument(["prefix"], required=False, expose_value=False, metavar="[REMOTE:]"))
+    argument = _prefixed_argument(command)
+    if argument:
+        assert argument.callback is None, "the prefix must be removed before the name is checked"
+        argument.callback = _take_prefix
+        argument.metavar = _metavar(argument)
+    run = command.callback
+    assert run is not None
+
+    @wraps(run)
+    def run_on_remote(**parameters: Any) -> Any:
+        context = click.get_current_context()
+        if not context.invoked_subcommand:  # Its options have not been parsed yet.
+            context.meta[CHOSEN_REMOTE] = remotes.chosen_remote(context, follows_default=follows_default)
+        return run(**parameters)
+
+    command.callback = run_on_remote
+
+
+def _prefixed_argument(command: click.Command) -> click.Argument | None:
+    arguments = (one for one in command.params if isinstance(one, click.Argument))
+    return next((one for one in arguments if one.name in (*_PREFIXED, "prefix")), None)
+
+
+def _metavar(argument: click.Argument) -> str:
+    if argument.name == "prefix":
+        return "[REMOTE:]"
+    name = str(argument.name).upper()
+    plain = (name if argument.required else f"[{name}]") + ("..." if argument.nargs == -1 else "")
+    return f"[REMOTE:]{argument.metavar or plain}"
+
+
+def _take_option(context: click.Context, _option: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        remotes.name_remote(context, value.removesuffix(":"))
+
+
+def _take_prefix(context: click.Context, argument: click.Parameter, value: str | tuple[str, ...] | None) -> Any:
+    """Record the remote that an argument names, and return the argument without it."""
+    if not value:
+        return value
+    parts = [remotes.split_prefix(text) for text in ([value] if isinstance(value, str) else value)]
+    if len({remote is None for remote, _name in parts}) > 1 and parts[0][1]:
+        # lxc would look for the names without a prefix on the default remote.
+        raise click.UsageError("A command uses one remote. Put REMOTE: before every name, or use --remote")
+    for remote, _name in parts:
+        if remote is not None:
+            remotes.name_remote(context, remote)
+    # Only the first can be a bare prefix. Elsewhere, an empty name is an unset variable and must not mean "all".
+    names = tuple(name for _remote, name in (parts[1:] if parts[0][0] and not parts[0][1] else parts))
+    if names and argument.name == "prefix":
+        raise click.UsageError(f"Got unexpected extra argument ({value}). A remote is written with a colon: REMOTE:")
+    if not names and argument.required:
+        raise click.MissingParameter(ctx=context, param=argument)
+    return "".join(names) if isinstance(value, str) else names
