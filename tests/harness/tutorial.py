@@ -7,7 +7,7 @@ import re
 import subprocess
 import tarfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import repeat
@@ -53,6 +53,14 @@ class Tutorial:
         self._workstation = workstation
         self._replacements = replacements
         self._tokens: dict[str, str] = {}
+        self._user: list[str] = []
+        self._host_commands: Collection[str] = ()
+        self._has_remote = False
+
+    def work_remotely(self, user: list[str], host_commands: Collection[str]) -> None:
+        """Run the servers' blocks on the workstation, with the prefix `user`, unless they have a host command."""
+        self._user = user
+        self._host_commands = host_commands
 
     def follow(self, first: str, end: str = "Next steps") -> None:
         """Carry out the steps from the heading `first` up to the heading `end`, and check the output that is shown."""
@@ -79,6 +87,16 @@ class Tutorial:
         for old, new in (self._replacements | {"TOKEN": self._tokens.get(place, "")}).items():
             script = script.replace(old, new)
         enter = self._workstation.enter if place == _WORKSTATION else self._servers[place].enter
+        is_about_host = any(f"lxd-node {command}" in script for command in self._host_commands)
+        if self._user and not is_about_host:
+            enter = [*self._workstation.enter, *self._user]
+            if not self._has_remote:
+                token = self._execute(self._servers["alpha"].enter, "lxc config trust add --name laptop --quiet")
+                self._execute(enter, f"lxc remote add prod {token.strip()}; lxc remote switch prod")
+                self._has_remote = True
+        return self._execute(enter, script)
+
+    def _execute(self, enter: list[str], script: str) -> str:
         timeout = ("timeout", "--verbose", str(scaled_timeout(240)))
         command = [*enter, "env", "no_proxy=*", "NO_PROXY=*", *timeout, "bash", "-ec", script]
         done = subprocess.run(command, input="", capture_output=True, text=True)

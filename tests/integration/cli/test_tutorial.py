@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.fence.control import Fence
+from lxdnode.node.cli.command_setup import HOST_COMMANDS
 from tests.harness import failover
 from tests.harness.daemons import LXD_NODE, Cluster, Daemon, short_name
 from tests.harness.servers import PREFIX, host_of
 from tests.harness.tutorial import NETWORK, SERVERS, Tutorial, image_server
+from tests.harness.workstation import as_user, install_client
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1200)]
 
@@ -62,3 +64,13 @@ def test_service_keeps_its_address_in_a_move(tutorial: Tutorial) -> None:
 def test_service_survives_a_dead_server_and_is_restored(tutorial: Tutorial) -> None:
     tutorial.follow("Create the cluster")
     tutorial.check_result()
+
+
+def test_daily_work_is_done_on_a_workstation_without_root(tutorial: Tutorial, directory: Path, tmp_path: Path) -> None:
+    """Only the blocks with a command about the host itself are run on the servers."""
+    user = as_user(directory / "home", install_client(directory / "pipx"))
+    tutorial.work_remotely([*user, f"SSL_CERT_FILE={directory / 'images.crt'}"], HOST_COMMANDS)
+    shutil.copy(directory / short_name(tmp_path) / "web/web.crt", directory / "images.crt")
+    tutorial.follow("Create the cluster")
+    tutorial.check_result()
+    assert (directory / "home/vault.key").exists()
