@@ -46,6 +46,7 @@ nav:
       - trash.md
       - operations.md
   - Operating:
+      - command-line.md
       - web-ui.md
       - monitoring.md
       - notifications.md
