@@ -176,7 +176,8 @@ async def create_volume(request: ApiRequest) -> Response:
 async def _choose_member(request: ApiRequest, view: View, source: VolumeSource | None = None) -> int:
     """Return the ID of the member for a new volume: the target, or else this member if the project may use it.
 
-    Naming the member that has the source of a copy chooses nothing, so it is always allowed.
+    Naming the member that has the source of a copy chooses nothing, so it is always allowed. So is one that has an
+    instance of the project, which could not attach a volume from elsewhere.
 
     Raises:
         Forbidden: The client may not choose a member.
@@ -187,7 +188,8 @@ async def _choose_member(request: ApiRequest, view: View, source: VolumeSource |
         owner = request.project_for(VOLUMES_FEATURE, source.project)
         holders = volumes_db.ids_by_member(view, pool_id, owner, source.name.partition("/")[0])
     if (target := request.target(view)) is not None:
-        if target not in holders:
+        members = (instance.member for _id, instance in view.in_project(INSTANCES, request.project))
+        if target not in holders and target not in members:
             await check_target_allowed(request)
         return target
     project = request.project_for(VOLUMES_FEATURE)

@@ -269,6 +269,9 @@ def test_only_administrators_choose_a_member_unless_the_project_allows_it(cluste
         for path, body in (("", empty), ("/by-admin", {"migration": True})):
             with pytest.raises(ApiError, match=refusal):
                 client.call(cluster[2], "POST", f"/1.0/instances{path}?project=p&target=m3", body)
+        # A volume can be created beside an instance, as `lxd-node launch --volume` does.
+        client.call(cluster[2], "POST", f"{VOLUMES}?project=p&target=m1", {"name": "beside"})
+        client.call(cluster[2], "DELETE", f"{VOLUMES}/beside?project=p&target=m1")
         cluster[1].patch("/1.0/projects/p", {"config": {"restricted.cluster.target": "allow"}})
         client.call(cluster[1], "POST", "/1.0/instances/by-admin?project=p&target=m3", {"migration": True})
         assert cluster[1].get("/1.0/instances/by-admin?project=p")["location"] == "m3"
