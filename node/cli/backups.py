@@ -231,6 +231,15 @@ def _choose(
     return row, volume_id
 
 
+def _action_url(client: Client, row: dict[str, Any], action: str, member: str | None = None) -> str:
+    """Return the URL that restores or tests a backup."""
+    query = {"target": member} if member else {}
+    # A restricted client must name the backup's project. An administrator can also restore from a deleted one.
+    if row["project"] and client.exists(f"/1.0/projects/{quote(row['project'], safe='')}"):
+        query["project"] = row["project"]
+    return f"{_BACKUPS}/{row['id']}/{action}?{urlencode(query)}"
+
+
 @backup.command()
 @directory_option
 @project_option
@@ -294,7 +303,7 @@ def restore(
         "path": path,
         "destination": destination,
     }
-    url = f"{_BACKUPS}/{row['id']}/restore?{urlencode({'target': member} if member else {})}"
+    url = _action_url(client, row, "restore", member)
     plan = run_operation(client, "planning", "POST", url, body | {"dry_run": True})["plan"]
     click.echo(f"Backup {row['id']} of {format_time(row['created_at'])}:")
     for change in plan:
@@ -355,7 +364,9 @@ def test(
     client = Client(state_directory(directory))
     row = _choose(client, project, name, id, source)[0]
     body = {"command": shlex.join(command), "timeout": timeout}
-    result = run_operation(client, f"testing {escape_unprintable(name)}", "POST", f"{_BACKUPS}/{row['id']}/test", body)
+    result = run_operation(
+        client, f"testing {escape_unprintable(name)}", "POST", _action_url(client, row, "test"), body
+    )
     for line in result["output"].splitlines():
         click.echo(escape_unprintable(line))
     click.echo(f"Backup {row['id']} of {_label(row)} has passed the test")

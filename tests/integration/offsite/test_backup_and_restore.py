@@ -27,7 +27,7 @@ from tests.harness.offsite import (
 )
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.restricted import Client
-from tests.harness.servers import POOL, PREFIX, ROOT_ALONE
+from tests.harness.servers import POOL, PREFIX, ROOT_ALONE, host_of
 
 FAST = "/1.0/storage-pools/fast"
 Expected = dict[str, Description]
@@ -497,7 +497,9 @@ def test_tenant_sees_and_restores_only_its_own_backups(cluster: Cluster, web: Ex
 
     own = {one["name"]: one["id"] for one in client.call(server, "GET", f"{BACKUPS}?recursion=1&all-projects=true")}
     assert own.keys() == {"plain", "mighty"}
-    client.call(server, "POST", f"{BACKUPS}/{own['plain']}/restore?project=tenant", {})
+    client.lxc(server, "remote", "add", "corp", server.address, "--accept-certificate")
+    restore = [*host_of(server).enter, str(LXD_NODE), "backup", "restore", "corp:plain"]
+    subprocess.run(restore, env=server.environment | {"LXD_CONF": str(client.pair.parent)}, check=True)
     client.call(server, "PUT", "/1.0/instances/plain/state?project=tenant", {"action": "start"})
     subjects = client.call(server, "GET", "/1.0/backup-status?all-projects=true")["subjects"]
     assert [one["name"] for one in subjects] == ["plain"]
