@@ -253,7 +253,7 @@ class Client:
             )
         elif server and "lxd_node_version" not in server.get("environment", {}):
             text += f". The {self} does not run lxd-node"
-        elif server and status == 403:
+        elif server and text.startswith("not authorized"):
             text += f'. The {self} restricts your access: check the project, or ask for a role ("lxd-node auth grant")'
         return ApiError(text, status)
 

@@ -98,6 +98,8 @@ def _add_remotes(command: click.Command, follows_default: bool) -> None:
         assert argument.callback is None, "the prefix must be removed before the name is checked"
         argument.callback = _take_prefix
         argument.metavar = _metavar(argument)
+    if isinstance(command, click.Group):
+        _accept_bare_prefix(command)
     run = command.callback
     assert run is not None
 
@@ -109,6 +111,17 @@ def _add_remotes(command: click.Command, follows_default: bool) -> None:
         return run(**parameters)
 
     command.callback = run_on_remote
+
+
+def _accept_bare_prefix(group: click.Group) -> None:
+    """Accept `history REMOTE:`. An optional argument would take the name of a subcommand."""
+    parse = group.parse_args
+
+    def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
+        is_prefix = bool(args) and args[0].endswith(":") and not args[0].startswith("-")
+        return parse(ctx, ["--remote", *args] if is_prefix else args)
+
+    group.parse_args = parse_args  # type: ignore[method-assign]
 
 
 def _prefixed_argument(command: click.Command) -> click.Argument | None:

@@ -80,6 +80,7 @@ def outcome(monkeypatch: pytest.MonkeyPatch, line: str, variables: dict[str, str
         ("history --dir /here revert 1", FAR, "/here /1.0/history/1/revert"),
         ("history --remote far revert 1", {}, "/far /1.0/history/1/revert"),
         ("history revert other:1", FAR | {"LXD_DIR": "/here"}, "/other /1.0/history/1/revert"),
+        ("history far: --diff", {}, "/far /internal/history"),
         ("doctor", FAR, "/var/lib/lxd-node /1.0"),
         ("doctor far:", {}, "/far /1.0"),
         ("shutdown", FAR, "/var/lib/lxd-node /1.0"),
