@@ -8,7 +8,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.command import run
-from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.storage import fsutil
 
@@ -34,7 +34,26 @@ def create_sparse_file(file: Path, size: int) -> None:
     os.truncate(file, size)
 
 
-async def grow(file: Path, size: str, expand_pool: Callable[[], Awaitable[object]]) -> None:
+async def allocate(file: Path, size: int) -> None:
+    """Reserve the disk space for the first `size` bytes of a loop file, which may be in use. Its length stays.
+
+    Raises:
+        DriverError: The file system lacks the space, or cannot reserve any.
+    """
+    space = os.statvfs(file)
+    free = space.f_bavail * space.f_frsize
+    needed = size - (await trio.Path(file).stat()).st_blocks * 512
+    if needed > free:  # The attempt would fill the disk of the database, and keep what it has got.
+        raise DriverError(
+            f"Cannot preallocate the loop file: it needs {format_size(needed)}, and {file.parent} has "
+            f"{format_size(free)} free. Specify a smaller size"
+        )
+    await run("fallocate", "--keep-size", "--length", str(size), file)
+
+
+async def grow(
+    file: Path, size: str, expand_pool: Callable[[], Awaitable[object]], *, preallocate: bool = False
+) -> None:
     """Grow a mounted pool's loop file to `size`, and call `expand_pool` to make the pool use the new space.
 
     Does nothing if the file is missing or already that large. Can be repeated after a crash.
@@ -48,6 +67,8 @@ async def grow(file: Path, size: str, expand_pool: Callable[[], Awaitable[object
     present = (await trio.Path(file).stat()).st_size
     if present > wanted or (present == wanted and not await unfinished.exists()):
         return
+    if preallocate:
+        await allocate(file, wanted)
     await unfinished.touch()
     await fsutil.sync_directories(file.parent)
     try:

@@ -34,6 +34,7 @@ IDMAP_KEYS = (LAST_MAP, NEXT_MAP)
 SHIFTED, UNMAPPED = "security.shifted", "security.unmapped"
 SNAPSHOT_KEYS = ("snapshots.expiry", "snapshots.pattern", "snapshots.schedule")
 BACKUP_SCHEDULE = "backups.schedule"
+PREALLOCATE = "source.preallocate"
 CUSTOM_ONLY = (SHIFTED, UNMAPPED, *SNAPSHOT_KEYS)
 """Keys that only custom volumes accept. Their defaults are the pool's keys with the prefix `volume.`."""
 _MAX_IDMAP_SIZE = 100_000
@@ -134,6 +135,8 @@ POOL = Table(
         Key("size", size, member=True, live=True, doc=("Size of the loop file, in bytes or with a unit. "
         "It can be increased.")),
         Key("source", member=True, doc="Directory, block device, volume group, dataset or OSD pool."),
+        Key(PREALLOCATE, boolean,
+            doc="Whether a loop file gets all its space when it is created or grown, instead of being sparse."),
         Key("source.recover", boolean, member=True,
             doc="Whether to create the pool on existing data, whose volumes `lxd-node adopt` can then recover."),
         Key("volatile.initial_source", member=True, extension="storage_volatile_initial_source",
@@ -305,6 +308,7 @@ INITIAL_ROOT_KEYS = tuple(
 # Keys, or key prefixes, that only some drivers accept. All other keys are valid for every driver.
 _POOL_DRIVERS = {
     "size": ("btrfs", "lvm", "zfs"),
+    PREALLOCATE: ("btrfs", "zfs"),
     "btrfs.": ("btrfs",),
     "lvm.": ("lvm",),
     "volume.block.": ("lvm", "ceph"),

@@ -11,8 +11,8 @@ SYSFS = Path("/sys/fs/btrfs")
 """sysfs directory that lists the mounted btrfs file systems."""
 
 
-async def create_in_file(file: Path, size: int, label: str) -> None:
-    """Create a sparse file of `size` bytes with a btrfs file system, unless the file exists."""
+async def create_in_file(file: Path, size: int, label: str, *, preallocate: bool) -> None:
+    """Create a file of `size` bytes with a btrfs file system, unless the file exists."""
     if await trio.Path(file).exists():
         return
     unfinished = file.with_name(f".{file.name}")
@@ -20,6 +20,8 @@ async def create_in_file(file: Path, size: int, label: str) -> None:
     try:
         backing_device.create_sparse_file(unfinished, size)
         await _format(unfinished, label)
+        if preallocate:  # Afterwards, because formatting discards the file's blocks.
+            await backing_device.allocate(unfinished, size)
         unfinished.rename(file)
     finally:
         unfinished.unlink(missing_ok=True)

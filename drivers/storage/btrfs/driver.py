@@ -14,7 +14,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.command import run
-from lxdnode.drivers.config import parse_size, without_empty
+from lxdnode.drivers.config import is_true, parse_size, without_empty
 from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
@@ -30,6 +30,7 @@ from lxdnode.drivers.storage.base import (
 )
 from lxdnode.drivers.storage.btrfs import backing_filesystem, nesting, quotas, staging, subvolumes
 from lxdnode.drivers.storage.dir.driver import FULL_VOLUME_RATIO, Dir
+from lxdnode.drivers.storage.keys import PREALLOCATE
 
 logger = structlog.get_logger(__name__)
 _RECLAIM_TIMEOUT = 5.0
@@ -61,6 +62,10 @@ class Btrfs(Dir, StreamingDriver):
     @property
     def _is_on_device(self) -> bool:
         return bool(self._uuid) or self.source.is_block_device()
+
+    @property
+    def _is_preallocated(self) -> bool:
+        return is_true(self.config.get(PREALLOCATE)) and not self._is_on_device
 
     @property
     def _is_in_directory(self) -> bool:
@@ -110,7 +115,9 @@ class Btrfs(Dir, StreamingDriver):
             not self._file.exists(),
             self.config.get("size") or f"{backing_device.default_size_gib(self._state)}GiB",
         )
-        await backing_filesystem.create_in_file(self._file, parse_size(size), self.pool)
+        await backing_filesystem.create_in_file(
+            self._file, parse_size(size), self.pool, preallocate=self._is_preallocated
+        )
         return self._with_config(source=str(self._file), size=size), is_new
 
     async def _find_file_system(self) -> "Btrfs":
@@ -160,6 +167,8 @@ class Btrfs(Dir, StreamingDriver):
         self.mount_point.parent.mkdir(mode=0o711, parents=True, exist_ok=True)
         self.mount_point.mkdir(mode=0o700, exist_ok=True)
         options = self.config.get("btrfs.mount_options") or "defaults"
+        if self._is_preallocated:  # Linux 6.2 discards by default, which would punch holes into the loop file.
+            options = f"nodiscard,{options}"
         if self.is_mounted:
             await run("mount", "--options-mode", "ignore", "-o", f"remount,{options}", self.mount_point)
         elif self._uuid:
@@ -172,7 +181,9 @@ class Btrfs(Dir, StreamingDriver):
     async def grow(self) -> None:
         if self.source == self._file:
             spread = partial(run, "btrfs", "filesystem", "resize", "max", self.mount_point)
-            await backing_device.grow(self._file, self.config.get("size", ""), spread)
+            await backing_device.grow(
+                self._file, self.config.get("size", ""), spread, preallocate=self._is_preallocated
+            )
 
     @property
     def is_mounted(self) -> bool:

@@ -8,13 +8,14 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from lxdnode.drivers.command import retry_while_busy, run
-from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.config import is_true, parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import backing_device
 from lxdnode.drivers.storage.base import DIRECTORIES, loop_file_path
 from lxdnode.drivers.storage.base_recoverable import host_mounts, require_owner_inactive
+from lxdnode.drivers.storage.keys import PREALLOCATE
 from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, destroy, exists, get, zfs
 from lxdnode.drivers.storage.zfs.datasets import Datasets
 
@@ -81,6 +82,8 @@ class ZfsBacking:
             async with Rollback() as undo:
                 undo.add(f"remove {self._file}", self._remove_file)
                 backing_device.create_sparse_file(self._file, parse_size(size))
+                if is_true(self._config.get(PREALLOCATE)):
+                    await backing_device.allocate(self._file, parse_size(size))
                 await self._make_zpool(self._file)
             return size
         if self._is_dataset:
@@ -219,7 +222,8 @@ class ZfsBacking:
             await run("zpool", "sync", self._zpool)
 
         if self._is_loop_backed:
-            await backing_device.grow(self._file, self._config.get("size", ""), expand)
+            preallocate = is_true(self._config.get(PREALLOCATE))
+            await backing_device.grow(self._file, self._config.get("size", ""), expand, preallocate=preallocate)
 
     def _remove_file(self) -> None:
         if self._is_loop_backed:
