@@ -387,6 +387,7 @@ ADDITIONAL = (
     Extension("network_acls_all_projects", "full"),
     Extension("operations_get_query_all_projects", "full"),
     Extension("projects_force_delete", "full"),
+    Extension("project_default_network_and_storage", "full"),
     Extension("operation_wait", "full"),
     Extension("operation_requestor", "full"),
     Extension("event_lifecycle_name_and_project", "full"),

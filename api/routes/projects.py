@@ -21,6 +21,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import logs
 from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects import limits, network_restrictions, record_budget
 from lxdnode.node.projects.records import Project as Record
@@ -58,7 +59,12 @@ async def list_projects(request: ApiRequest) -> Response:
 async def create_project(request: ApiRequest) -> Response:
     """Create a project. It gets its own images, profiles and volumes unless `features.*` says otherwise."""
     body = await request.json(ProjectsPost)
-    await request.transact(lambda tx: project_db.create(tx, body.name, body.description, body.config))
+
+    def create(tx: Tx) -> None:
+        project_db.create(tx, body.name, body.description, body.config)
+        profile_db.add_first_devices(tx, body.name, body.storage, body.network)
+
+    await request.transact(create)
     return created(_url(body.name))
 
 

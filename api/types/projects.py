@@ -4,11 +4,18 @@ import msgspec
 
 
 class ProjectsPost(msgspec.Struct):
-    """Request to create a project."""
+    """Request to create a project.
+
+    Attributes:
+        storage: The pool of a root disk for its default profile, or "" for none.
+        network: The network of a NIC for its default profile, or "" for none.
+    """
 
     name: str = ""
     description: str = ""
     config: dict[str, str] = {}
+    storage: str = ""
+    network: str = ""
 
 
 class ProjectPut(msgspec.Struct):

@@ -15,10 +15,11 @@ from lxdnode.drivers.network import acl
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, validate_config
 from lxdnode.node.instances.records import INSTANCES, Instance, expand, profile_users
-from lxdnode.node.networks.records import alias_error, find_nic_network, get_acl
+from lxdnode.node.networks.records import alias_error, find_network, find_nic_network, get_acl
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.records import DEFAULT, KIND, PROFILES, Profile
-from lxdnode.node.projects.records import PROFILES_FEATURE, check_has_feature
+from lxdnode.node.projects.records import NETWORKS_FEATURE, PROFILES_FEATURE, check_has_feature, get_project
+from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx, View
 
 Devices = Mapping[str, Mapping[str, str]]
@@ -96,6 +97,33 @@ def replace(tx: Tx, project: str, name: str, description: str, config: Mapping[s
     if changed.devices != profile.devices:
         _check_root_disks(tx, id)
     return id
+
+
+def add_first_devices(tx: Tx, project: str, pool: str, network: str) -> None:
+    """Give the default profile of a new project a root disk in `pool` and a NIC on `network`. "" leaves one out.
+
+    A project with its own networks has none yet, so there `network` names one that is still to be created.
+
+    Raises:
+        Invalid: The project has no profiles of its own, or the pool or the network does not exist.
+    """
+    devices = {}
+    if pool:
+        if tx.find(POOLS.kind, pool) is None:
+            raise Invalid(f'Cannot add a root disk: there is no storage pool "{pool}". See "lxc storage list"')
+        devices["root"] = {"type": "disk", "path": "/", "pool": pool}
+    if network:
+        if not get_project(tx, project).has(NETWORKS_FEATURE) and find_network(tx, network) is None:
+            raise Invalid(f'Cannot add a NIC: there is no managed network "{network}". See "lxc network list"')
+        devices["eth0"] = {"type": "nic", "network": network, "name": "eth0"}
+    if not devices:
+        return
+    if not get_project(tx, project).has(PROFILES_FEATURE):
+        raise Invalid(
+            f"Cannot add a root disk or a NIC: with {PROFILES_FEATURE}=false, the project uses the profiles of the "
+            "default project. Leave out the storage pool and the network"
+        )
+    replace(tx, project, DEFAULT, tx.get_by_name(PROFILES, DEFAULT, project)[1].description, {}, devices)
 
 
 def _check_bounds(tx: Tx, id: str, old: Profile, new: Profile) -> None:

@@ -3,7 +3,7 @@
 import { useNavigate } from "react-router-dom";
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
-import type { Named, ProjectState } from "../api/types";
+import type { Named, Network, Pool, ProjectState } from "../api/types";
 import * as urls from "../api/urls";
 import { Editor } from "../components/Editor";
 import { DialogAction, type Values } from "../components/actions";
@@ -143,12 +143,32 @@ export function Projects() {
         USED_BY,
       ]}
       purpose="A project separates instances, and can limit them."
-      actions={
-        useScope().onServer("can_create_projects") && (
-          <Create noun="project" entity="project" run={(body) => call("POST", urls.projects.all, body)} />
-        )
-      }
+      actions={useScope().onServer("can_create_projects") && <CreateProject />}
     />
+  );
+}
+
+function CreateProject() {
+  const pools = useApi<Pool[]>(query(urls.pools.all, { recursion: 1 })).data ?? [];
+  const networks = useApi<Network[]>(query(urls.networks.all, { recursion: 1 })).data ?? [];
+  const options = (rows: { name: string }[]) => [["", "None"] as [string, string], ...rows.map((row) => row.name)];
+  const create = (body: object, { text }: Values) =>
+    call("POST", urls.projects.all, { ...body, storage: text("storage"), network: text("network") });
+  return (
+    <Create noun="project" entity="project" run={create}>
+      <Select
+        label="Storage pool"
+        name="storage"
+        help="For the root disk in its default profile. An instance needs one."
+        options={options(pools)}
+      />
+      <Select
+        label="Network"
+        name="network"
+        help="For the NIC in its default profile."
+        options={options(networks.filter((network) => network.managed))}
+      />
+    </Create>
   );
 }
 
