@@ -36,6 +36,8 @@ _MODULES = {
     "move": "moves",
     "notification": "notifications",
     "placement-group": "placement_groups",
+    "project": "projects",
+    "protect": "protect",
     "pull": "oci_images",
     "registry": "oci_images",
     "shutdown": "daemon",

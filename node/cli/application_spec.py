@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from posixpath import normpath
 
+from lxdnode.node.cli.protection import FAILOVER
+
 Devices = dict[str, dict[str, str]]
 
 _MAX_DEVICE_NAME = 27
@@ -74,7 +76,7 @@ def config(environment: Mapping[str, str], *, protect: bool = False) -> dict[str
     empty = sorted(name for name, value in environment.items() if not value)
     if empty:  # The API takes an empty value for the removal of a key.
         keys["oci.empty_variables"] = shlex.join(empty)
-    return keys | ({"cluster.failover": "true"} if protect else {})
+    return keys | ({FAILOVER: "true"} if protect else {})
 
 
 def _proxy(port: Port) -> tuple[str, dict[str, str]]:

@@ -11,7 +11,7 @@ from urllib.parse import quote, urlencode
 
 import click
 
-from lxdnode.node.cli import application_spec
+from lxdnode.node.cli import application_spec, protection
 from lxdnode.node.cli.application_spec import Devices, Port, Volume
 from lxdnode.node.cli.arguments import parse_settings, project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
@@ -141,7 +141,8 @@ def launch(
     body["config"] = parse_settings(config) | application_spec.config(parse_variables(env, os.environ), protect=protect)
     if arguments:
         body["config"]["oci.command"] = shlex.join(arguments)
-    launcher = _Launcher(Client(state_directory(directory)), project, name)
+    client = Client(state_directory(directory))
+    launcher = _Launcher(client, project, name)
     try:
         devices, pool = base_devices(launcher.profile_devices(profiles), pool, network)
         mounts = [parse_volume(text, pool) for text in volumes]
@@ -149,7 +150,7 @@ def launch(
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     if protect:
-        launcher.check_failover()
+        protection.require(name, protection.cluster_problems(client))
     with launcher.undo:
         launcher.create(body, devices, mounts, target)
         outcome = f"Created {name}" if no_start else launcher.start()
@@ -184,16 +185,6 @@ class _Launcher:
                     raise click.UsageError(f"-p names a profile. For a port, use --publish {profile}") from None
                 raise
         return devices
-
-    def check_failover(self) -> None:
-        """Raise ApiError if the key that protects an instance would have no effect."""
-        server = self._client.request("GET", "/1.0")
-        if not server["environment"]["server_clustered"]:
-            raise ApiError(f"Cannot protect {self._name}: this server is not in a cluster. Leave out --protect")
-        if not int(server["config"].get("cluster.healing_threshold") or 0):
-            raise ApiError(
-                f"Cannot protect {self._name}: failover is off. Run: lxc config set cluster.healing_threshold=30"
-            )
 
     def create(self, body: Mapping[str, object], devices: Devices, mounts: list[Volume], target: str | None) -> None:
         """Create the instance, and then the missing volumes on the member that the cluster has chosen for it."""

@@ -87,7 +87,7 @@ class Site:
         project: The project's configuration.
         profile: The devices of its default profile.
         pool: The pool of that profile's root disk.
-        can_fail_over: The cluster has three members, and failover is switched on.
+        failover_problems: What the cluster lacks for failover, each with its remedy.
         member: The cluster member that the client runs on, or "" on a standalone server.
         instances: By name. Those of the stack have their `state`.
         forwards: Those of the stack's networks, each with the name of its `network`.
@@ -98,7 +98,7 @@ class Site:
     project: Mapping[str, str] = field(default_factory=dict)
     profile: Devices = field(default_factory=dict)
     pool: Json = field(default_factory=dict)
-    can_fail_over: bool = False
+    failover_problems: tuple[str, ...] = ()
     member: str = ""
     instances: Mapping[str, Json] = field(default_factory=dict)
     volumes: Mapping[str, Json] = field(default_factory=dict)

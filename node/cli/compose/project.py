@@ -4,12 +4,12 @@ from collections.abc import Collection, Mapping
 from typing import Any
 from urllib.parse import quote, urlencode
 
+from lxdnode.node.cli import protection
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.cli.compose.model import GRACE, SERVICE, Json, Owner, Site
 from lxdnode.node.cli.output import progress
 
 _DEFAULT_GRACE = 10
-_MIN_FAILOVER_MEMBERS = 3
 _MAX_ACCOUNTS_SIZE = 4 << 20
 """Bytes to read of /etc/passwd and /etc/group, which a container can make larger than the host's memory."""
 
@@ -65,7 +65,6 @@ class Project:
         owns = self.owner.owns
         server = self.client.request("GET", "/1.0")
         is_clustered = server["environment"]["server_clustered"]
-        has_failover = is_clustered and int(server["config"].get("cluster.healing_threshold") or 0) > 0
         profile = self.get("profiles", "default")["devices"]
         pool = next((one["pool"] for one in profile.values() if one.get("path") == "/" and "pool" in one), "")
         instances = {one["name"]: one for one in self.get("instances", recursion="1")}
@@ -85,13 +84,13 @@ class Project:
             if owns(network):
                 forwards += [one | {"network": name} for one in self.get("networks", name, "forwards", recursion="1")]
             if name in used and network["type"] == "overlay":
-                for lease in sorted(self.get("networks", name, "leases"), key=lambda one: one["address"]):
-                    addresses.setdefault((name, lease["hostname"]), []).append(lease["address"])
+                leases = protection.overlay_addresses(self.client, self.owner.project, name)
+                addresses |= {(name, instance): own for instance, own in leases.items()}
         return Site(
             project=self.get("projects", self.owner.project)["config"],
             profile=profile,
             pool=self.get("storage-pools", pool) if pool else {},
-            can_fail_over=has_failover and len(self.get("cluster", "members")) >= _MIN_FAILOVER_MEMBERS,
+            failover_problems=tuple(protection.cluster_problems(self.client)),
             member=server["environment"]["server_name"] if is_clustered else "",
             instances=instances,
             volumes={one["name"]: one for one in volumes if "/" not in one["name"]},

@@ -14,7 +14,7 @@ from pathlib import PurePosixPath
 
 from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.oci.reference import Reference
-from lxdnode.node.cli import application_spec
+from lxdnode.node.cli import application_spec, protection
 from lxdnode.node.cli.application_spec import Devices, Port, Tmpfs
 from lxdnode.node.cli.compose import settings
 from lxdnode.node.cli.compose.local_files import FILE, Content, LocalFiles
@@ -38,7 +38,6 @@ from lxdnode.node.cli.compose.model import (
 
 Mount = application_spec.Volume | Tmpfs
 
-_REPLICATED_DRIVERS = ("btrfs", "zfs", "ceph")
 _TIME_ZONE = ("/etc/localtime", "/etc/timezone")
 """Files that are often mounted without `ro`, although nothing writes to them."""
 _KERNEL_PATHS = ("/dev", "/proc", "/run", "/sys", "/var/run", "/var/lib/docker")
@@ -246,11 +245,7 @@ class _Translation:
                 self._problems.append(f'{service.name}: "{seen[service.instance]}" has the same instance. Rename one')
 
     def _check_protection(self, services: tuple[Service, ...]) -> None:
-        problems = []
-        if not self._site.can_fail_over:
-            problems.append('failover needs three members, and "lxc config set cluster.healing_threshold=30"')
-        if self._site.pool["driver"] not in _REPLICATED_DRIVERS:
-            problems.append(f'the pool "{self._site.pool["name"]}" cannot be replicated. Use btrfs, ZFS or Ceph')
+        problems = [*self._site.failover_problems, *protection.pool_problems(self._site.pool)]
         for tie in sorted({tie for service in services for tie in service.ties}):
             names = ", ".join(service.name for service in services if tie in service.ties)
             if tie == "host":
@@ -429,10 +424,9 @@ class _Translation:
 
     def _forward(self, name: str, port: Port) -> None:
         if self._public_network:
-            is_ipv6 = ":" in self._options.address
-            targets = [one for one in self._addresses(name, self._public_network) if (":" in one) == is_ipv6]
+            target = protection.forward_target(self._options.address, self._addresses(name, self._public_network))
             entry = {"description": name, "protocol": port.protocol, "listen_port": port.host}
-            entry |= {"target_port": port.container, "target_address": targets[0] if targets else ""}
+            entry |= {"target_port": port.container, "target_address": target}
             if entry not in self._forwarded:
                 self._forwarded.append(entry)
 

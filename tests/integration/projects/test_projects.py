@@ -23,6 +23,26 @@ from tests.harness.projects import (
 VOLUMES = "/1.0/storage-pools/default/volumes"
 
 
+@pytest.mark.extension("project_default_network_and_storage")
+def test_new_project_can_get_a_root_disk_and_a_nic(cluster: Cluster) -> None:
+    for body, message in (
+        ({"storage": "missing"}, 'no storage pool "missing"'),
+        ({"network": "missing"}, 'no managed network "missing"'),
+        ({"storage": "default", "config": {"features.profiles": "false"}}, "uses the profiles of the default"),
+        ({"network": "lxdbr0", "config": {"restricted": "true", "restricted.devices.nic": "block"}}, "forbidden"),
+    ):
+        with pytest.raises(ApiError, match=message):
+            cluster[2].post("/1.0/projects", {"name": "ready", **body})
+    cluster[2].command("project", "create", "ready")
+    try:
+        create(cluster[3], "ready", "first")
+        devices = cluster[1].get("/1.0/instances/first?project=ready")["expanded_devices"]
+        assert (devices["root"]["pool"], devices["eth0"]["network"]) == ("default", "lxdbr0")
+    finally:
+        delete_containers(cluster[1], "ready")
+        cluster[1].delete("/1.0/projects/ready")
+
+
 @pytest.mark.extension("projects")
 def test_create_edit_rename_and_delete(cluster: Cluster) -> None:
     cluster[1].lxc("project", "create", "one", "-c", "user.team=a")

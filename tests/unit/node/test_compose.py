@@ -26,7 +26,6 @@ SITE = Site(
     profile={"eth0": {"type": "nic", "network": "lxdbr0"}},
     pool={"name": "fast", "driver": "btrfs", "config": {}},
     networks={"lxdbr0": {"name": "lxdbr0", "type": "bridge", "config": {}}},
-    can_fail_over=True,
     member="m1",
 )
 RESTRICTED = replace(SITE, project={"restricted": "true", "features.networks": "true"})
@@ -146,7 +145,7 @@ def test_ports_of_both_versions(entry: Any, port: Port) -> None:
         ({"volumes": ["/a"]}, {"site": replace(SITE, project={"limits.disk": "1GB"})}, "--volume-size"),
         ({"volumes": ["/srv:/a"]}, {"protect": True}, "files of this host"),
         ({"ports": ["10.0.0.1:80:80"]}, {"protect": True}, "would not follow"),
-        ({}, {"protect": True, "site": replace(SITE, can_fail_over=False)}, "three members"),
+        ({}, {"protect": True, "site": replace(SITE, failover_problems=("three members",))}, "three members"),
         ({}, {"protect": True, "site": replace(SITE, pool=SITE.pool | {"driver": "dir"})}, "cannot be replicated"),
         ({}, {"address": "192.0.2.1"}, "no service publishes"),
     ],

@@ -1,0 +1,56 @@
+"""The `lxd-node project` commands, for what the `lxc` of LXD 5.0 cannot do."""
+
+from urllib.parse import quote, urlencode
+
+import click
+
+from lxdnode.drivers.config import is_false, is_true
+from lxdnode.node.cli.arguments import parse_settings
+from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.daemon import directory_option
+
+_OWN_NETWORK = "overlay0"
+
+
+@click.group()
+def project() -> None:
+    """Create projects that are ready for instances."""
+
+
+@project.command()
+@directory_option
+@click.option("-c", "--config", multiple=True, metavar="KEY=VALUE", help="A configuration key. Can be repeated.")
+@click.option("-s", "--storage", "pool", help="The storage pool, instead of that of the default project.")
+@click.option("-n", "--network", help="The managed network, instead of that of the default project.")
+@click.argument("name")
+def create(directory: str | None, config: tuple[str, ...], pool: str | None, network: str | None, name: str) -> None:
+    """Create the project NAME with a root disk and a NIC.
+
+    They go into its default profile, so that it can launch instances at once. With features.networks=true, the NIC is
+    on a new overlay of the project. Manage the project with lxc afterwards.
+    """
+    client = Client(state_directory(directory))
+    keys = parse_settings(config)
+    if is_false(keys.get("features.profiles")):
+        raise click.UsageError("With features.profiles=false, a project shares the default profile. Use lxc")
+    has_networks = is_true(keys.get("features.networks"))
+    if has_networks:
+        network = network or _OWN_NETWORK
+    if not pool or not network:
+        devices = [device for _, device in sorted(client.request("GET", "/1.0/profiles/default")["devices"].items())]
+        pool = pool or next((one.get("pool") for one in devices if one.get("path") == "/"), None)
+        parents = (one.get("parent") if one.get("nictype") == "bridged" else one.get("network") for one in devices)
+        network = network or next(filter(None, parents), None)
+    if not pool:
+        raise click.UsageError("The default profile has no root disk. Name a storage pool with --storage")
+    if not network:
+        raise click.UsageError("The default profile has no NIC on a managed network. Name one with --network")
+    client.request("POST", "/1.0/projects", {"name": name, "config": keys, "storage": pool, "network": network})
+    if has_networks:
+        try:
+            body = {"name": network, "type": "overlay"}
+            client.request("POST", f"/1.0/networks?{urlencode({'project': name})}", body)
+        except ApiError:
+            client.request("DELETE", f"/1.0/projects/{quote(name, safe='')}")
+            raise
+    click.echo(f"Created project {name}, with root disks in {pool} and NICs on {network}")
