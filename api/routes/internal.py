@@ -10,13 +10,18 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.storage.keys import PREALLOCATE
 from lxdnode.node.auth.trust import check_still_trusted, is_valid
 from lxdnode.node.certificates import tokens
 from lxdnode.node.certificates.records import JOIN_TOKENS
 from lxdnode.node.cluster import status
 from lxdnode.node.errors import Forbidden, NotFound, Unavailable
 from lxdnode.node.members.join_request import JoinPayload
-from lxdnode.node.store.tables import Tx
+from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
+from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.storage.records import POOLS
+from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx
 from lxdnode.node.tls.keypair import check
 
 blueprint = ApiBlueprint("internal", __name__)
@@ -29,6 +34,12 @@ class Drop(msgspec.Struct):
     """Request body that identifies a member whose join has failed."""
 
     number: int
+
+
+class JoinToken(msgspec.Struct):
+    """Request body with a join token, as `lxc cluster add` prints it."""
+
+    token: str = ""
 
 
 class Certificate(msgspec.Struct):
@@ -124,6 +135,25 @@ async def accept_member(request: ApiRequest) -> Response:
             tokens.claim(tx, secret, joiner.name, request.caller.peer.fingerprint)
 
     return sync(await request.services.cluster.accept(joiner, request.caller.peer.certificate, authorize))
+
+
+@blueprint.api_route(
+    "POST", "/internal/cluster/root-pool", permission=Permission.ADMIN, allow_untrusted=True, body=JoinToken
+)
+async def show_root_pool(request: ApiRequest) -> Response:
+    """Describe the pool of the default profile's root disk, or return null, to the holder of a join token.
+
+    A server chooses its disk for that pool before it joins. The token is not used up.
+    """
+    secret = tokens.secret_of((await request.json(JoinToken)).token)
+    if secret is None:
+        raise Forbidden("not authorized: this needs a join token")
+    view = await request.view()
+    tokens.find(view, JOIN_TOKENS, secret)
+    devices = view.get_by_name(PROFILES, DEFAULT_PROFILE, DEFAULT_PROJECT)[1].devices.values()
+    name = next((device.get("pool", "") for device in devices if is_root(device)), "")
+    pool = view.get(POOLS, view.find(POOLS.kind, name) or "")
+    return sync(pool and {"name": name, "driver": pool.driver, "preallocate": is_true(pool.config.get(PREALLOCATE))})
 
 
 @blueprint.api_route("GET", "/internal/cluster/digest", permission=Permission.ADMIN)

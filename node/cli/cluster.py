@@ -157,8 +157,10 @@ def join(
 
     With `-`, the token is read from standard input. In place of a token, give a member's address (host[:port]) to join
     with the trust password. Does nothing if this server is already in that cluster.
+
+    With a token and a terminal, it asks for the disk of the default profile's pool, unless --pool places it.
     """
-    from lxdnode.node.cli.join import with_token  # A client's installation cannot import it.
+    from lxdnode.node.cli.join import choose_disk, with_token  # A client's installation cannot import it.
 
     client, token = Client(state_directory(directory)), input() if token == "-" else token
     # An empty list would require this server to have the cluster's pools and networks already.
@@ -177,6 +179,8 @@ def join(
     if _is_in_cluster(directory, body["cluster_certificate"]):
         click.echo(f"this server is already a member of the cluster at {body['cluster_address']}")
         return
+    if "cluster_token" in body and not witness:
+        body["member_config"] = member_config + choose_disk(client, token, member_config)
     with progress("joining"):
         client.request("PUT", "/1.0/cluster", body)
     click.echo(f"{body['server_name']} is now a member of the cluster at {body['cluster_address']}")

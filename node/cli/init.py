@@ -1,25 +1,33 @@
 """The `lxd-node init` command, which sets up a new server interactively, with defaults, or from a preseed."""
 
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import click
 import yaml
 
-from lxdnode.node.cli import init_questions, installed_lxd, preseed
+from lxdnode.node.cli import init_questions, installed_lxd, pool_source, preseed
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.init_questions import DEFAULT_PORT, STORAGE_TOOLS
+from lxdnode.node.cli.init_questions import (
+    DEFAULT_PORT,
+    OVERLAY,
+    PREALLOCATED,
+    PREFERRED_DRIVERS,
+    STORAGE_TOOLS,
+    TRASH_DAYS,
+)
 from lxdnode.node.cli.output import progress
-from lxdnode.node.settings.keys import with_port
+from lxdnode.node.cli.protection import THRESHOLD
+from lxdnode.node.settings.keys import HEALING_THRESHOLD, TRASH_RETENTION, is_wildcard, with_port
 
 _POOL = "default"
 
 
 @dataclass(frozen=True)
 class _AutoOptions:
-    """The options of `init --auto`. None means that an option was not given."""
+    """The options of `init --auto` and `init --recommended`. None means that an option was not given."""
 
     network_address: str | None = None
     network_port: int | None = None
@@ -60,6 +68,12 @@ class _AutoOptions:
         return with_port(self.network_address or "", self.network_port or DEFAULT_PORT)
 
     @property
+    def config(self) -> dict[str, str]:
+        """The server keys that the options set."""
+        config = {"core.https_address": self.address, "core.trust_password": self.trust_password}
+        return {key: value for key, value in config.items() if value}
+
+    @property
     def pool(self) -> dict[str, Any]:
         """The storage pool as a preseed entry.
 
@@ -76,7 +90,13 @@ class _AutoOptions:
 
 @click.command()
 @directory_option
-@click.option("--auto", is_flag=True, help="Do not prompt: set up a storage pool, a bridge and the default profile.")
+@click.option(
+    "--recommended",
+    is_flag=True,
+    help="Do not prompt: set up btrfs or ZFS, an overlay and the trash. It takes the options of --auto.",
+)
+@click.option("--cluster", "member", metavar="NAME", help="With --recommended: create a cluster, as its member NAME.")
+@click.option("--auto", is_flag=True, help="Do not prompt: as LXD does, set up a dir pool and a bridge.")
 @click.option("--minimal", is_flag=True, help="Like --auto, without further options.")
 @click.option("--dump", is_flag=True, help="Print the current configuration as a preseed and change nothing.")
 @click.option("--preseed", "from_yaml", is_flag=True, help="Read YAML in LXD's preseed format from standard input.")
@@ -105,19 +125,36 @@ class _AutoOptions:
     metavar="POOL",
     help="With --auto: existing storage to use, or the name of the pool on a new device or loop file.",
 )
-def init(directory: str | None, auto: bool, minimal: bool, dump: bool, from_yaml: bool, **given: Any) -> None:
+def init(
+    *,
+    directory: str | None,
+    recommended: bool,
+    member: str | None,
+    auto: bool,
+    minimal: bool,
+    dump: bool,
+    from_yaml: bool,
+    **given: Any,
+) -> None:
     """Set up a new server.
 
-    Without options, ask about clustering, storage, networking and remote access. If a step of the setup fails, the
-    earlier ones are rolled back.
+    Without options, ask about clustering, storage, networking and remote access. The default answers, like
+    --recommended, make a server that can become a cluster with failover. The defaults of --auto do not.
+
+    A disk is formatted only if you name it and it is blank. If a step of the setup fails, the earlier ones are rolled
+    back.
     """
     options = _AutoOptions(**given)
-    flags = {"--dump": dump, "--minimal": minimal, "--auto": auto, "--preseed": from_yaml}
+    flags = {"--dump": dump, "--minimal": minimal, "--auto": auto, "--preseed": from_yaml, "--recommended": recommended}
     modes = [flag for flag, is_given in flags.items() if is_given]
     if len(modes) > 1:
         raise click.UsageError(f"Can't use {modes[0]} and {modes[1]} together")
-    if not auto and options != _AutoOptions():
-        raise click.UsageError("Configuration flags require --auto")
+    if not (auto or recommended) and options != _AutoOptions():
+        raise click.UsageError("Configuration flags require --auto or --recommended")
+    if member is not None and not recommended:
+        raise click.UsageError("--cluster requires --recommended")
+    if recommended:
+        options = _with_recommendations(options, is_cluster=member is not None)
     options.check()
     client = Client(state_directory(directory))
     if dump:
@@ -125,19 +162,25 @@ def init(directory: str | None, auto: bool, minimal: bool, dump: bool, from_yaml
         return
     with progress("waiting for the daemon"):
         client.wait_ready(30)
-    document = _read() if from_yaml else _defaults(client, options) if auto or minimal else init_questions.ask(client)
+    if from_yaml:
+        document = _read()
+    elif recommended:
+        document = _recommended(client, options, member)
+    else:
+        document = _defaults(client, options) if auto or minimal else init_questions.ask(client)
     with progress("setting up"):
         preseed.apply(client, document)
+    if recommended:
+        click.echo(_summary(document))
     if hint := installed_lxd.client_hint(client.socket):
         click.echo(hint, err=True)
 
 
 def _defaults(client: Client, options: _AutoOptions) -> preseed.Preseed:
     """Return a preseed with a pool and a NAT bridge in the default profile, each only if the server has none yet."""
-    config = {"core.https_address": options.address, "core.trust_password": options.trust_password}
     devices: dict[str, dict[str, str]] = {}
     document: preseed.Preseed = {
-        "config": {key: value for key, value in config.items() if value},
+        "config": options.config,
         "profiles": [{"name": "default", "devices": devices}],
     }
     if not client.request("GET", "/1.0/storage-pools"):
@@ -149,6 +192,58 @@ def _defaults(client: Client, options: _AutoOptions) -> preseed.Preseed:
         document["networks"] = [{"name": bridge, "type": "bridge", "config": {}}]
         devices["eth0"] = {"type": "nic", "network": bridge, "name": "eth0"}
     return document
+
+
+def _with_recommendations(options: _AutoOptions, *, is_cluster: bool) -> _AutoOptions:
+    """Fill in the driver and a cluster's address, or raise click.UsageError if the host offers none."""
+    installed = (driver for driver in PREFERRED_DRIVERS if driver in init_questions.installed_drivers())
+    driver = options.storage_backend or next(installed, None)
+    if driver is None:
+        raise click.UsageError("--recommended needs the tools of btrfs or ZFS. Run: apt install btrfs-progs")
+    if driver not in PREFERRED_DRIVERS:
+        raise click.UsageError(f"--recommended sets up btrfs or zfs. For {driver}, use --auto or the questions")
+    address = options.network_address or (init_questions.outgoing_address() if is_cluster else None)
+    if is_cluster and (not address or is_wildcard(with_port(address))):
+        raise click.UsageError("Give the address at which the other members reach this server, with --address")
+    return replace(options, storage_backend=driver, network_address=address)
+
+
+def _recommended(client: Client, options: _AutoOptions, member: str | None) -> preseed.Preseed:
+    """Return the preseed of the default answers to the questions. With a `member` name, it creates a cluster."""
+    if client.request("GET", "/1.0/storage-pools") or client.request("GET", "/1.0/cluster")["enabled"]:
+        raise ApiError('This server is already set up. To add to its configuration, run "lxd-node init" or use lxc')
+    pool = options.pool
+    pool["config"] = (pool["config"] or {"size": pool_source.suggested_size(client.socket.parent)}) | PREALLOCATED
+    config = options.config | {TRASH_RETENTION: f"{TRASH_DAYS}d"}
+    devices = {
+        "root": {"type": "disk", "path": "/", "pool": pool["name"]},
+        "eth0": {"type": "nic", "network": OVERLAY, "name": "eth0"},
+    }
+    document: preseed.Preseed = {
+        "config": config,
+        "storage_pools": [pool],
+        "networks": [{"name": OVERLAY, "type": "overlay"}],
+        "profiles": [{"name": "default", "devices": devices}],
+    }
+    if member is not None:
+        config[HEALING_THRESHOLD] = THRESHOLD
+        document["cluster"] = {"enabled": True, "server_name": member}
+    return document
+
+
+def _summary(document: preseed.Preseed) -> str:
+    """Describe what the preseed of --recommended has set up, since the user has seen no questions."""
+    [pool] = document["storage_pools"]
+    place = pool["config"].get("source") or f"a preallocated file of {pool['config']['size']}"
+    lines = [
+        f'Storage: the {pool["driver"]} pool "{pool["name"]}", in {place}',
+        f'Network: the overlay "{OVERLAY}". Reach its instances through a proxy device or an external address',
+        f"Trash:   deleted instances and volumes are kept for {TRASH_DAYS} days",
+    ]
+    if "cluster" in document:
+        address = document["config"]["core.https_address"]
+        lines.append(f'Cluster: at {address}. Failover needs two more members: run "lxc cluster add NAME" for each')
+    return "\n".join(lines)
 
 
 def _new_bridge(client: Client) -> str | None:

@@ -1,4 +1,7 @@
-"""The questions of an interactive `lxd-node init`, in the order of `lxd init`. The answers form a preseed."""
+"""The questions of an interactive `lxd-node init`, in the order of `lxd init`. The answers form a preseed.
+
+Without a terminal, a script has the answers for `lxd init`, so it gets no further questions.
+"""
 
 import ipaddress
 import os
@@ -12,18 +15,21 @@ from typing import Any
 import click
 import yaml
 
-from lxdnode.node.cli import installed_lxd
+from lxdnode.node.cli import installed_lxd, pool_source
 from lxdnode.node.cli.client import ApiError, Client
-from lxdnode.node.cli.join import confirm_certificate, decode_token, fetch_certificate
+from lxdnode.node.cli.join import choose_disk, confirm_certificate, decode_token, fetch_certificate
 from lxdnode.node.cli.preseed import Preseed
-from lxdnode.node.settings.keys import TRASH_RETENTION, with_port
+from lxdnode.node.cli.protection import THRESHOLD
+from lxdnode.node.settings.keys import HEALING_THRESHOLD, TRASH_RETENTION, with_port
 
 DEFAULT_PORT = 8443
 STORAGE_TOOLS = {"btrfs": "mkfs.btrfs", "ceph": "rbd", "dir": "", "lvm": "lvcreate", "zfs": "zpool"}
 """The storage drivers, each with a command that shows whether its tools are installed."""
-_PREFERRED_DRIVERS = ("zfs", "btrfs", "dir")
-_MIN_LOOP_GIB, _MAX_LOOP_GIB = 5, 30
-"""Bounds of the suggested loop file size, which is a fifth of the free space."""
+PREFERRED_DRIVERS = ("zfs", "btrfs")
+"""The drivers that replicate, and so need no shared storage for failover. The first installed one is the default."""
+PREALLOCATED = {"source.preallocate": "true"}
+OVERLAY = "overlay0"
+TRASH_DAYS = 7
 
 _Config = dict[str, str]
 
@@ -36,35 +42,38 @@ def ask(client: Client) -> Preseed:
     """
     config: _Config = {}
     preseed: Preseed = {"config": config}
+    is_terminal = sys.stdin.isatty()
     is_member = client.request("GET", "/1.0/cluster")["enabled"]
     if not is_member and click.confirm("Would you like to use clustering?", default=False):
-        preseed["cluster"] = _ask_cluster(config)
+        preseed["cluster"] = _ask_cluster(client, config)
     if "server_address" not in preseed.get("cluster", {}):  # A joining server gets everything else from its cluster.
         devices = _ask_storage(client, preseed)
         config |= _ask_maas()
-        overlay_nic = _ask_overlay(client, preseed) if "cluster" in preseed else {}
+        overlay_nic = _ask_overlay(client, preseed) if is_terminal or "cluster" in preseed else {}
         devices |= overlay_nic or _ask_network(client, preseed)
         preseed["profiles"] = [{"name": "default", "devices": devices}]
         if not is_member and "cluster" not in preseed:
             config |= _ask_https()
         if not click.confirm("Would you like stale cached images to be updated automatically?", default=True):
             config["images.auto_update_interval"] = "0"
-        if sys.stdin.isatty():  # A script has the answers for `lxd init`, which lacks this question.
+        if is_terminal:
             config |= _ask_trash()
+        if is_terminal and "cluster" in preseed:
+            config |= _ask_failover()
     if click.confirm("Would you like a YAML preseed to be printed?", default=False):
         click.echo(yaml.safe_dump(preseed, sort_keys=False))
     return preseed
 
 
-def _ask_cluster(config: _Config) -> dict[str, Any]:
+def _ask_cluster(client: Client, config: _Config) -> dict[str, Any]:
     """Return the preseed's cluster section. The settings of a cluster's first member are added to `config`."""
     address = click.prompt(
         "What IP address or DNS name should be used to reach this server?",
-        default=_outgoing_address(),
+        default=outgoing_address(),
         value_proc=_member_address,
     )
     if click.confirm("Are you joining an existing cluster?", default=False):
-        return {"enabled": True, "server_address": address} | _ask_join()
+        return {"enabled": True, "server_address": address} | _ask_join(client)
     name = _ask_member_name()
     config["core.https_address"] = address
     if click.confirm("Set up password authentication? New members can join with a token instead", default=False):
@@ -76,15 +85,21 @@ def _ask_member_name() -> str:
     return str(click.prompt("What name should identify this server in the cluster?", default=socket.gethostname()))
 
 
-def _ask_join() -> dict[str, Any]:
+def _ask_join(client: Client) -> dict[str, Any]:
     section: dict[str, Any]
     if click.confirm('Do you have a join token from "lxc cluster add"?', default=True):
         section = {"cluster_token": click.prompt("Join token", value_proc=_join_token)}
     else:
         section = {"server_name": _ask_member_name()} | _ask_password()
     click.confirm("All existing data is lost when joining a cluster, continue?", default=False, abort=True)
-    source = _ask_optional("Source of the storage pools on this member (empty for a new directory or loop file)")
-    return section | {"member_config": [{"entity": "storage-pool", "name": "", "key": "source", "value": source}]}
+    source = ""
+    chosen = []
+    if sys.stdin.isatty() and "cluster_token" in section:
+        chosen = choose_disk(client, section["cluster_token"], [])
+    if not chosen:
+        source = _ask_optional("Source of the storage pools on this member (empty for a new directory or loop file)")
+    member_config = [{"entity": "storage-pool", "name": "", "key": "source", "value": source}, *chosen]
+    return section | {"member_config": member_config}
 
 
 def _join_token(text: str) -> str:
@@ -103,7 +118,7 @@ def _ask_password() -> _Config:
     return {"cluster_address": target, "cluster_certificate": certificate, "cluster_password": password}
 
 
-def _outgoing_address() -> str | None:
+def outgoing_address() -> str | None:
     """Return the host's IPv4 address on its default route, or None if it has no such route."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         # Connecting a UDP socket selects a route and sends nothing.
@@ -123,24 +138,34 @@ def _ask_storage(client: Client, preseed: Preseed) -> dict[str, _Config]:
     if not click.confirm("Do you want to configure a new storage pool?", default=not existing):
         return {}
     name = click.prompt("Name of the new storage pool", default="default", value_proc=_unused_name(existing))
-    path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"  # The daemon's PATH has these; a user's may not.
-    drivers = [driver for driver, tool in STORAGE_TOOLS.items() if not tool or shutil.which(tool, path=path)]
-    default = next(driver for driver in _PREFERRED_DRIVERS if driver in drivers)
+    drivers = installed_drivers()
+    default = next((driver for driver in PREFERRED_DRIVERS if driver in drivers), "dir")
     driver = click.prompt("Name of the storage backend to use", type=click.Choice(drivers), default=default)
-    config = {} if driver == "dir" else _ask_ceph() if driver == "ceph" else _ask_pool_source(driver, client)
+    if driver not in (*PREFERRED_DRIVERS, "ceph"):
+        click.echo(f"Note: instances on a {driver} pool cannot fail over. That needs btrfs, ZFS or Ceph")
+    config = {} if driver == "dir" else _ask_ceph() if driver == "ceph" else _ask_pool_source(name, driver, client)
     preseed["storage_pools"] = [{"name": name, "driver": driver, "config": config}]
     return {"root": {"type": "disk", "path": "/", "pool": name}}
 
 
-def _ask_pool_source(driver: str, client: Client) -> _Config:
+def installed_drivers() -> list[str]:
+    """Return the storage drivers whose tools this host has."""
+    path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"  # The daemon's PATH has these; a user's may not.
+    return [driver for driver, tool in STORAGE_TOOLS.items() if not tool or shutil.which(tool, path=path)]
+
+
+def _ask_pool_source(name: str, driver: str, client: Client) -> _Config:
     if not click.confirm(f"Create a new {driver} pool?", default=True):
         kind = {"btrfs": "btrfs directory", "lvm": "volume group", "zfs": "ZFS pool or dataset"}[driver]
         return {"source": click.prompt(f"Name of the existing {kind}")}
+    directory = client.socket.parent
+    if sys.stdin.isatty():
+        is_preallocated = driver in PREFERRED_DRIVERS
+        config = pool_source.ask(name, directory, is_preallocated=is_preallocated)
+        return config | (PREALLOCATED if is_preallocated else {})  # Beside a disk, it is for members that join.
     if click.confirm("Would you like to use an existing empty block device (a disk or partition)?", default=False):
-        return {"source": click.prompt("Path to the existing block device", value_proc=_block_device)}
-    free_gib = shutil.disk_usage(client.socket.parent).free >> 30
-    default = min(max(free_gib // 5, _MIN_LOOP_GIB), _MAX_LOOP_GIB)
-    return {"size": click.prompt("Size in GiB of the new loop device", default=f"{default}GiB", value_proc=_loop_size)}
+        return {"source": click.prompt("Path to the existing block device", value_proc=pool_source.block_device)}
+    return {"size": pool_source.ask_size(directory)}
 
 
 def _ask_ceph() -> _Config:
@@ -151,19 +176,6 @@ def _ask_ceph() -> _Config:
     config["ceph.osd.pool_name"] = click.prompt("Name of the OSD pool", default="lxd-node")
     config["ceph.osd.pg_num"] = str(click.prompt("Number of placement groups", type=click.IntRange(min=1), default=32))
     return config
-
-
-def _block_device(path: str) -> str:
-    if not Path(path).is_block_device():
-        raise click.BadParameter(f'"{path}" is not a block device')
-    return str(Path(path).absolute())
-
-
-def _loop_size(value: str) -> str:
-    number = value.removesuffix("GiB").strip()
-    if not number.isdecimal() or int(number) < 1:
-        raise click.BadParameter("Enter a whole number of GiB, at least 1")
-    return f"{number}GiB"
 
 
 def _ask_maas() -> _Config:
@@ -177,12 +189,12 @@ def _ask_maas() -> _Config:
 
 
 def _ask_overlay(client: Client, preseed: Preseed) -> dict[str, _Config]:
-    """Add an overlay to a new cluster's preseed if the user wants one, and return the default profile's devices."""
+    """Add an overlay to the preseed if the user wants one, and return the default profile's devices."""
     question = "Would you like to create an overlay network, on which instances keep their addresses on every member?"
-    if not click.confirm(question, default=True):
+    networks = {one["name"]: one["managed"] for one in client.request("GET", "/1.0/networks?recursion=1")}
+    if not click.confirm(question, default="cluster" in preseed or not any(networks.values())):
         return {}
-    networks = [network["name"] for network in client.request("GET", "/1.0/networks?recursion=1")]
-    name = click.prompt("What should the overlay be called?", default="overlay0", value_proc=_unused_name(networks))
+    name = click.prompt("What should the overlay be called?", default=OVERLAY, value_proc=_unused_name(networks))
     preseed["networks"] = [{"name": name, "type": "overlay", "config": _ask_subnet(4, "auto")}]
     return {"eth0": {"type": "nic", "network": name, "name": "eth0"}}
 
@@ -241,9 +253,15 @@ def _ask_https() -> _Config:
 
 
 def _ask_trash() -> _Config:
-    if not click.confirm("Would you like to keep deleted instances and volumes in a trash?", default=False):
+    if not click.confirm("Would you like to keep deleted instances and volumes in a trash?", default=True):
         return {}
-    return {TRASH_RETENTION: f"{click.prompt('For how many days?', type=click.IntRange(1, 36500), default=7)}d"}
+    days = click.prompt("For how many days?", type=click.IntRange(1, 36500), default=TRASH_DAYS)
+    return {TRASH_RETENTION: f"{days}d"}
+
+
+def _ask_failover() -> _Config:
+    question = "Would you like the instances that you protect to fail over, once the cluster has three members?"
+    return {HEALING_THRESHOLD: THRESHOLD} if click.confirm(question, default=True) else {}
 
 
 def _ask_optional(question: str, is_secret: bool = False) -> str:

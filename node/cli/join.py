@@ -1,18 +1,25 @@
-"""Build the request with which this server joins a cluster: decode a join token, and verify the cluster's identity."""
+"""Build the request with which this server joins a cluster: its token, the cluster's identity, and the pool's disk."""
 
 import base64
+import json
 import socket
 import ssl
+import sys
+from contextlib import closing
+from http.client import HTTPException, HTTPSConnection
 from typing import Any
+from urllib.parse import quote
 
 import click
 import msgspec
 
+from lxdnode.node.cli import pool_source
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.settings.keys import ADDRESS, CLUSTER_ADDRESS, is_wildcard, with_port
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 
 _CONNECT_TIMEOUT = 10.0
+_RESPONSE_TIMEOUT = 60.0
 
 
 class JoinToken(msgspec.Struct, frozen=True):
@@ -51,6 +58,54 @@ def with_token(client: Client, text: str, request: dict[str, Any]) -> dict[str, 
         "cluster_certificate": certificate,
         "cluster_token": text.strip(),
     }
+
+
+def choose_disk(client: Client, text: str, given: list[dict[str, str]]) -> list[dict[str, str]]:
+    """Return the `member_config` entries that place the pool of the cluster's root disks on this server.
+
+    On a terminal, the user chooses a disk or a loop file. Otherwise a preallocated file gets the suggested size.
+
+    Args:
+        text: A join token.
+        given: The user's own entries. Those for the pool are respected.
+    """
+    pool = _root_pool(text.strip())
+    if not pool or pool["driver"] not in pool_source.DRIVERS:
+        return []
+    entry = {"entity": "storage-pool", "name": pool["name"]}
+    is_given = any(entry.items() <= one.items() and one["key"] in ("source", "size") for one in given)
+    if is_given or client.exists(f"/1.0/storage-pools/{quote(pool['name'], safe='')}"):
+        return []
+    directory = client.socket.parent
+    if sys.stdin.isatty():
+        config = pool_source.ask(pool["name"], directory, is_preallocated=pool["preallocate"])
+    else:
+        config = {"size": pool_source.suggested_size(directory)} if pool["preallocate"] else {}
+    return [entry | {"key": key, "value": value} for key, value in config.items()]
+
+
+def _root_pool(text: str) -> Any:
+    """Ask the cluster of a join token for the name, driver and `preallocate` of the pool of its root disks, or None."""
+    token = decode_token(text)
+    address = _find_member(token.addresses, token.fingerprint)[0]
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # The fingerprint is compared before the token is sent.
+    try:
+        with closing(HTTPSConnection(*_split(address), timeout=_RESPONSE_TIMEOUT, context=context)) as connection:
+            connection.connect()
+            presented = ssl.DER_cert_to_PEM_cert(connection.sock.getpeercert(binary_form=True) or b"")
+            if fingerprint_of_pem(presented) != token.fingerprint:
+                raise ApiError(f"the certificate of {address} does not match the token")
+            body = json.dumps({"token": text})
+            connection.request("POST", "/internal/cluster/root-pool", body, {"Content-Type": "application/json"})
+            envelope = json.load(connection.getresponse())
+    except (OSError, HTTPException, ValueError) as error:
+        raise ApiError(f"Cannot ask {address} for its storage pool: {error}") from error
+    # The join itself explains a bad token, or a server that is no lxd-node.
+    if envelope.get("error") and envelope.get("error_code") not in (403, 404):
+        raise ApiError(f"Cannot ask {address} for its storage pool: {envelope['error']}")
+    return envelope.get("metadata")
 
 
 def _find_member(addresses: list[str], fingerprint: str) -> tuple[str, str]:

@@ -40,7 +40,7 @@ ROUTES = [route for route in routes.declarations() if route.method != ANY and "/
 # The expected access is spelled out here, so that a wrong declaration fails too.
 UNTRUSTED = re.compile(
     r"GET /(1\.0|healthz|readyz|1\.0/images(/<fingerprint>(/export)?|/aliases/.*)?|1\.0/operations/<id>/websocket)"
-    r"|GET /internal/cluster/standing|POST /1\.0/certificates|POST /internal/cluster/(accept|refetch)"
+    r"|GET /internal/cluster/standing|POST /1\.0/certificates|POST /internal/cluster/(accept|refetch|root-pool)"
     r"|GET /ui.*|POST /1\.0/logins/redeem|(GET|POST) /oidc/.*"
     r"|GET /\.well-known/acme-challenge/<token>"
     r"|POST /1\.0/auth/identities/tls"

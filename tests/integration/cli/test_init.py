@@ -1,20 +1,22 @@
 """`lxd-node init`: its options, its questions, preseeds and dumps."""
 
 import os
+import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
 import yaml
 from click.testing import CliRunner
 
+from lxdnode.drivers.fence.control import Fence
 from lxdnode.node.cli import installed_lxd
 from lxdnode.node.cli.init import init
 from tests.harness.block import loop_device
 from tests.harness.daemons import LXD_NODE, PASSWORD, Cluster, Daemon
 from tests.harness.namespaces import run
-from tests.harness.servers import PREFIX
+from tests.harness.servers import PREFIX, host_of
 
 BTRFS = "--storage-backend=btrfs"
 
@@ -134,12 +136,83 @@ def test_questions_offer_macvlan_on_an_existing_interface(fresh: Daemon) -> None
     assert fresh.get("/1.0/storage-pools") == []
 
 
-def test_questions_on_a_terminal_offer_the_trash(fresh: Daemon) -> None:
+def _type(server: Daemon, argv: Sequence[str], *answers: str) -> subprocess.CompletedProcess[str]:
+    """Run a command on a terminal. The questions after `answers` get their defaults."""
     primary, secondary = os.openpty()
-    with open(primary, "wb", buffering=0) as keyboard, open(secondary, "rb") as terminal:
-        keyboard.write(b"no\n" * 7 + b"yes\n3\nno\n")
-        subprocess.run([LXD_NODE, "init"], env=fresh.environment, stdin=terminal, check=True)
-    assert fresh.get("/1.0")["config"]["trash.retention"] == "3d"
+    with open(primary, "w", buffering=1) as keyboard, open(secondary, "rb") as terminal:
+        keyboard.write("\n".join(answers) + "\n" * 30)
+        command = [*host_of(server).enter, str(LXD_NODE), *argv]
+        return subprocess.run(command, env=server.environment, stdin=terminal, capture_output=True, text=True)
+
+
+def _is_allocated(server: Daemon, gibibytes: float) -> bool:
+    status = (server.directory / "disks/default.img").stat()
+    return status.st_blocks * 512 >= status.st_size >= gibibytes * 2**30
+
+
+@pytest.mark.parametrize("way", ["answers", "flag"])
+@pytest.mark.ci_cases("answers")
+def test_defaults_make_a_server_that_can_be_protected(fresh: Daemon, way: str) -> None:
+    if way == "flag":
+        fresh.command("init", "--recommended", BTRFS, "--storage-create-loop=1")
+        assert b"already set up" in fresh.command("init", "--recommended", check=False).stderr
+    else:
+        done = _type(fresh, ["init"], "", "", "", "btrfs", "", "", "1")  # ZFS may be installed.
+        assert done.returncode == 0, done.stderr
+    assert _stored_in(fresh, "default")[0] == "btrfs" and _is_allocated(fresh, 0.9)
+    assert fresh.get("/1.0/profiles/default")["devices"]["eth0"]["network"] == "overlay0"
+    assert fresh.get("/1.0/networks/overlay0")["type"] == "overlay"
+    assert fresh.get("/1.0")["config"] == {"trash.retention": "7d"}
+    for url in fresh.get("/1.0/trash"):
+        fresh.delete(url)
+    fresh.lxc("storage", "set", "default", "size=1200MiB")
+    assert _is_allocated(fresh, 1.1)
+    assert b"Specify a smaller size" in fresh.lxc("storage", "set", "default", "size=900TiB", check=False).stderr
+
+
+@pytest.mark.release
+def test_disk_is_formatted_only_with_consent_and_only_if_blank(fresh: Daemon, tmp_path: Path) -> None:
+    storage = ("", "", "", "btrfs", "")
+    with loop_device(tmp_path) as device:
+        assert _type(fresh, ["init"], *storage, device, "", "file", "1").returncode == 0
+        assert run("blkid", "--probe", device, check=False) == ""
+        _reset(fresh)
+        run("mkfs.ext4", "-q", device)
+        assert "already contains data" in _type(fresh, ["init"], *storage, device, "yes").stderr
+        refused = fresh.command("init", "--recommended", f"--storage-create-device={device}", check=False)
+        assert b"already contains data" in refused.stderr and "ext4" in run("blkid", "--probe", device)
+        assert fresh.get("/1.0")["config"] == {}
+
+
+@pytest.mark.release
+def test_recommended_server_becomes_a_cluster_whose_members_choose_their_disks(directory: Path, tmp_path: Path) -> None:
+    created = Cluster(directory / "j", 3, PREFIX + "j", "10.97.0")
+    with loop_device(tmp_path) as device:
+        try:
+            first, second, third = created.start().members
+            first.command("init", "--recommended", BTRFS, "--storage-create-loop=1")
+            first.lxc("storage", "create", "other", "dir")
+            first.lxc("init", "--empty", "web")
+            missing = first.command("protect", "web", check=False).stderr.decode()
+            for command in ("lxc cluster enable", "lxc cluster add", "healing_threshold=30", "backup target add"):
+                assert command in missing
+            first.lxc("config", "set", f"core.https_address={first.address}", "cluster.healing_threshold=600")
+            first.lxc("cluster", "enable", "m1")
+            done = _type(second, ["cluster", "join", first.join_token("m2")], device, "yes")
+            assert done.returncode == 0 and _stored_in_device(second) == device, done.stderr
+            done = _type(third, ["init"], "yes", third.address, "yes", "", first.join_token("m3"), "yes", "", "1")
+            assert done.returncode == 0 and _is_allocated(third, 1), done.stderr
+            first.command("protect", "web", "--no-backup", "--address=10.97.0.100")
+        finally:
+            created.stop()
+            for member in created.members:
+                Fence(member.directory).stop()
+                shutil.rmtree(Fence(member.directory).announcements, ignore_errors=True)
+
+
+def _stored_in_device(server: Daemon) -> str:
+    source = server.get(f"/1.0/storage-pools/default?target={server.name}")["config"]["source"]
+    return run("blkid", "--uuid", source).strip()
 
 
 def test_bridge_name_of_a_stopped_lxd_is_avoided(
@@ -215,6 +288,10 @@ def test_all_unknown_preseed_fields_are_reported(fresh: Daemon) -> None:
         ("--auto --storage-create-device=/dev/x", "may be used with the 'dir' backend"),
         (f"--auto {BTRFS} --storage-create-loop=1 --storage-create-device=/dev/x", "Only one of"),
         (f"--auto {BTRFS} --storage-create-loop=0", "not in the range"),
+        ("--auto --recommended", "Can't use --auto and --recommended together"),
+        ("--auto --cluster=alpha", "--cluster requires --recommended"),
+        ("--recommended --storage-backend=dir", "sets up btrfs or zfs"),
+        (f"--recommended {BTRFS} --cluster=alpha --address=::", "at which the other members reach"),
         ("--auto --network-port=1", "--network-port can't be used without --network-address"),
         ("--auto --trust-password=x", "--trust-password can't be used without --network-address"),
         ("--auto --network-address=host:1 --network-port=2", "differs from --network-port"),

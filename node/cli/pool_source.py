@@ -1,0 +1,91 @@
+"""Choose where a new storage pool is on this host: on a free disk, or in a loop file. For `init` and `cluster join`."""
+
+import json
+import shutil
+import subprocess
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+
+from lxdnode.drivers.config import format_size
+from lxdnode.node.cli.output import escape_unprintable
+
+DRIVERS = ("btrfs", "lvm", "zfs")
+"""The drivers that take a disk or a loop file."""
+_FILE = "file"
+_MIN_GIB = 5
+_MAX_GIB = 30
+_COLUMNS = "NAME,TYPE,SIZE,RO,FSTYPE,PTTYPE,MOUNTPOINT,MODEL"
+
+
+def suggested_size(directory: Path) -> str:
+    """Return the size for a loop file in a state directory: a fifth of the free space, from 5 to 30 GiB."""
+    free_gib = shutil.disk_usage(directory).free >> 30
+    return f"{min(max(free_gib // 5, _MIN_GIB), _MAX_GIB)}GiB"
+
+
+def free_disks(devices: Iterable[Mapping[str, Any]]) -> Iterator[Mapping[str, Any]]:
+    """Yield the blank disks and partitions that are large enough for a pool, from the tree that `lsblk --json` prints.
+
+    This only selects what to offer. The daemon refuses to format any device that has a signature.
+    """
+    for device in devices:
+        yield from free_disks(device.get("children", ()))
+        is_disk = device["type"] == "disk" and not device["pttype"]  # A partition shows the table of its disk.
+        is_used = device.get("children") or device["fstype"] or device["mountpoint"]
+        is_unfit = device["ro"] or device["size"] < _MIN_GIB << 30 or device["name"].startswith("/dev/zram")
+        if (is_disk or device["type"] == "part") and not is_used and not is_unfit:
+            yield device
+
+
+def _block_devices() -> list[Mapping[str, Any]]:
+    """Return the host's tree of block devices, which is empty if `lsblk` fails. The user can still name one."""
+    argv = ["lsblk", "--json", "--bytes", "--paths", "--output", _COLUMNS]
+    try:
+        return list(json.loads(subprocess.run(argv, capture_output=True, check=True).stdout)["blockdevices"])
+    except (OSError, subprocess.CalledProcessError, ValueError):
+        return []
+
+
+def ask(pool: str, directory: Path, *, is_preallocated: bool) -> dict[str, str]:
+    """Ask where a pool is to be, and return its `source` or the `size` of its loop file.
+
+    The default is always the file, because a disk without a signature can still hold someone's data.
+    """
+    disks = list(free_disks(_block_devices()))
+    click.echo("These disks look unused:" if disks else "No unused disk was found.")
+    for disk in disks:
+        click.echo(escape_unprintable(f"  {disk['name']}  {format_size(disk['size'])}  {disk['model'] or ''}".rstrip()))
+    kind = "preallocated" if is_preallocated else "sparse"
+    question = escape_unprintable(f'Disk for the storage pool "{pool}", or "{_FILE}" for a {kind} file in {directory}')
+    while True:
+        choice = click.prompt(question, default=_FILE, value_proc=_disk_or_file)
+        if choice == _FILE:
+            return {"size": ask_size(directory)}
+        if click.confirm(f"Format {choice}, and erase everything on it?", default=False):
+            return {"source": choice}
+
+
+def ask_size(directory: Path) -> str:
+    """Ask for the size of a loop file in a state directory."""
+    return str(click.prompt("Size in GiB of the new loop device", default=suggested_size(directory), value_proc=_size))
+
+
+def block_device(path: str) -> str:
+    """Return the absolute path of a block device, or raise click.BadParameter."""
+    if not Path(path).is_block_device():
+        raise click.BadParameter(f'"{path}" is not a block device')
+    return str(Path(path).absolute())
+
+
+def _disk_or_file(text: str) -> str:
+    return text if text == _FILE else block_device(text)
+
+
+def _size(value: str) -> str:
+    number = value.removesuffix("GiB").strip()
+    if not number.isdecimal() or int(number) < 1:
+        raise click.BadParameter("Enter a whole number of GiB, at least 1")
+    return f"{number}GiB"
