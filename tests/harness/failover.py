@@ -1,8 +1,6 @@
 """A cluster with failover, the death and return of its hosts, and an observer that detects two running copies."""
 
-import os
 import shutil
-import signal
 import threading
 import time
 from collections.abc import Iterator
@@ -12,10 +10,9 @@ from typing import Any, Self
 
 from lxdnode.drivers.fence.control import Fence
 from lxdnode.drivers.linux import cgroup
-from lxdnode.drivers.linux.netlink import network_namespace
-from lxdnode.drivers.network.external.announcement import SavedAnnouncements
 from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of, within
-from tests.harness.servers import BRIDGE, PROFILE, host_of
+from tests.harness.power import cut_power
+from tests.harness.servers import BRIDGE, PROFILE
 
 THRESHOLD = 5
 """The shortest `cluster.healing_threshold`."""
@@ -158,17 +155,7 @@ def fence_processes(member: Daemon) -> list[int]:
 def power_off(member: Daemon) -> None:
     """Kill everything on a member's host, and clear what a reboot would."""
     member.kill()
-    for pid in fence_processes(member):  # Each would otherwise replace the other.
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGSTOP)
-    Fence(member.directory).stop()
-    saved = SavedAnnouncements(Fence(member.directory).announcements)
-    for address, announcement in list(saved.by_address.items()):
-        with network_namespace(f"/run/netns/{host_of(member).namespace}"):
-            announcement.withdraw()
-        saved.remove(address)
-    member.clean_up()
-    within(30, f"nothing runs on {member.name}", lambda: not processes_of(member.directory))
+    cut_power(member, fence_processes(member))
 
 
 def running_copies(name: str) -> set[str]:

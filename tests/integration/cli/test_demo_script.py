@@ -29,12 +29,31 @@ def test_demo_cluster_restarts_with_its_containers(directory: Path) -> None:
     bystander = subprocess.Popen(["sleep", "300"], env={**os.environ, "LXD_DIR": str(place / "m1")})
     try:
         for _ in range(2):
-            assert demo(place, "--members", "3").count("RUNNING") == 3
+            assert demo(place, "--members", "3").count("RUNNING") == 4
             demo(place, "--stop")
         assert bystander.poll() is None
     finally:
         bystander.kill()
         bystander.wait()
+        demo(place, "--stop")
+
+
+def test_demo_page_survives_the_printed_kill(directory: Path) -> None:
+    place = directory / "failing"
+    try:
+        output = demo(place, "--members", "3")
+        [url] = re.findall(r"Page: +(\S+)", output)
+        [member] = re.findall(rf"scripts/run --kill (m\d) --dir {place}", output)
+
+        def serves() -> bool:
+            return b"Hello" in subprocess.run(["busybox", "wget", "-Y", "off", "-qO-", url], capture_output=True).stdout
+
+        within(30, "the page is served", serves)
+        demo(place, "--kill", member)
+        assert not processes_of(place / member)
+        within(90, "the page is served again", serves)
+        assert f"--kill {member}" not in demo(place, "--members", "3")
+    finally:
         demo(place, "--stop")
 
 
