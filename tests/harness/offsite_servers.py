@@ -15,8 +15,8 @@ from pathlib import Path
 from tests.harness.certificates import authority, issued
 from tests.harness.daemons import within
 from tests.harness.namespaces import Host, run
-from tests.harness.results import ROOT
 
+_ROOT = Path(__file__).parents[2]
 SECRET = "s3cret/of+the:server@42"
 """The password or secret key of each server. It needs quoting in a URL."""
 
@@ -147,7 +147,7 @@ def newer_restic() -> Path:
 
     def unpack(directory: Path) -> None:
         script = 'source "$0/scripts/lib/environment"; unpack_debian_package trixie restic "$1"'
-        subprocess.run(["bash", "-c", script, ROOT, directory / "root"], check=True)
+        subprocess.run(["bash", "-c", script, _ROOT, directory / "root"], check=True)
         (directory / "bin").mkdir(exist_ok=True)
         (directory / "root/usr/bin/restic").rename(directory / "bin/restic")
         shutil.rmtree(directory / "root")

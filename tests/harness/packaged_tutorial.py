@@ -1,9 +1,11 @@
-"""Follow the whole tutorial on three systems that boot systemd. scripts/checks/test-package runs this module.
+"""Follow the tutorial or the README on three systems that boot systemd. scripts/checks/test-package runs this module.
 
-The argument is a directory with a root file system for each server, which has the package in /root.
+The arguments are `tutorial` or `readme`, and a directory with a root file system for each server, which has the package
+in /root.
 """
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -12,7 +14,7 @@ from pathlib import Path
 
 from tests.harness.daemons import scaled_timeout, within
 from tests.harness.namespaces import Switch, run
-from tests.harness.tutorial import NETWORK, SERVERS, Tutorial, image_server
+from tests.harness.tutorial import NETWORK, SERVERS, SMALL_POOLS, Tutorial, backup_server, image_server
 
 _SCRIPT = Path(__file__).parents[2] / "scripts/checks/test-package"
 
@@ -62,13 +64,17 @@ def check_service_commands(tutorial: Tutorial) -> None:
     tutorial.check_service()
 
 
-def main(directory: Path) -> None:
+def main(page: str, directory: Path) -> None:
     switch = Switch(f"lp{os.getpid():x}t", NETWORK)
     servers = {name: PackagedServer(directory / name, switch, number) for number, name in enumerate(SERVERS, 1)}
     with ExitStack() as stack:
         stack.callback(switch.down)
         workstation = switch.up(len(SERVERS) + 1)[-1]
-        tutorial = Tutorial(servers, workstation, stack.enter_context(image_server(workstation, directory / "web")))
+        replacements = stack.enter_context(image_server(workstation, directory / "web"))
+        replacements |= stack.enter_context(backup_server(workstation, directory / "sftp"))
+        tutorial = Tutorial(servers, workstation, replacements | (SMALL_POOLS if page == "tutorial" else {}))
+        (directory / "alpha/root/.ssh").mkdir(mode=0o700, exist_ok=True)
+        shutil.copy(directory / "sftp/identity", directory / "alpha/root/.ssh/id_ed25519")
         certificate = (directory / "web/web.crt").read_text()
         for name, server in servers.items():
             (directory / name / "usr/local/share/ca-certificates/images.crt").write_text(certificate)
@@ -76,13 +82,16 @@ def main(directory: Path) -> None:
             server.power_on()
             tutorial.run(name, "update-ca-certificates")
         try:
-            tutorial.follow("Install the package")
-            tutorial.check_result()
-            check_service_commands(tutorial)
+            if page == "readme":
+                tutorial.follow_readme()
+            else:
+                tutorial.follow("Install the package")
+                tutorial.check_result()
+                check_service_commands(tutorial)
         finally:
             for server in servers.values():
                 print(run(*server.enter, "journalctl", "--identifier=lxd-node", "--priority=warning", check=False))
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(sys.argv[1], Path(sys.argv[2]))

@@ -1,4 +1,4 @@
-"""Follow doc/tutorial.md on three servers and a workstation, with a local image server instead of the public one."""
+"""Follow doc/tutorial.md or the README on three servers and a workstation, which also serves images and backups."""
 
 import hashlib
 import io
@@ -14,21 +14,40 @@ from itertools import repeat
 from pathlib import Path
 from typing import Any, Protocol
 
+from tests.harness import oci_images
 from tests.harness.daemons import scaled_timeout, within
 from tests.harness.debian import debian, debian_root_with_nginx_mirror
 from tests.harness.fakes import https_server
 from tests.harness.fakes.simplestreams import item
 from tests.harness.namespaces import Host
+from tests.harness.offsite_servers import sftp_server
 
 SERVERS = ("alpha", "beta", "gamma")
 NETWORK = "192.0.2"
 _ADDRESS = f"{NETWORK}.100"
 _WORKSTATION = "your workstation"
 _PAGE = Path(__file__).parents[2] / "doc/tutorial.md"
+_README = Path(__file__).parents[2] / "README.md"
+SMALL_POOLS = {
+    "init --recommended": "init --recommended --storage-create-loop=3",
+    "cluster join": "cluster join --pool default:size=3GiB",
+}
+"""Replacements that keep three servers on one disk from preallocating half of it."""
 _STEP = re.compile(
     r"```sh\n# On (?P<place>.+)\n(?P<script>(?s:.*?))```\n(?:\n```text\n(?P<output>(?s:.*?))```)?"
     r"|\*\*Switch (?P<server>\w+) (?P<power>on|off)\*\*"
 )
+
+
+def readme_commands() -> list[tuple[str, str]]:
+    """Return (server, command) for each command that the README's first steps run, in order."""
+    section = _README.read_text().split("\n## First steps\n")[1]
+    block = section.split("```sh\n")[1].split("```")[0].replace("\\\n", "")
+    commands = []
+    for place, lines in re.findall(r"# On (.+)\n((?:[^#\n].*\n)+)", block):
+        places = SERVERS if place == "every server" else [place]
+        commands += [(one, line) for line in lines.splitlines() for one in places]
+    return commands
 
 
 class Server(Protocol):
@@ -80,7 +99,20 @@ class Tutorial:
                 for output in outputs:
                     print(output[-1500:], flush=True)
                     assert output.endswith(step["output"] or ""), step[0]
-                    self._tokens |= dict(re.findall(r"Member (\w+) join token:\n(\S+)", output))
+                    self._tokens |= _join_tokens(output)
+
+    def follow_readme(self) -> None:
+        """Run the README's first steps, and check that they leave a protected, reachable service with a backup."""
+        for place, command in readme_commands():
+            output = self.run(place, command)
+            print(time.strftime("%T"), f"{place}# {command}\n{output[-1500:]}", flush=True)
+            self._tokens |= _join_tokens(output)
+        # The reader does not wait for anything.
+        assert [one["status"] for one in self._get("cluster/failover")] == ["Protected"]
+        assert [one["status"] for one in self._get("offsite-backups") if one["name"] == "web"] == ["Good"]
+        assert self.run(_WORKSTATION, f"curl -fsSm 20 {_ADDRESS}") == "nginx"
+        self._wait_for_statuses("cluster/addresses", ["Protected"])
+        print(self.run("alpha", "lxc storage show default --target beta; lxd-node status || true"), flush=True)
 
     def run(self, place: str, script: str) -> str:
         """Run a script, which must succeed, on a server or the workstation, and return its standard output."""
@@ -133,12 +165,48 @@ class Tutorial:
         return json.loads(self.run("alpha", f"lxc query '/1.0/{path}?recursion=1'"))
 
 
+def _join_tokens(output: str) -> dict[str, str]:
+    return dict(re.findall(r"Member (\w+) join token:\n(\S+)", output))
+
+
+@contextmanager
+def backup_server(host: Host, directory: Path) -> Iterator[dict[str, str]]:
+    """Run an SFTP server. Yields the replacements for its location and its key, `directory`/identity."""
+    with sftp_server(directory, host) as server:
+        (directory / "identity").chmod(0o644)  # The reader need not be root.
+        yield {
+            "sftp://backup@192.0.2.9/srv/cluster": server.location,
+            "lxd-node backup target add": "echo yes | lxd-node backup target add",  # Confirms the host key.
+        }
+
+
 @contextmanager
 def image_server(host: Host, directory: Path) -> Iterator[dict[str, str]]:
-    """Serve the tutorial's image with the certificate `directory`/web.crt. Yields the replacement for its URL."""
+    """Serve the pages' images with the certificate `directory`/web.crt. Yields the replacements for their sources."""
     with https_server.serve(host, directory) as site:
         _publish_debian(site)
-        yield {"https://images.lxd.canonical.com": site.url}
+        _publish_nginx(site)
+        registry = site.url.removeprefix("https://")
+        yield {"https://images.lxd.canonical.com": site.url, "launch nginx": f"launch {registry}/nginx"}
+
+
+def _publish_nginx(site: https_server.HttpsSite) -> None:
+    """Offer the nginx test image as an OCI registry does."""
+    image = oci_images.nginx()
+
+    def blob(kind: str, data: bytes) -> dict[str, object]:
+        digest = oci_images.digest_of(data)
+        site.files[f"/v2/nginx/blobs/{digest}"] = data
+        return {"mediaType": f"application/vnd.oci.image.{kind}", "digest": digest, "size": len(data)}
+
+    kind = "application/vnd.oci.image.manifest.v1+json"
+    layers = [blob(f"layer.v1.tar+{layer.compression}", layer.blob) for layer in image.layers]
+    config = blob("config.v1+json", image.config_blob)
+    manifest = json.dumps({"schemaVersion": 2, "mediaType": kind, "config": config, "layers": layers}).encode()
+    site.files["/v2/"] = b"{}"
+    for reference in ("latest", oci_images.digest_of(manifest)):
+        site.files[f"/v2/nginx/manifests/{reference}"] = manifest
+        site.headers[f"/v2/nginx/manifests/{reference}"] = {"Content-Type": kind}
 
 
 def _publish_debian(site: https_server.HttpsSite) -> None:

@@ -311,6 +311,7 @@ PARTS = {
             "node/systemd.py",
             "scripts/package",
             "scripts/checks/test-package",
+            "README.md",
             "doc/tutorial.md",
             "tests/harness/*tutorial.py",
         ),

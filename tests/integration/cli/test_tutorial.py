@@ -13,7 +13,7 @@ from lxdnode.node.cli.command_setup import HOST_COMMANDS
 from tests.harness import failover
 from tests.harness.daemons import LXD_NODE, Cluster, Daemon, short_name
 from tests.harness.servers import PREFIX, host_of
-from tests.harness.tutorial import NETWORK, SERVERS, Tutorial, image_server
+from tests.harness.tutorial import NETWORK, SERVERS, SMALL_POOLS, Tutorial, backup_server, image_server
 from tests.harness.workstation import as_user, install_client
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1200)]
@@ -46,8 +46,12 @@ def tutorial(directory: Path, tmp_path: Path) -> Iterator[Tutorial]:
     servers = dict(zip(SERVERS, map(SourceServer, cluster.members), strict=True))
     try:
         workstation = cluster.start().switch.up(len(SERVERS) + 1)[-1]
-        with image_server(workstation, directory / "web") as replacement:
-            yield Tutorial(servers, workstation, replacement | {"/mnt/backups": str(directory)})
+        with (
+            image_server(workstation, directory / "web") as images,
+            backup_server(workstation, directory / "sftp") as backups,
+        ):
+            identity = {"~/.ssh/id_ed25519": str(directory / "sftp/identity")}
+            yield Tutorial(servers, workstation, images | backups | identity | SMALL_POOLS)
         cluster[1].lxc("stop", "--all", "--force", check=False)  # A guest that is still booting ignores a shutdown.
     finally:
         cluster.stop()

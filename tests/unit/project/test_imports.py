@@ -37,3 +37,10 @@ def test_client_imports_none_of_the_daemons_dependencies() -> None:
         "assert dict(lxd_node.commands)['init'].help.startswith('Not installed')"
     )
     assert "lxdnode.node.cli.compose" in modules
+
+
+def test_demo_and_package_test_need_no_pytest() -> None:
+    """`scripts/run` and `scripts/checks/test-package` do not install it."""
+    root = str(Path(__file__).parents[3])
+    program = f"sys.path.append({root!r}); import scripts.lib.demo, tests.harness.packaged_tutorial"
+    assert "pytest" not in _modules_after(program)

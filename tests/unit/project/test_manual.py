@@ -10,12 +10,19 @@ from lxdnode.api import routes
 from lxdnode.api.config_metadata import ENTITIES
 from lxdnode.api.request_events import REQUEST_EVENTS
 from scripts.lib.reference_pages import pages
+from tests.harness.tutorial import readme_commands
 
 ROOT = Path(__file__).parents[3]
 
 
 def test_reference_is_current() -> None:
     assert [path.name for path, text in pages().items() if path.read_text() != text] == [], "run scripts/reference"
+
+
+def test_first_steps_of_the_readme_are_at_most_twelve_simple_commands() -> None:
+    commands = [command for _server, command in readme_commands()]
+    assert len(commands) <= 12 and sum(command.startswith("apt install") for command in commands) == 3
+    assert [command for command in commands if re.search(r"[;&|`]|\$\(", command)] == []
 
 
 def test_every_configuration_key_has_a_description() -> None:
