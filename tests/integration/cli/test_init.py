@@ -168,6 +168,7 @@ def test_defaults_make_a_server_that_can_be_protected(fresh: Daemon, way: str) -
     fresh.lxc("storage", "set", "default", "size=1200MiB")
     assert _is_allocated(fresh, 1.1)
     assert b"Specify a smaller size" in fresh.lxc("storage", "set", "default", "size=900TiB", check=False).stderr
+    assert fresh.get("/1.0/storage-pools/default")["config"]["size"] == "1200MiB"
 
 
 @pytest.mark.release

@@ -199,6 +199,15 @@ def test_every_page_is_accessible_and_shows_markup_as_text(
 
 
 @pytest.mark.release
+def test_new_project_gets_the_chosen_pool_and_network(ui: Ui, cluster: Cluster) -> None:
+    ui.go("/projects")
+    ui.confirm("Create project", {"Name": "ready", "Storage pool": "default", "Network": "lxdbr0"})
+    devices = cluster[1].get("/1.0/profiles/default?project=ready")["devices"]
+    cluster[1].delete("/1.0/projects/ready")
+    assert (devices["root"]["pool"], devices["eth0"]["network"]) == ("default", "lxdbr0")
+
+
+@pytest.mark.release
 def test_idle_list_makes_no_requests(ui: Ui, cluster: Cluster) -> None:
     create(cluster[1], "default", "idle")
     ui.page.clock.install()
