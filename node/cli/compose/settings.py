@@ -136,9 +136,13 @@ def restart(policy: str, *, is_job: bool) -> Keys:
         raise ValueError(f'unknown policy "{policy}". Use one of: {", ".join(_RESTARTS)}')
     if is_job and _RESTARTS.get(name) == "true":
         raise ValueError(f'another service waits for its completion, which "{policy}" prevents. Use "no"')
+    is_limited = re.fullmatch("on-failure:[1-9][0-9]{0,5}", policy)
+    if policy not in ("", "on-failure:0", name) and not is_limited:  # To Docker, a limit of 0 is none.
+        raise ValueError(f'invalid policy "{policy}". Only on-failure takes a number of restarts, as in on-failure:3')
+    autorestart = policy if is_limited else _RESTARTS[name or "no"]
     if is_job:
-        return {"boot.autorestart": _RESTARTS[name or "no"], "boot.autostart": "false"}
-    keys = {"boot.autorestart": _RESTARTS[name]} if name else {}
+        return {"boot.autorestart": autorestart, "boot.autostart": "false"}
+    keys = {"boot.autorestart": autorestart} if name else {}
     return keys | ({"boot.autostart": "true"} if name == "always" else {})
 
 

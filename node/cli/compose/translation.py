@@ -210,8 +210,6 @@ class _Translation:
             config |= settings.user(str(service.get("user") or ""), *tables)
         with self._at(name, "restart"):
             config |= settings.restart(service.get("restart") or "", is_job=is_job)
-        if ":" in (service.get("restart") or ""):
-            self._notes.append(f"{name}: the number of restarts is not limited")
         self._notes += [f"{name}: {setting} has no effect" for setting in settings.without_effect(service)]
         if service.get("hostname"):
             self._notes.append(f'{name}: "{service["hostname"]}" resolves to it, but its own host name is {instance}')

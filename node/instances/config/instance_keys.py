@@ -73,7 +73,7 @@ _LXD_STATE = """
 
 
 def _restart_policy(value: str) -> None:
-    if value != "on-failure":
+    if not re.fullmatch("on-failure(:[1-9][0-9]{0,5})?", value):
         boolean(value)
 
 
@@ -139,7 +139,8 @@ INSTANCE_KEYS = Table(
             live=True,
             extension="instance_auto_restart",
             doc="Start the instance again when it stops by itself, after a delay that grows from 1 to 60 seconds; "
-            "with `on-failure`, only after a crash; if unset, only after a crash and with `cluster.failover`",
+            "with `on-failure`, only after a crash, and with `on-failure:N` at most N times in a row; "
+            "if unset, only after a crash and with `cluster.failover`",
         ),
         Key("boot.autostart.delay", integer, "0", doc="Seconds to wait after this instance's start"),
         Key("boot.autostart.priority", integer, "0", doc="Instances with a higher value start first"),

@@ -66,6 +66,7 @@ class AutoRestarts:
             exit=live.run_state.exit or Exit("crash"),
             phase=live.run_state.phase,
             autorestart=self._setting(id, "boot.autorestart"),
+            restarts=(self._reports.failure(id) or Failure()).restarts,
             is_protected=self._is_protected(id),
             is_fenced=id in self._lease.fence.fenced(),
             is_leaving=bool(status.stopped_for) or self._lease.is_handing_over(id),
@@ -158,7 +159,9 @@ class AutoRestarts:
             return
         failure = self._reports.failure(id) or Failure()
         autorestart = self._setting(id, "boot.autorestart")
-        if not wants_restart(autorestart, is_protected=self._is_protected(id), is_crash=failure.is_crash):
+        is_protected = self._is_protected(id)
+        done = failure.restarts - 1  # It includes this one.
+        if not wants_restart(autorestart, is_protected=is_protected, is_crash=failure.is_crash, restarts=done):
             down = replace(failure, restarted_by=0) if failure.is_crash else None
             await self._reports.report(id, STOPPED, "instance-stopped", failure=down)
             await self._delete_ephemeral(id)

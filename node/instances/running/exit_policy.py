@@ -35,6 +35,7 @@ class ExitFacts:
 
     Attributes:
         autorestart: The value of `boot.autorestart`, or "".
+        restarts: Its automatic restarts since it has last run for `STABLE_TIME`.
         is_protected: It has `cluster.failover=true`.
         is_fenced: The fence has killed it, which looks like a crash.
         pool_failure: Describes a failed pool that it needs, if this member's lease covers it. Otherwise "".
@@ -44,6 +45,7 @@ class ExitFacts:
     exit: Exit
     phase: Phase = Phase.RUNNING
     autorestart: str = ""
+    restarts: int = 0
     is_protected: bool = False
     is_fenced: bool = False
     pool_failure: str = ""
@@ -65,15 +67,16 @@ def after_exit(facts: ExitFacts) -> tuple[Next, str]:
         return Next.AWAIT_MOVE, "it was being stopped for an evacuation or a handover"
     if facts.phase is Phase.STOP_REQUESTED:
         return Next.STAY_STOPPED, "it was asked to shut down"
-    if wants_restart(facts.autorestart, is_protected=facts.is_protected, is_crash=is_crash):
+    if wants_restart(facts.autorestart, is_protected=facts.is_protected, is_crash=is_crash, restarts=facts.restarts):
         return Next.RESTART, facts.exit.describe()
     return Next.STAY_DOWN if is_crash else Next.STAY_STOPPED, facts.exit.describe()
 
 
-def wants_restart(autorestart: str, *, is_protected: bool, is_crash: bool) -> bool:
+def wants_restart(autorestart: str, *, is_protected: bool, is_crash: bool, restarts: int) -> bool:
     """Return whether an instance that has ended by itself starts again, given its `boot.autorestart` or ""."""
-    if autorestart == "on-failure":
-        return is_crash
+    policy, _, limit = autorestart.partition(":")
+    if policy == "on-failure":
+        return is_crash and not (limit and restarts >= int(limit))
     return is_true(autorestart) if autorestart else is_protected and is_crash
 
 

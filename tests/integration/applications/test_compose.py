@@ -145,6 +145,11 @@ def test_up_continues_after_a_failed_job_and_reports_an_exit(
     assert '"job" has exited with status 3' in compose(cluster[2], path, "up", succeeds=False)
     (path.parent / "job").write_text("echo ran >>/host/runs")
     assert '"web" has exited with status 7' in compose(cluster[2], path, "up", succeeds=False)
+    web |= {"restart": "on-failure:2"}
+    write_stack(path.parent, {"services": {"job": job, "web": web}})
+    compose(cluster[2], path, "up", succeeds=False)
+    given_up = {"restarts": 2, "is_restarting": False}.items()
+    within(30, "it stays down", lambda: given_up <= cluster[2].get("/1.0/instances/again-web")["failure"].items())
     web |= {"command": "true", "restart": "on-failure"}
     write_stack(path.parent, {"services": {"job": job, "web": web}})
     assert "web has ended" in compose(cluster[2], path, "up")

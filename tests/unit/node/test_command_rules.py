@@ -265,7 +265,11 @@ def test_time_has_one_format(time: str | float | None, expected: str) -> None:
 
 def test_no_command_has_its_own_tables_times_or_confirmations() -> None:
     own = re.compile(r"rich\.table|strftime|[:\"]%[FYH]|click\.confirm\(")
-    dialogues = ("init", "join", "pool_source")  # They set up the local host, with questions that are not about an effect.
+    dialogues = (
+        "init",
+        "join",
+        "pool_source",
+    )  # They set up the local host, with questions that are not about an effect.
     files = [path for path in (ROOT / "node/cli").rglob("*.py") if not path.name.startswith(("output", *dialogues))]
     assert [path.name for path in files if own.search(path.read_text())] == [], "use node/cli/output.py"
 

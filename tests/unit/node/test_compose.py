@@ -89,7 +89,7 @@ def disks(stack: Stack, service: int = 0) -> dict[str, dict[str, str]]:
         ({"user": "5:6"}, {"oci.uid": "5", "oci.gid": "6"}),
         ({"restart": "always"}, {"boot.autorestart": "true", "boot.autostart": "true"}),
         ({"restart": "unless-stopped"}, {"boot.autorestart": "true", "boot.autostart": None}),
-        ({"restart": "on-failure:3"}, {"boot.autorestart": "on-failure"}),
+        ({"restart": "on-failure:3"}, {"boot.autorestart": "on-failure:3"}),
         ({"restart": "no"}, {"boot.autorestart": "false"}),
         ({"mem_limit": "1.5g", "cpus": 0.07}, {"limits.memory": "1610612736", "limits.cpu.allowance": "7ms/100ms"}),
         ({"deploy": {"resources": {"limits": {"memory": "1M"}}}}, {"limits.memory": "1048576"}),
@@ -156,10 +156,9 @@ def test_refusals(service: Json, context: Json, message: str) -> None:
 
 
 def test_settings_without_effect_are_named() -> None:
-    web = {"restart": "on-failure:3", "logging": {"options": {"max-size": "1m"}}, "volumes": ["v:/v"]}
+    web = {"logging": {"options": {"max-size": "1m"}}, "volumes": ["v:/v"]}
     web |= {"healthcheck": {"start_interval": "1s"}}
     assert stack_of({"web": web}, top={"volumes": {"v": {"labels": {"a": "b"}}}}).notes == (
-        "web: the number of restarts is not limited",
         "web: logging.options has no effect",
         "web: healthcheck.start_interval has no effect",
         "volumes.v: labels have no effect",

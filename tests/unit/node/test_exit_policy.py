@@ -71,6 +71,8 @@ def test_exit_of_a_container(tmp_path: Path, saved: str | None, has_oom_kills: b
         (CLEAN, PROTECTED | {"autorestart": "true"}, Next.RESTART, "shut down by itself"),
         (KILLED, PROTECTED | {"autorestart": "false"}, Next.STAY_DOWN, "killed by SIGKILL"),
         (KILLED, {"autorestart": "on-failure"}, Next.RESTART, "killed by SIGKILL"),
+        (KILLED, {"autorestart": "on-failure:2", "restarts": 1}, Next.RESTART, "killed by SIGKILL"),
+        (KILLED, {"autorestart": "on-failure:2", "restarts": 2}, Next.STAY_DOWN, "killed by SIGKILL"),
         (CLEAN, {"autorestart": "on-failure"}, Next.STAY_STOPPED, "shut down by itself"),
         (REBOOT, {"autorestart": "false"}, Next.REBOOT, "rebooted"),
         (REBOOT, {"is_leaving": True}, Next.REBOOT, "rebooted"),
