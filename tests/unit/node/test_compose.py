@@ -171,9 +171,9 @@ def test_all_problems_are_named_at_once() -> None:
         "a-b": {"volumes": ["v:/v"], "ports": ["80:81"]},
     }
     with pytest.raises(Refused) as refusal:
-        stack_of(services, replace(SITE, can_fail_over=False), protect=True)
+        stack_of(services, replace(SITE, failover_problems=("three members",)), protect=True)
     places = [problem.partition(":")[0] for problem in refusal.value.problems]
-    assert places == ["a_b.privileged", "a_b.network_mode", "a_b.ports", "a_b"]
+    assert places == ["a_b.privileged", "a_b.network_mode", "a_b.ports", "a_b", "--protect"]
 
 
 def test_bind_mounts_within_a_writable_one_share_its_volume() -> None:
