@@ -4,22 +4,25 @@ import shlex
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from http import HTTPStatus
 from ipaddress import ip_address
 from typing import Any
 from urllib.parse import parse_qs, quote, unquote, urlencode, urlsplit
 
 import click
 
+from lxdnode.drivers.config import is_true
 from lxdnode.node.cli import protection
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable, progress
+from lxdnode.node.cli.output import escape_unprintable, format_time, progress
 from lxdnode.node.cli.protection import FAILOVER
 
 Json = Mapping[str, Any]
 
 _SCHEDULE = "backups.schedule"
+_RESTRICTION = "restricted.backups"
 _SHARED_DRIVER = "ceph"
 _SETTLE_TIME = 30.0
 """Seconds after the first replication within which an instance must be listed as protected."""
@@ -58,6 +61,11 @@ def costs(statuses: Sequence[Json], threshold: str) -> list[str]:
         lines.append(f"The replica takes the same space again, on {replicated[0]['standby']}.")
         lines.append(f"It is updated every {interval} seconds, and a failover loses the writes since then.")
     return lines
+
+
+def _unscheduled(coverage: Iterable[Json]) -> set[str]:
+    """Return the names of the instances that have no backup schedule, or have opted out."""
+    return {one["name"] for one in coverage if one["status"] == "Excluded" or not one["schedule"]}
 
 
 def _move_commands(instance: Json, device: str, pool: str) -> list[str]:
@@ -137,7 +145,7 @@ class _Protector:
         self._client = client
         self._project = project
         self._name = name
-        self._option = "" if project == "default" else f" --project {shlex.quote(project)}"
+        self._option = f" --project {shlex.quote(project)}"  # The current project of lxc may be another.
         self._pools = {pool["name"]: pool for pool in self._get("storage-pools", recursion="1")}
         volumes = self._get("storage-volumes", "custom", recursion="1")
         local = (one for one in volumes if self._pools.get(one["pool"], {}).get("driver") != _SHARED_DRIVER)
@@ -158,16 +166,19 @@ class _Protector:
         fit = next((name for name, pool in self._pools.items() if not protection.pool_problems(pool)), "")
         if not fit:
             problems.append("no storage pool can be replicated. Run: lxc storage create POOL btrfs")
+        suggested: list[str] = []  # A shared volume is copied only once.
         for name, instance in self.instances.items():
             for device, disk in instance["expanded_devices"].items():
                 if disk.get("pool") in self._pools:
-                    remedy = self._remedy(name, _move_commands(instance, device, fit or "POOL"))
+                    commands = [one for one in _move_commands(instance, device, fit or "POOL") if one not in suggested]
+                    suggested += commands
+                    remedy = self._remedy(" and ".join(self.instances) if disk.get("source") else name, commands)
                     problems += protection.pool_problems(self._pools[disk["pool"]], remedy)
         return problems
 
-    def _remedy(self, name: str, commands: Iterable[str]) -> str:
-        """Return the advice to run `lxc` commands that need a stopped instance."""
-        return f"With {name} stopped, run: {' && '.join(command + self._option for command in commands)}"
+    def _remedy(self, names: str, commands: Iterable[str]) -> str:
+        """Return the advice to run `lxc` commands that need stopped instances."""
+        return f"With {names} stopped, run: {' && '.join(command + self._option for command in commands)}"
 
     def _coverage(self) -> list[Json]:
         """Return the state of each instance's backups on each target."""
@@ -175,10 +186,17 @@ class _Protector:
         return [one for one in subjects if one["kind"] == "instance" and one["name"] in self.instances]
 
     def backup_problems(self) -> list[str]:
-        """Return what the cluster lacks for backups."""
-        if all(one["target"] for one in self._coverage()):
-            return []
-        return ["there is no backup target. Run: lxd-node backup target add NAME LOCATION, or use --no-backup"]
+        """Return what the cluster and the project lack for backups."""
+        coverage = self._coverage()
+        problems = []
+        if not all(one["target"] for one in coverage):
+            problems.append("there is no backup target. Run: lxd-node backup target add NAME LOCATION")
+        if _unscheduled(coverage):
+            config = self._get("projects", self._project)["config"]
+            if is_true(config.get("restricted")) and config.get(_RESTRICTION) != "allow":
+                command = f"lxc project set {self._project} {_RESTRICTION}=allow"
+                problems.append(f"the project allows no backup schedule. As an administrator, run: {command}")
+        return [f"{problem}, or use --no-backup" for problem in problems]
 
     def choose_forward(self, address: str) -> list[str]:
         """Find the overlay and the instance's address to which an external address leads, or return why not."""
@@ -210,8 +228,7 @@ class _Protector:
 
     def configure(self, *, has_backups: bool) -> None:
         """Set the instances' keys and create the forward. If the daemon refuses a step, undo the earlier ones."""
-        coverage = self._coverage() if has_backups else []
-        unscheduled = {one["name"] for one in coverage if one["status"] == "Excluded" or not one["schedule"]}
+        unscheduled = _unscheduled(self._coverage() if has_backups else [])
         with ExitStack() as undo:
             for name, instance in self.instances.items():
                 keys = {FAILOVER: "true"} | ({_SCHEDULE: "@daily"} if name in unscheduled else {})
@@ -251,15 +268,24 @@ class _Protector:
             time.sleep(_POLL_INTERVAL)
 
     def back_up(self) -> list[Json]:
-        """Back up the instances that lack a good backup, and return the state of all on each target."""
+        """Back up the instances that lack a good backup, and return the state of all on each target.
+
+        If the client may not start a backup, the state can be `Pending`: the schedule makes the first one.
+        """
+        accepted = {"OK"}
         for name in self.instances:
             # The backup of one instance can cover others of its group.
             if any(one["name"] == name and one["status"] != "OK" for one in self._coverage()):
-                with progress(f"backing up {name}"):
-                    self._client.request("POST", self._url("offsite-backups"), {"kind": "instance", "name": name})
+                try:
+                    with progress(f"backing up {name}"):
+                        self._client.request("POST", self._url("offsite-backups"), {"kind": "instance", "name": name})
+                except ApiError as error:
+                    if error.code != HTTPStatus.FORBIDDEN:
+                        raise
+                    accepted.add("Pending")
         coverage = self._coverage()
         for one in coverage:
-            if one["status"] != "OK":
+            if one["status"] not in accepted or (one["status"] != "OK" and not one["next_backup_at"]):
                 raise ApiError(f"The backups of {one['name']} on {one['target']} are not in order: {one['message']}")
         return coverage
 
@@ -271,6 +297,11 @@ class _Protector:
             target = self._forward["config"]["target_address"]
             lines.append(f"  Address:  {self._forward['listen_address']}, with all ports forwarded to {target}")
         lines += dict.fromkeys(f"  Backups:  {one['schedule']} to {one['target']}" for one in backups)
+        lines += dict.fromkeys(
+            f"  You may not start a backup, so {one['name']} has to wait until {format_time(one['next_backup_at'])}"
+            for one in backups
+            if one["status"] != "OK"
+        )
         lines += dict.fromkeys(f"  Not in any backup: {data}" for one in backups for data in one["uncovered"])
         with suppress(ApiError):  # Only administrators see these addresses.
             for one in self._client.request("GET", "/1.0/cluster/failover"):

@@ -1,5 +1,6 @@
 """`lxd-node protect`. scripts/checks/test-package runs it as the README does."""
 
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -7,10 +8,11 @@ import pytest
 
 from tests.harness import failover, offsite
 from tests.harness.compose import fetch
-from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.daemons import LXD_NODE, Cluster, Daemon, within
 from tests.harness.external_addresses import Neighbor
 from tests.harness.manual import shell
-from tests.harness.servers import PREFIX
+from tests.harness.restricted import Client
+from tests.harness.servers import PREFIX, host_of
 
 pytestmark = pytest.mark.release
 
@@ -33,14 +35,16 @@ def test_named_commands_supply_the_prerequisites(cluster: Cluster, tmp_path: Pat
     api = cluster[1]
     api.lxc("storage", "create", "plain", "dir")
     api.lxc("init", "bb", "old", "--storage=plain", "--target=m2")
+    api.lxc("init", "bb", "reader", "--target=m2")
     api.lxc("storage", "volume", "create", "plain", "data", "--target=m2")
-    api.lxc("storage", "volume", "attach", "plain", "data", "old", "/mnt")
+    for name in ("old", "reader"):
+        api.lxc("storage", "volume", "attach", "plain", "data", name, "/mnt")
     lines = refusal(api, "old", "--address=10.94.0.120").splitlines()[1:]
-    assert len(lines) == 3 and "cluster.failover" not in api.get("/1.0/instances/old")["config"]
+    assert len(lines) == 4 and "cluster.failover" not in api.get("/1.0/instances/old")["config"]
     for line in lines:
         shell(api, tmp_path, line.partition("un: ")[2])
     api.command("protect", "old", "--address=10.94.0.120")
-    assert failover.status(api, "old")["status"] == "Protected"
+    assert [failover.status(api, name)["status"] for name in ("old", "reader")] == ["Protected"] * 2
 
 
 def test_instance_of_a_new_project_is_protected_at_once_or_not_at_all(cluster: Cluster) -> None:
@@ -63,3 +67,39 @@ def test_instance_of_a_new_project_is_protected_at_once_or_not_at_all(cluster: C
     within(30, "the address answers", lambda: fetch(neighbor.host, "10.94.0.121") == "page")
     api.lxc("init", "bb", "other", scope)
     assert "already leads elsewhere" in refusal(api, "other", scope, "--address=10.94.0.121")
+
+
+def test_restricted_user_protects_a_group_from_a_remote(cluster: Cluster, tmp_path: Path) -> None:
+    api = cluster[1]
+    scope = "--project=team"
+    user = Client.generate(tmp_path / "user")
+
+    def run(*argv: str) -> str:
+        environment = api.environment | {"LXD_CONF": str(user.pair.parent), "LXD_DIR": ""}
+        command = [*host_of(api).enter, str(LXD_NODE), *argv]
+        done = subprocess.run(command, env=environment, input="", capture_output=True, text=True)
+        print(done.stdout, done.stderr)
+        return done.stdout + done.stderr
+
+    api.command("project", "create", "team", "-c", "restricted=true", "-c", "features.images=false")
+    api.lxc("storage", "volume", "create", "default", "shared", scope, "--target=m2")
+    for name in ("front", "back"):
+        api.lxc("launch", "bb", name, scope, "--target=m2")
+        api.lxc("storage", "volume", "attach", "default", "shared", name, "/mnt", scope)
+    user.trust(cluster.members, ["team"])
+    user.lxc(api, "remote", "add", "corp", api.address, "--accept-certificate", "--project=team")
+
+    refused = run("protect", "corp:back")
+    assert "lxc project set team restricted.backups=allow" in refused and "lxc remote switch corp" in refused
+    assert "cluster.failover" not in api.get("/1.0/instances/back?project=team")["config"]
+
+    api.lxc("project", "set", "team", "backups.schedule=@daily")
+    assert "You may not start a backup" in run("protect", "corp:back")
+
+    api.lxc("project", "set", "team", "restricted.backups=allow", "restricted.cluster.target=allow")
+    for name in ("back", "front"):
+        assert "Protected " + name in run("protect", f"corp:{name}")
+        assert [failover.status(api, one)["status"] for one in ("front", "back")] == ["Protected"] * 2
+        assert len(api.get("/1.0/offsite-backups?project=team&name=back")) == 1
+    assert "to m3 in project team" in run("move", "corp:back", "--target=m3")
+    assert "from m3 to" in run("protect", "corp:back")
