@@ -108,7 +108,13 @@ def _add_remotes(command: click.Command, follows_default: bool) -> None:
         context = click.get_current_context()
         if not context.invoked_subcommand:  # Its options have not been parsed yet.
             context.meta[CHOSEN_REMOTE] = remotes.chosen_remote(context, follows_default=follows_default)
-        return run(**parameters)
+        try:
+            return run(**parameters)
+        except ApiError as error:
+            hint = remotes.switch_hint(context, str(error))
+            if not hint:
+                raise
+            raise ApiError(f"{error}\n{hint}", error.code) from error
 
     command.callback = run_on_remote
 

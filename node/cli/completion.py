@@ -63,6 +63,7 @@ _SOURCES: dict[str, dict[str, Source | None]] = {
     "notification add": {"name": None},
     "placement-group": {"name": ("placement-groups", "name")},
     "placement-group create": {"name": None},
+    "project create": {"name": None},
     "registry": {"host": ("registries", "name")},
     "trash": {"entry": _TRASH, "entries": _TRASH, "name": None},
     "ui": {"ids": ("logins", "id")},

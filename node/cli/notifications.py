@@ -62,8 +62,9 @@ def add(directory: str | None, name: str, type: str, settings: tuple[str, ...]) 
     elif config.get("smtp.username"):
         config.setdefault("smtp.password", _ASK)
     body = {"name": name, "type": type, "config": _with_secrets(config)}
-    Client(state_directory(directory)).request("POST", _ALL, body)
-    click.echo(f"Added channel {name}. To try it, run: lxd-node notification test {name}")
+    client = Client(state_directory(directory))
+    client.request("POST", _ALL, body)
+    click.echo(f"Added channel {name}. To try it, run: lxd-node notification test {client.prefix}{name}")
 
 
 @notification.command("set")

@@ -1,6 +1,7 @@
 """Read the remotes of `lxc`, and decide which of them a command uses. The configuration is never written."""
 
 import os
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +13,7 @@ from lxdnode.node.cli.client import ApiError, Remote
 
 LOCAL = "local"
 _NAMED = "lxdnode.named_remote"
+_SUGGESTED_COMMAND = re.compile(r'(^|"|: )(lxc|lxd-node) (?!remote )[a-z]')
 
 
 @dataclass(frozen=True)
@@ -125,6 +127,24 @@ def chosen_remote(context: click.Context, *, follows_default: bool = True) -> Re
     """Return the remote of `chosen_name`, or None for the daemon of this host."""
     name = chosen_name(context, follows_default=follows_default)
     return None if name == LOCAL else find(read_configuration(), name)
+
+
+def switch_hint(context: click.Context, message: str) -> str:
+    """Return a warning if the commands that a message suggests would go to another server than this one did, or "".
+
+    Many come from the daemon, which does not know the names of remotes.
+    """
+    named = context.meta.get(_NAMED)
+    if named is None or f'remote "{named}"' in message or not _SUGGESTED_COMMAND.search(message):
+        return ""
+    try:
+        if named == read_configuration().default:
+            return ""
+    except ApiError:  # `local` works without the configuration.
+        return ""
+    return (
+        f'The remote "{named}" is not the default. Before you use a suggested command, run: lxc remote switch {named}'
+    )
 
 
 def given_directory(context: click.Context | None) -> str | None:

@@ -5,6 +5,7 @@ from typing import Any
 
 import click
 
+from lxdnode.node.cli import remotes
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import escape_unprintable
@@ -62,3 +63,7 @@ def _print(report: dict[str, Any]) -> None:
         click.secho("Nothing is down, and the checks found no risk.\n", fg="green", bold=True)
     for name, protection in report["protection"].items():
         click.echo(f"{name + ':':<10}{protection['status']}. {protection['message']}")
+    advice = [one["remedy"] for one in report["findings"]] + [one["message"] for one in report["protection"].values()]
+    hint = remotes.switch_hint(click.get_current_context(), ": ".join(advice))
+    if hint:
+        click.echo(f"\n{hint}")

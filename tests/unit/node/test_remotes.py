@@ -71,6 +71,9 @@ def outcome(monkeypatch: pytest.MonkeyPatch, line: str, variables: dict[str, str
         ("health web --dir=", FAR, "/var/lib/lxd-node "),
         ("health web", FAR | {"LXD_DIR": "/far"}, "/far /1.0/instances/web/state?project=blue"),
         ("status far:", {}, "/far /1.0/health-checks"),
+        ("protect far:web", {}, "/far /1.0/storage-pools?project=blue"),
+        ("move far:web --target m1", {}, "/far /1.0/instances/web?project=blue&target=m1"),
+        ("project create far:new", {}, "/far /1.0/profiles/default"),
         ("launch nginx:1 far:web", {}, "/far /1.0/profiles/default?project=blue"),
         ("backup run far: web", {}, "/far /1.0/cluster"),
         ("trash delete far:a far:b", {}, "/far /1.0/trash?project=blue"),
@@ -104,6 +107,36 @@ def outcome(monkeypatch: pytest.MonkeyPatch, line: str, variables: dict[str, str
 )
 def test_choice_of_server(monkeypatch: pytest.MonkeyPatch, line: str, variables: dict[str, str], expected: str) -> None:
     assert outcome(monkeypatch, line, variables).startswith(expected)
+
+
+@pytest.mark.parametrize(
+    ("line", "default", "message", "remote"),
+    [
+        ("protect far:web", "local", "No. Run: lxc config set a=b", "far"),
+        ("protect local:web", "far", 'No. See "lxd-node backup list"', "local"),
+        ("protect far:web", "far", "No. Run: lxc config set a=b", ""),
+        ("protect web", "far", "No. Run: lxc config set a=b", ""),
+        ("protect far:web", "local", "Instance not found", ""),
+        ("protect far:web", "local", 'The remote "far" has changed. See "lxc info" on a member', ""),
+    ],
+)
+def test_suggested_command_does_not_silently_go_to_another_server(
+    monkeypatch: pytest.MonkeyPatch, line: str, default: str, message: str, remote: str
+) -> None:
+    def refuse(*_arguments: object) -> None:
+        raise ApiError(message)
+
+    monkeypatch.setattr(Client, "request", refuse)
+    assert outcome(monkeypatch, line, {"LXC_REMOTE": default}).partition("lxc remote switch ")[2] == remote
+
+
+def test_status_says_that_its_remedies_are_for_its_remote(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    finding = {"impact": "risk", "members": [], "message": "Lost", "remedy": "Run: lxd-node cluster remove beta"}
+    monkeypatch.setattr(Client, "request", lambda *_: {"findings": [finding], "unchecked": {}, "protection": {}})
+    lxd_node.main(["status", "far:"], standalone_mode=False)
+    assert capsys.readouterr().out.endswith("lxc remote switch far\n")
 
 
 @pytest.mark.parametrize(
@@ -163,6 +196,10 @@ def test_every_command_has_remotes_or_is_about_the_host() -> None:
         ("launch nginx : 1 far : new --target m", "/far /1.0/cluster/members?recursion=1&project=blue", "m1"),
         ("backup target show w", "/var/lib/lxd-node /1.0/backup-targets?recursion=1&project=007", "web"),
         ("backup target add w", "", ""),
+        ("project create w", "", ""),
+        ("project create far : new --storage w", "/far /1.0/storage-pools?recursion=1&project=blue", "web"),
+        ("protect far : w", "/far /1.0/instances?recursion=1&project=blue", "web"),
+        ("move far : web --target m", "/far /1.0/cluster/members?recursion=1&project=blue", "m1"),
         ("status o", "", "other:"),
         ("status --remote i", "", ""),
         ("logs missing : w", "", ""),
