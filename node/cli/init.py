@@ -19,7 +19,7 @@ from lxdnode.node.cli.init_questions import (
     TRASH_DAYS,
 )
 from lxdnode.node.cli.output import progress
-from lxdnode.node.cli.protection import THRESHOLD
+from lxdnode.node.cli.protection import THRESHOLD, pool_problems
 from lxdnode.node.settings.keys import HEALING_THRESHOLD, TRASH_RETENTION, is_wildcard, with_port
 
 _POOL = "default"
@@ -172,6 +172,10 @@ def init(
         preseed.apply(client, document)
     if recommended:
         click.echo(_summary(document))
+    # For a script, --auto is as silent as LXD's.
+    if not from_yaml and (not (auto or minimal) or sys.stderr.isatty()):
+        for note in limitations(document):
+            click.echo(f"Note: {note}", err=True)
     if hint := installed_lxd.client_hint(client.socket):
         click.echo(hint, err=True)
 
@@ -244,6 +248,23 @@ def _summary(document: preseed.Preseed) -> str:
         address = document["config"]["core.https_address"]
         lines.append(f'Cluster: at {address}. Failover needs two more members: run "lxc cluster add NAME" for each')
     return "\n".join(lines)
+
+
+def limitations(document: preseed.Preseed) -> list[str]:
+    """Return what would keep the instances of a new server from failing over with their addresses, with remedies."""
+    notes = []
+    for pool in document.get("storage_pools", ()):
+        notes += pool_problems(pool, "Instances on it cannot fail over, which needs btrfs, ZFS or Ceph")
+    for network in document.get("networks", ()):
+        if network["type"] == "bridge":
+            notes.append(
+                f'an address on the bridge "{network["name"]}" does not follow its instance to another member. '
+                f"For one that does, run: lxc network create {OVERLAY} --type=overlay"
+            )
+    is_founder = "cluster" in document and "server_address" not in document["cluster"]
+    if is_founder and HEALING_THRESHOLD not in document["config"]:
+        notes.append(f"failover is off. To switch it on, run: lxc config set {HEALING_THRESHOLD}={THRESHOLD}")
+    return notes
 
 
 def _new_bridge(client: Client) -> str | None:

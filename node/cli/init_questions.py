@@ -141,8 +141,6 @@ def _ask_storage(client: Client, preseed: Preseed) -> dict[str, _Config]:
     drivers = installed_drivers()
     default = next((driver for driver in PREFERRED_DRIVERS if driver in drivers), "dir")
     driver = click.prompt("Name of the storage backend to use", type=click.Choice(drivers), default=default)
-    if driver not in (*PREFERRED_DRIVERS, "ceph"):
-        click.echo(f"Note: instances on a {driver} pool cannot fail over. That needs btrfs, ZFS or Ceph")
     config = {} if driver == "dir" else _ask_ceph() if driver == "ceph" else _ask_pool_source(name, driver, client)
     preseed["storage_pools"] = [{"name": name, "driver": driver, "config": config}]
     return {"root": {"type": "disk", "path": "/", "pool": name}}

@@ -119,6 +119,8 @@ def test_questions_set_up_storage_network_and_https(fresh: Daemon) -> None:
     output = _answer(fresh, "no", *storage, "no", *network, *https, "no", "yes")
     for complaint in ("Enter a whole number of GiB", 'name "eth0" is already in use', "with its prefix length"):
         assert complaint in output
+    output, _, notes = output.partition("Note: ")
+    assert 'the bridge "br7" does not follow' in notes
     assert _stored_in(fresh, "fast")[0] == "btrfs"
     assert (fresh.directory / "disks/fast.img").stat().st_size == 2**30
     bridge = {"ipv4.address": "10.93.7.1/24", "ipv4.nat": "false", "ipv6.address": "none"}

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from lxdnode.node.cli import protection
+from lxdnode.node.cli.init import limitations
 from lxdnode.node.cli.pool_source import free_disks
 from lxdnode.node.cli.protect import costs, group_of
 
@@ -68,6 +69,22 @@ def test_group_follows_shared_volumes_within_a_project(
 def test_each_missing_prerequisite_has_its_command(config: dict[str, str], members: int, remedies: list[str]) -> None:
     for problem, remedy in zip(protection.missing_in_cluster(config, members), remedies, strict=True):
         assert remedy in problem
+
+
+@pytest.mark.parametrize(
+    ("document", "notes"),
+    [
+        ({"storage_pools": [{"name": "p", "driver": "btrfs"}], "networks": [{"name": "n", "type": "overlay"}]}, []),
+        ({"storage_pools": [{"name": "p", "driver": "lvm"}]}, ["cannot fail over"]),
+        ({"networks": [{"name": "n", "type": "bridge"}]}, ["does not follow"]),
+        ({"config": {}, "cluster": {"server_name": "alpha"}}, ["failover is off"]),
+        ({"config": {"cluster.healing_threshold": "30"}, "cluster": {"server_name": "alpha"}}, []),
+        ({"config": {}, "cluster": {"server_address": "192.0.2.2"}}, []),
+    ],
+)
+def test_init_says_what_its_result_lacks_for_failover(document: Any, notes: list[str]) -> None:
+    for text, note in zip(limitations(document), notes, strict=True):
+        assert note in text
 
 
 @pytest.mark.parametrize(("listen", "target"), [("192.0.2.9", "10.0.0.2"), ("2001:db8::9", "fd42::2")])
