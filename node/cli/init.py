@@ -259,7 +259,7 @@ def limitations(document: preseed.Preseed) -> list[str]:
         if network["type"] == "bridge":
             notes.append(
                 f'an address on the bridge "{network["name"]}" does not follow its instance to another member. '
-                f"For one that does, run: lxc network create {OVERLAY} --type=overlay"
+                "One on an overlay does: lxc network create NAME --type=overlay"
             )
     is_founder = "cluster" in document and "server_address" not in document["cluster"]
     if is_founder and HEALING_THRESHOLD not in document["config"]:
