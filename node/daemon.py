@@ -31,6 +31,7 @@ from lxdnode.node import garbage_collector, logging, systemd
 from lxdnode.node.acme.renewal import Acme
 from lxdnode.node.auth import attachments
 from lxdnode.node.auth.groups import drop_orphaned_permissions
+from lxdnode.node.auth.password_logins import PasswordLogins
 from lxdnode.node.background import background_tasks
 from lxdnode.node.cluster import resync, voters
 from lxdnode.node.cluster.leave import ClusterLeave
@@ -271,6 +272,7 @@ class _Daemon:
             notifier=notifier,
             orphans=Orphans(node, resources),
             offsite=offsite,
+            password_logins=PasswordLogins(node.store),
         )
 
     async def _dial(self, number: int) -> trio.abc.Stream:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from lxdnode.node.acme.renewal import Acme
+from lxdnode.node.auth.password_logins import PasswordLogins
 from lxdnode.node.cluster.leave import ClusterLeave
 from lxdnode.node.cluster.membership import Membership
 from lxdnode.node.cluster.orphans import Orphans
@@ -56,3 +57,4 @@ class Services:
     notifier: Notifier
     orphans: Orphans
     offsite: Offsite
+    password_logins: PasswordLogins

@@ -3,6 +3,7 @@
 from lxdnode.api.request import VIRTUAL_MACHINES_URL
 from lxdnode.api.route import Route
 from lxdnode.api.routes import (
+    accounts,
     acme,
     auth_groups,
     auth_identities,
@@ -65,6 +66,7 @@ BLUEPRINTS = (
     auth_identities.blueprint,
     auth_groups.blueprint,
     auth_roles.blueprint,
+    accounts.blueprint,
     acme.blueprint,
     logins.blueprint,
     oidc.blueprint,

@@ -15,13 +15,13 @@ from lxdnode.api.types import access
 from lxdnode.api.types.certificates import CertificatesPost
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute
-from lxdnode.node.auth import directory, groups
+from lxdnode.node.auth import accounts, directory, groups
 from lxdnode.node.auth.entities import Entity
 from lxdnode.node.auth.entitlements import INSTANCE, PROJECT, SERVER, held
 from lxdnode.node.auth.explain import explain
 from lxdnode.node.auth.grants import Entitlement, Grants
 from lxdnode.node.auth.identity import Caller
-from lxdnode.node.auth.records import IDENTITIES, OIDC, TLS
+from lxdnode.node.auth.records import CREDENTIALS, IDENTITIES, OIDC, PASSWORD, TLS
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.certificates import tokens
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
@@ -124,7 +124,7 @@ async def _create_pending(request: ApiRequest, body: access.IdentitiesTlsPost) -
 
 @_read("GET", _ONE, permission=Permission.VIEW_IDENTITIES, response=access.Identity)
 async def show_identity(request: ApiRequest) -> Response:
-    """Get an identity and its ETag, by its ID or by a name or email address that no other has."""
+    """Get an identity and its ETag, by its ID or by a name or verified email address that no other has."""
     view = await request.view()
     rendered = _render(view, await compute(_find, request, view))
     return sync(rendered, etag=etag_of(rendered))
@@ -168,6 +168,8 @@ async def delete_identity(request: ApiRequest) -> Response:
             if is_true(value_of(tx, 0, TRUST_CA)):  # The CA's signature would give the certificate full access.
                 request.require_admin(f"removing a certificate while {TRUST_CA} is set")
             certificate_db.remove(tx, entry.id)
+        elif entry.method == PASSWORD:
+            accounts.delete(tx, entry.id)
         elif entry.record.blocked:
             raise Invalid(f'Deleting "{entry.name}" would let this blocked user log in again. Unblock the user first')
         else:
@@ -204,9 +206,10 @@ def _find(request: ApiRequest, view: View) -> directory.Entry:
 
 def _render(view: View, entry: directory.Entry) -> access.Identity:
     record = entry.record
+    credentials = view.get(CREDENTIALS, entry.id) if entry.method == PASSWORD else None
     return access.Identity(
         authentication_method=entry.method,
-        type=entry.type,
+        type=f"{entry.type} (pending)" if credentials and not credentials.password_hash else entry.type,
         id=entry.id,
         name=entry.name,
         groups=groups.names_of(view, record.groups),
@@ -216,6 +219,7 @@ def _render(view: View, entry: directory.Entry) -> access.Identity:
         subject=record.subject,
         identity_provider_groups=record.provider_groups,
         blocked=record.blocked,
+        has_second_factor=bool(credentials and credentials.totp_key),
     )
 
 
@@ -230,7 +234,7 @@ def _render_current(view: View, caller: Caller) -> access.IdentityInfo:
         **msgspec.structs.asdict(_render(view, entry)),
         effective_groups=sorted(group.name for group in effective),
         effective_permissions=render_permissions(view, (one for group in effective for one in group.permissions)),
-        fine_grained=entry.method == OIDC or entry.type == directory.FINE_GRAINED,
+        fine_grained=entry.method != TLS or entry.type == directory.FINE_GRAINED,
         access=resolved,
     )
 

@@ -58,11 +58,21 @@ async def revoke_role(request: ApiRequest) -> Response:
     return await _change(request, common_roles.revoke)
 
 
-async def _change(request: ApiRequest, change: Callable[[Tx, Holder, str, Entity], list[str]]) -> Response:
+def require_permission_manager(request: ApiRequest) -> None:
+    """Raise Forbidden unless the client may do all that granting a role involves."""
     for action in sorted(ENTITLEMENTS[SERVER]["permission_manager"].actions):
         request.require_on_server(action)
+
+
+def entity_of(project: str, instance: str) -> Entity:
+    """Return the server, project or instance that a request for a role names."""
+    return Entity(project or (DEFAULT_PROJECT if instance else ""), instance)
+
+
+async def _change(request: ApiRequest, change: Callable[[Tx, Holder, str, Entity], list[str]]) -> Response:
+    require_permission_manager(request)
     body = await request.json(GrantPost)
-    entity = Entity(body.project or (DEFAULT_PROJECT if body.instance else ""), body.instance)
+    entity = entity_of(body.project, body.instance)
 
     def apply(tx: Tx) -> list[str]:
         return change(tx, common_roles.find_holder(tx, body.identity, body.provider_group), body.role, entity)

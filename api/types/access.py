@@ -20,7 +20,7 @@ class PermissionInfo(Permission, frozen=True):
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """An OIDC user or a client certificate. The fields after `tls_certificate` are not in LXD."""
+    """An OIDC user, an account or a client certificate. The fields after `tls_certificate` are not in LXD."""
 
     authentication_method: str
     type: str
@@ -33,6 +33,7 @@ class Identity(msgspec.Struct, frozen=True):
     subject: str = ""
     identity_provider_groups: list[str] = []
     blocked: bool = False
+    has_second_factor: bool = False
 
 
 class Access(msgspec.Struct, frozen=True):

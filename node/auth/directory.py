@@ -1,4 +1,4 @@
-"""All identities in one form: OIDC users, client certificates, and the trust tokens of pending certificates.
+"""All identities in one form: OIDC users, accounts, client certificates, and the trust tokens of pending certificates.
 
 A certificate that has only the access of its groups is a trust store entry that is restricted to no project.
 """
@@ -9,14 +9,17 @@ from typing import NamedTuple
 
 import msgspec
 
+from lxdnode.drivers.config import is_true
 from lxdnode.node.auth.identities import display_name
 from lxdnode.node.auth.identity import Identity, IdentityKind
-from lxdnode.node.auth.records import IDENTITIES, OIDC, TLS, IdentityRecord
+from lxdnode.node.auth.records import IDENTITIES, OIDC, PASSWORD, TLS, IdentityRecord
 from lxdnode.node.certificates.records import CERTIFICATES, TOKENS, Certificate, Token
 from lxdnode.node.errors import Invalid, not_found
+from lxdnode.node.settings.oidc import TRUST_EMAIL
+from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Tx, View
 
-METHODS = (OIDC, TLS)
+METHODS = {OIDC: IdentityKind.OIDC, PASSWORD: IdentityKind.PASSWORD, TLS: IdentityKind.CERTIFICATE}
 FINE_GRAINED = "Client certificate"
 
 
@@ -33,6 +36,8 @@ class Entry(NamedTuple):
     @property
     def type(self) -> str:
         """LXD's name for the type of the identity."""
+        if self.method == PASSWORD:
+            return "Account"
         if self.certificate is None:
             return f"{FINE_GRAINED} (pending)" if self.token else "OIDC client"
         if not self.certificate.restricted:
@@ -42,7 +47,12 @@ class Entry(NamedTuple):
     @property
     def identity(self) -> Identity:
         """The identity as which the client is authenticated."""
-        return Identity(IdentityKind.OIDC if self.method == OIDC else IdentityKind.CERTIFICATE, self.id)
+        return Identity(METHODS[self.method], self.id)
+
+    @property
+    def trusted_name(self) -> str:
+        """What an administrator can call it by, apart from its ID, or "". OIDC users choose their own names."""
+        return self.record.email if self.method == OIDC else self.name
 
     @property
     def author(self) -> str:
@@ -53,14 +63,16 @@ class Entry(NamedTuple):
 def check_method(method: str) -> None:
     """Raise Invalid for an unknown authentication method."""
     if method not in METHODS:
-        raise Invalid(f'Invalid authentication method "{method}": use "{OIDC}" or "{TLS}"')
+        raise Invalid(f'Invalid authentication method "{method}": use "{OIDC}", "{PASSWORD}" or "{TLS}"')
 
 
 def get(view: View, method: str, id: str) -> Entry | None:
     """Return the identity with this ID, or None."""
     record = view.get(IDENTITIES, id, method)
-    if method == OIDC:
-        return Entry(OIDC, id, record.name or display_name(record), record) if record else None
+    if method == OIDC and record and not (record.is_email_verified or is_true(value_of(view, 0, TRUST_EMAIL))):
+        record = msgspec.structs.replace(record, email="")
+    if method != TLS:
+        return Entry(method, id, record.name or display_name(record), record) if record else None
     if certificate := view.get(CERTIFICATES, id):
         return Entry(TLS, id, certificate.name, record or IdentityRecord(), certificate)
     token = view.get(TOKENS, id)
@@ -71,29 +83,29 @@ def get(view: View, method: str, id: str) -> Entry | None:
 
 def entry_of(view: View, identity: Identity | None) -> Entry | None:
     """Return the entry of an authenticated client, or None for one that has none, such as a user of the Unix socket."""
-    if identity is None or identity.kind not in (IdentityKind.OIDC, IdentityKind.CERTIFICATE):
-        return None
-    return get(view, OIDC if identity.kind is IdentityKind.OIDC else TLS, identity.name)
+    method = next((method for method, kind in METHODS.items() if identity and identity.kind is kind), None)
+    return get(view, method, identity.name) if identity and method else None
 
 
 def list_all(view: View, method: str = "") -> Iterator[Entry]:
     """Yield all identities, or those of one authentication method."""
-    for own, table, group in ((OIDC, IDENTITIES.name, OIDC), (TLS, CERTIFICATES.name, ""), (TLS, TOKENS.name, "")):
+    people = ((own, IDENTITIES.name, own) for own in (OIDC, PASSWORD))
+    for own, table, group in (*people, (TLS, CERTIFICATES.name, ""), (TLS, TOKENS.name, "")):
         if method in ("", own):
             yield from filter(None, (get(view, own, id) for id in sorted(view.raw_records(table, group))))
 
 
 def find(view: View, method: str, name: str) -> Entry:
-    """Return the identity that has `name` as its ID, name or email address.
+    """Return the identity that has `name` as its ID or its `Entry.trusted_name`.
 
     Raises:
         NotFound: There is none.
-        Invalid: The method is unknown, or several match. A user may have chosen another's name to get their access.
+        Invalid: The method is unknown, or several match.
     """
     check_method(method)
     if entry := get(view, method, name):
         return entry
-    matches = [one for one in list_all(view, method) if name and name in (one.name, one.record.email)]
+    matches = [one for one in list_all(view, method) if name and name == one.trusted_name]
     if not matches:
         raise not_found("Identity", name)
     if len(matches) > 1:

@@ -6,7 +6,7 @@ from lxdnode.node.auth import directory, entitlements, groups, trust
 from lxdnode.node.auth.entities import Entity, check_entitlement, entity_of
 from lxdnode.node.auth.grants import ADMIN, Entitlement, Grants
 from lxdnode.node.auth.identity import Identity
-from lxdnode.node.auth.records import PROVIDER_GROUPS, IdentityRecord
+from lxdnode.node.auth.records import PASSWORD, PROVIDER_GROUPS, IdentityRecord
 from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.projects.records import names_of_ids
 from lxdnode.node.store.tables import View
@@ -45,6 +45,8 @@ def _why_untrusted(entry: directory.Entry | None) -> str:
         return "The identity is blocked, which overrides all its groups."
     if entry.token:
         return "The identity is pending: its trust token has not been used yet."
+    if entry.method == PASSWORD:
+        return "The account has yet to accept its invitation, or to set up the second factor that its roles need."
     return f"The identity comes from {entry.record.issuer}, which is not the provider in oidc.issuer."
 
 

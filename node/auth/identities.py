@@ -26,6 +26,7 @@ class User(msgspec.Struct, frozen=True, kw_only=True):
     email: str = ""
     provider_groups: list[str] = []
     issued_at: float = 0
+    is_email_verified: bool = False
 
     @property
     def id(self) -> str:
@@ -47,9 +48,9 @@ def login_change(view: View, user: User) -> IdentityRecord | None:
     if old and (old.blocked or user.issued_at < old.issued_at):
         return None
     base = old or IdentityRecord(issuer=user.issuer, subject=user.subject)
-    new = msgspec.structs.replace(
-        base, name=user.name or base.name, email=user.email or base.email, provider_groups=user.provider_groups
-    )
+    new = msgspec.structs.replace(base, name=user.name or base.name, provider_groups=user.provider_groups)
+    if user.email or not base.is_email_verified:  # A token need not repeat a verified address.
+        new = msgspec.structs.replace(new, email=user.email, is_email_verified=user.is_email_verified)
     return None if new == old else msgspec.structs.replace(new, issued_at=user.issued_at)
 
 

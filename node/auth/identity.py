@@ -50,6 +50,7 @@ class IdentityKind(StrEnum):
     """A certificate that is trusted only because the CA signed it."""
     CANDID = "login"
     OIDC = "oidc"
+    PASSWORD = "password"
     MEMBER = "member"
 
 
@@ -57,7 +58,7 @@ class Identity(msgspec.Struct, frozen=True):
     """An authenticated client or member.
 
     Attributes:
-        name: UID, certificate fingerprint, Candid user name, OIDC user ID or member ID, depending on `kind`.
+        name: UID, certificate fingerprint, Candid user name, or the ID of an OIDC user, account or member.
         revision: Revision of the secret that signed a Candid login, and otherwise 0.
     """
 
@@ -95,7 +96,7 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     expires_at: float = 0
     """Unix time at which an OIDC user's connections and tokens end, or 0. The provider does not report removals."""
     display_name: str = ""
-    """The email address or name of an OIDC user."""
+    """The email address or name of an OIDC user or an account."""
     origin: str | None = None
     """Origin of the web page, if this is a cross-site browser request."""
     forwarded_for: dict[str, str] | None = None
@@ -179,9 +180,9 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
                 protocol = "tls"
             case IdentityKind.CANDID:
                 protocol = "candid"
-            case IdentityKind.OIDC:
+            case IdentityKind.OIDC | IdentityKind.PASSWORD:
                 name = self.display_name or name
-                protocol = "oidc"
+                protocol = self.identity.kind.value
             case unknown:
                 assert_never(unknown)
         return {"username": name, "protocol": protocol, "address": self.peer.address if self.member is None else ""}

@@ -1,4 +1,4 @@
-"""Browser logins: single-use links that are exchanged for session secrets, and the sessions of OIDC users.
+"""Browser logins: single-use links that are exchanged for sessions, and the sessions of OIDC users and accounts.
 
 Tokens and secrets have the form `ID.RANDOM`. Only their hashes are kept: in the database, or for a local login, which
 is made without quorum, in the memory of one daemon.
@@ -49,7 +49,8 @@ def is_local(id: str) -> bool:
     return id.startswith(_LOCAL)
 
 
-def _hash(secret: str) -> str:
+def hash_of(secret: str) -> str:
+    """Return what is stored for a random token or secret."""
     return hashlib.sha256(secret.encode(errors="replace")).hexdigest()
 
 
@@ -66,31 +67,33 @@ def _is_usable(login: Login) -> bool:
 def renewable(view: View, secret: str) -> Login:
     """Return the session with a secret if it can be renewed at the identity provider, or raise Forbidden."""
     login = view.get(LOGINS, id_of(secret))
-    if login and login.refresh_token and _is_usable(login) and hmac.compare_digest(login.secret_hash, _hash(secret)):
+    if login and login.refresh_token and _is_usable(login) and hmac.compare_digest(login.secret_hash, hash_of(secret)):
         return login
     raise Forbidden(ENDED)
 
 
 def new_session(author: str, secret: str, session_until: float) -> Login:
     """Return the record of a session that begins without a link."""
-    return Login(author, _hash(secret), time.time(), session_until, session_until, is_redeemed=True)
+    return Login(author, hash_of(secret), time.time(), session_until, session_until, is_redeemed=True)
 
 
 def _matching(login: Login | None, secret: str, is_redeemed: bool) -> Login | None:
     if login is None or not unexpired(login) or login.is_redeemed != is_redeemed:
         return None
-    return login if hmac.compare_digest(login.secret_hash, _hash(secret)) else None
+    return login if hmac.compare_digest(login.secret_hash, hash_of(secret)) else None
 
 
 def _link(caller: Caller, token: str, session_until: float) -> Login:
     now = time.time()
-    return Login(caller.author, _hash(token), now, min(now + LINK_LIFETIME, session_until), session_until, caller.login)
+    return Login(
+        caller.author, hash_of(token), now, min(now + LINK_LIFETIME, session_until), session_until, caller.login
+    )
 
 
 def _redeemed(link: Login | None, token: str, secret: str) -> Login:
     if (link := _matching(link, token, is_redeemed=False)) is None:
         raise Forbidden(INVALID_LINK)
-    return msgspec.structs.replace(link, secret_hash=_hash(secret), is_redeemed=True, expires_at=link.session_until)
+    return msgspec.structs.replace(link, secret_hash=hash_of(secret), is_redeemed=True, expires_at=link.session_until)
 
 
 class BrowserLogins:

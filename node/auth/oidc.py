@@ -79,7 +79,7 @@ class OidcLogins:
             return known
         settings = provider.settings
         audiences = [settings.audience] if settings.audience else [settings.device_client_id, settings.client_id]
-        claims = await provider.verify(token, audiences)
+        claims = await provider.verify(token, audiences, for_access=True)
         if claims["exp"] <= time.time():
             raise Unauthorized
         return VerifiedToken(await provider.user(claims, token), claims["exp"], discovered)

@@ -1,6 +1,6 @@
 """Verify JSON Web Tokens with joserfc. These functions run in threads."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -27,16 +27,39 @@ def import_keys(published: Iterable[dict[str, Any]]) -> jwk.KeySet | None:
     return jwk.KeySet(keys) if keys else None
 
 
-def verify(token: str, keys: jwk.KeySet, issuer: str, audiences: list[str]) -> dict[str, Any] | None:
+def is_access_token(header: Mapping[str, Any], claims: Mapping[str, Any]) -> bool:
+    """Tell an access token from an ID or logout token, which the provider signs with the same key and audience.
+
+    Those are given to other parties, as in the address of a logout. Few providers mark access tokens as RFC 9068
+    demands, so the marks of Keycloak and Cognito count too, and else the claims that only an access token has.
+    """
+    declared = str(header.get("typ", "")).lower().removeprefix("application/")
+    own_mark = claims.get("typ") or claims.get("token_use")
+    if "events" in claims or declared not in ("", "jwt", "at+jwt", "bearer"):
+        return False
+    if own_mark:
+        return own_mark in ("Bearer", "access")
+    if declared in ("at+jwt", "bearer"):
+        return True
+    if claims.keys() & {"at_hash", "c_hash"}:
+        return False
+    return bool(claims.keys() & {"scope", "scp"}) or ("client_id" in claims and "nonce" not in claims)
+
+
+def verify(
+    token: str, keys: jwk.KeySet, issuer: str, audiences: list[str], *, for_access: bool
+) -> dict[str, Any] | None:
     """Return a token's claims, or None if none of the keys has signed it. Its times may be off by a minute.
 
     Raises:
-        Unauthorized: It has expired, lacks a claim, or names another issuer or none of the audiences.
+        Unauthorized: It has expired, lacks a claim, or names another issuer or none of the audiences. Or
+            `for_access` is set, and it is no access token.
     """
     try:
-        claims = jwt.decode(token, keys, registry=_REGISTRY).claims
+        decoded = jwt.decode(token, keys, registry=_REGISTRY)
     except _MALFORMED:
         return None
+    claims = decoded.claims
     required = jwt.JWTClaimsRegistry(
         leeway=_CLOCK_SKEW,
         iss={"essential": True, "value": issuer},
@@ -55,4 +78,6 @@ def verify(token: str, keys: jwk.KeySet, issuer: str, audiences: list[str]) -> d
             f'The claim "{error.claim}" of the OIDC token is missing or wrong: '
             + (remedy if error.claim == "aud" else "check oidc.issuer and the clocks")
         ) from None
+    if for_access and not is_access_token(decoded.header, claims):
+        raise Unauthorized('The OIDC token is no access token: have the provider give those a "scope" claim')
     return claims

@@ -3,6 +3,7 @@
 import math
 from base64 import b64encode
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
 
@@ -113,13 +114,14 @@ class Provider:
             raise self._unavailable("it publishes no RSA or EC signing key")
         return Discovered(metadata, keys)
 
-    async def verify(self, token: str, audiences: list[str]) -> dict[str, Any]:
+    async def verify(self, token: str, audiences: list[str], *, for_access: bool = False) -> dict[str, Any]:
         """Return the claims of a token for one of the audiences, or raise Unauthorized. See `oidc_jwt.verify`."""
         if token.count(".") != 2:
             raise Unauthorized("The OIDC token is not a signed JWT: have the provider issue access tokens as JWTs")
         for discover in (self.discover, self.rediscover):  # The provider may have a new key.
             keys = (await discover()).keys
-            claims = await compute(oidc_jwt.verify, token, keys, self.settings.issuer, audiences, queue="oidc")
+            verify = partial(oidc_jwt.verify, token, keys, self.settings.issuer, audiences, for_access=for_access)
+            claims = await compute(verify, queue="oidc")
             if claims is not None:
                 return claims
         raise Unauthorized(
@@ -136,7 +138,7 @@ class Provider:
                 userinfo = await self._userinfo(access_token, claims["sub"])
                 claims = {**userinfo, **claims}
                 if lacks_email and "email" in userinfo:  # Its `email_verified` is about its own address.
-                    claims["email"] = userinfo["email"]
+                    claims |= {"email": userinfo["email"], "email_verified": userinfo.get("email_verified")}
             except Unavailable:
                 if lacks_groups:  # An outage must not be recorded as the loss of all groups.
                     raise
@@ -144,11 +146,15 @@ class Provider:
         groups = listed if isinstance(listed, list | dict) else [listed]  # Zitadel's roles are the keys of an object.
         # Administrators grant access by email address, so a user must not be able to pose under that of another.
         names = (_text(claims.get(claim)) for claim in ("name", "preferred_username"))
+        email = _text(claims.get("email"))
+        is_verified = bool(email) and claims.get("email_verified") in (True, "true")
+        is_trusted = self.settings.trusts_email and claims.get("email_verified") not in (False, "false")
         return User(
             issuer=self.settings.issuer,
             subject=claims["sub"],
             name=next((name for name in names if name and "@" not in name), ""),
-            email="" if claims.get("email_verified") in (False, "false") else _text(claims.get("email")),
+            email=email if is_verified or is_trusted else "",
+            is_email_verified=is_verified,
             provider_groups=sorted(set(map(_text, groups)) - {""}),
             issued_at=claims["iat"],
         )

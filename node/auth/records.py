@@ -36,16 +36,17 @@ RENEWAL = "login-renewal"
 
 
 class IdentityRecord(Record, frozen=True):
-    """Database record of an OIDC user, or of the groups of a certificate, stored at `(identities, METHOD, ID)`.
+    """Database record of an OIDC user, an account or the groups of a certificate, stored at `(identities, METHOD, ID)`.
 
-    The ID is `identities.oidc_id` or the fingerprint. A certificate needs no record, and has its name in the trust
-    store.
+    The ID is `identities.oidc_id`, a random one, or the fingerprint. A certificate needs no record, and has its name in
+    the trust store.
 
     Attributes:
         groups: IDs of the groups that an administrator has put the identity in.
         provider_groups: The provider's groups, as named by the newest token seen.
         issued_at: Unix time at which the token was issued from which the name, email and provider's groups are taken.
         blocked: The identity is not trusted, whatever its groups are.
+        is_email_verified: The provider has said that `email` is the user's.
     """
 
     name: str = ""
@@ -56,6 +57,33 @@ class IdentityRecord(Record, frozen=True):
     provider_groups: list[str] = []
     issued_at: float = 0
     blocked: bool = False
+    is_email_verified: bool = False
+
+
+class Invitation(Record, frozen=True):
+    """An unused link with which a person sets the credentials of an account. The attributes are as in `Login`."""
+
+    secret_hash: str
+    expires_at: float
+    author: str
+    candid_revision: int = 0
+
+
+class Credentials(Record, frozen=True):
+    """Database record of what an account logs in with, keyed by its ID. All of it is secret.
+
+    Attributes:
+        password_hash: In PHC format, or "" until an invitation is accepted.
+        totp_key: The key of the second factor in base32, or "".
+        last_step: The time step of the last code that was used. No earlier or equal one is accepted.
+        sources: The networks from which it has last logged in, newest first.
+    """
+
+    password_hash: str = ""
+    totp_key: str = ""
+    last_step: int = 0
+    sources: list[str] = []
+    invitation: Invitation | None = None
 
 
 class GroupPermission(Record, frozen=True, order=True):
@@ -81,8 +109,10 @@ class ProviderGroup(Record, frozen=True):
 
 
 OIDC = "oidc"
+PASSWORD = "password"
 TLS = "tls"
 """The authentication methods, which are the groups of `IDENTITIES`."""
 IDENTITIES = Table("identities", IdentityRecord)
+CREDENTIALS = Table("credentials", Credentials)
 GROUPS = Table("auth-groups", Group, "group")
 PROVIDER_GROUPS = Table("identity-provider-groups", ProviderGroup)

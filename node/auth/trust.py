@@ -19,6 +19,7 @@ import trio
 from cryptography import x509
 
 from lxdnode.drivers.config import InvalidKey, is_true
+from lxdnode.node.auth import accounts
 from lxdnode.node.auth.entitlements import operator_of
 from lxdnode.node.auth.grants import ADMIN, NO_ACCESS, Entitlement, Grants
 from lxdnode.node.auth.groups import grants_of
@@ -26,7 +27,7 @@ from lxdnode.node.auth.identities import display_name
 from lxdnode.node.auth.identity import Caller, Identity, IdentityKind, Peer
 from lxdnode.node.auth.logins import BrowserLogins, id_of, is_local, unexpired
 from lxdnode.node.auth.oidc import OidcLogins
-from lxdnode.node.auth.records import IDENTITIES, LOGINS, OIDC, TLS, IdentityRecord
+from lxdnode.node.auth.records import IDENTITIES, LOGINS, OIDC, PASSWORD, TLS, IdentityRecord
 from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES
 from lxdnode.node.errors import Forbidden, NodeError, Unavailable
 from lxdnode.node.http import client as http_client
@@ -218,6 +219,8 @@ class Authenticator:
         caller = self._caller(peer, Identity.parse(login.author, login.candid_revision), session=id_of(secret))
         if caller is None or _is_caller_revoked(caller, view):
             return None
+        if caller.identity and (account := view.get(IDENTITIES, caller.identity.name, PASSWORD)):
+            return msgspec.structs.replace(caller, display_name=account.name)
         return self._as_oidc_user(caller, login.session_until)
 
     def _authenticate_token(self, peer: Peer, token: str, origin: str | None) -> Caller | None:
@@ -426,6 +429,8 @@ def grants(view: View, identity: Identity | None) -> Grants | None:
             if user is None or user.blocked or user.issuer != value_of(view, 0, ISSUER):
                 return None
             return grants_of(view, user)
+        case IdentityKind.PASSWORD:
+            return accounts.grants(view, identity.name)
         case unknown:
             assert_never(unknown)
 

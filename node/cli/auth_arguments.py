@@ -68,13 +68,15 @@ def find_identity(client: Client, who: str) -> str:
         name = who.removeprefix(f"{one['authentication_method']}/")
         if len(name) >= _SHORT_ID and one["id"].startswith(name):
             by_id.append(reference(one))
-        elif name and name in (one["name"], one["email"]):
+        elif name and name == one["email" if one["authentication_method"] == "oidc" else "name"]:
             by_name.append(reference(one))
-    # Users choose their names, so a name must not shadow an ID.
+    # OIDC users choose their names, so those never count. An email address must not shadow an ID.
     found = by_id or by_name
     if not found:
         raise ApiError(
-            f'Identity "{who}" not found. A person must log in once first. See: lxd-node auth identity list', 404
+            f'Identity "{who}" not found. A user of single sign-on must log in once first, and is named by a verified '
+            "email address or an ID. See: lxd-node auth identity list",
+            404,
         )
     if len(found) > 1:
         raise ApiError(f'Several identities are named "{who}". Use one of: {", ".join(map(shorten, found))}')

@@ -7,8 +7,16 @@ import msgspec
 import psutil
 import trio
 
-from lxdnode.node.auth import logins
-from lxdnode.node.auth.records import GROUPS, IDENTITIES, OIDC, PROVIDER_GROUPS, TLS, IdentityRecord, ProviderGroup
+from lxdnode.node.auth import directory, logins
+from lxdnode.node.auth.records import (
+    CREDENTIALS,
+    GROUPS,
+    IDENTITIES,
+    PROVIDER_GROUPS,
+    TLS,
+    IdentityRecord,
+    ProviderGroup,
+)
 from lxdnode.node.certificates.records import TABLES as CERTIFICATE_TABLES
 from lxdnode.node.certificates.records import TOKEN_TABLES
 from lxdnode.node.cluster.resource_hooks import ResourceManagers, drop_in_progress
@@ -261,13 +269,17 @@ def _keep_common_roles(tx: Tx, present: View) -> None:
     for name, mapping in list(tx.all(PROVIDER_GROUPS)):
         mapped = (present.get(PROVIDER_GROUPS, name) or ProviderGroup()).groups
         tx.put(PROVIDER_GROUPS, name, ProviderGroup(groups=[id for id in mapping.groups if id in mapped]))
-    for method in (OIDC, TLS):
+    for method in directory.METHODS:
         for id in {*tx.raw_records(IDENTITIES.name, method), *present.raw_records(IDENTITIES.name, method)}:
             saved = tx.get(IDENTITIES, id, method) or IdentityRecord()
             current = present.get(IDENTITIES, id, method)
-            if current and (method == OIDC or any(tx.get(table, id) for table in CERTIFICATE_TABLES.values())):
+            if current and (method != TLS or any(tx.get(table, id) for table in CERTIFICATE_TABLES.values())):
                 groups = [group for group in saved.groups if group in current.groups]
                 kept = msgspec.structs.replace(current, groups=groups, blocked=saved.blocked or current.blocked)
                 tx.put(IDENTITIES, id, kept, method)
             else:
                 tx.delete(IDENTITIES, id, method)
+    for id in list(tx.raw_records(CREDENTIALS.name, "")):  # An old password may have been reset for a reason.
+        tx.delete(CREDENTIALS, id)
+    for id, credentials in present.all(CREDENTIALS):
+        tx.put(CREDENTIALS, id, credentials)

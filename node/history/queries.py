@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl, unquote
 import msgspec
 
 from lxdnode.drivers.config import HIDDEN
-from lxdnode.node.auth.records import LOGINS, RENEWAL
+from lxdnode.node.auth.records import CREDENTIALS, LOGINS, RENEWAL
 from lxdnode.node.certificates.records import TOKEN_TABLES
 from lxdnode.node.errors import Invalid
 from lxdnode.node.history.edits import edits_of
@@ -415,7 +415,7 @@ def decode_redacted(table: str, name: str, value: bytes, replaced: bytes | None 
     Args:
         replaced: The record's previous value. A secret of an instance or profile then shows whether it has changed.
     """
-    if table == SETTINGS.name and name in SECRETS:
+    if table == CREDENTIALS.name or (table == SETTINGS.name and name in SECRETS):
         return HIDDEN
     decoded = _without_secret_keys(msgspec.msgpack.decode(value), replaced and msgspec.msgpack.decode(replaced))
     if isinstance(decoded, dict) and decoded.get("private_key"):

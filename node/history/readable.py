@@ -6,7 +6,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from lxdnode.node.auth.records import GROUPS, IDENTITIES, OIDC
+from lxdnode.node.auth.records import CREDENTIALS, GROUPS, IDENTITIES, OIDC, PASSWORD
 from lxdnode.node.certificates.records import CERTIFICATES
 from lxdnode.node.history.edits import describe, name_of
 from lxdnode.node.history.queries import Entry, RecordChange
@@ -74,6 +74,9 @@ def _subject(view: View, change: RecordChange) -> str | None:
         return f"instance {name_of(view, INSTANCES.name, id) or id}"
     if table in (SNAPSHOTS.name, BACKUPS.name):
         return f"{table.removesuffix('s')} {name_of(view, INSTANCES.name, group) or group}/{record.get('name', id)}"
+    if table == CREDENTIALS.name:
+        account = view.get(IDENTITIES, id, PASSWORD)
+        return f"credentials of {account.name if account else id}"
     if table == IDENTITIES.name and group == OIDC:
         return f"identity {record.get('email') or record.get('name') or record.get('subject', id)}"
     if table == IDENTITIES.name:

@@ -9,7 +9,18 @@ from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from urllib.parse import urlsplit
 
-from lxdnode.drivers.config import Key, Table, accepts, between, boolean, is_true, only_for, only_off, parse_integer
+from lxdnode.drivers.config import (
+    Key,
+    Table,
+    accepts,
+    between,
+    boolean,
+    is_true,
+    one_of,
+    only_for,
+    only_off,
+    parse_integer,
+)
 from lxdnode.drivers.images import compressors
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.qemu.layout import CPU_PATTERN
@@ -62,6 +73,7 @@ HEALING_THRESHOLD, WATCHDOG_DEVICE = "cluster.healing_threshold", "cluster.watch
 OVERLAY_ENCRYPTION = "network.overlay.encryption"
 VM_STATEFUL = "instances.migration.stateful"
 VM_EMULATION = "instances.vm.emulation"
+SECOND_FACTOR = "core.ui_second_factor"
 VM_VSOCK_BACKEND = "instances.vm.vsock_backend"
 HEALING_BOOT_GRACE = "cluster.healing_boot_grace"
 HEALING_RESTART_GRACE = "cluster.healing_restart_grace"
@@ -377,6 +389,13 @@ SERVER_KEYS = Table(
             doc="Hours for which a new login to the web UI is valid",
         ),
         Key(
+            SECOND_FACTOR,
+            one_of("admins", "all", "none"),
+            "admins",
+            live=True,
+            doc="The accounts that need a TOTP code besides their password. `admins` includes those who manage roles",
+        ),
+        Key(
             "core.debug_address",
             live=True,
             member=True,
@@ -590,6 +609,7 @@ EXTRA_KEYS = frozenset(
         HEALING_RESTART_GRACE,
         HEALING_THRESHOLD,
         LOGIN_EXPIRY,
+        SECOND_FACTOR,
         IMAGE_COPIES,
         JOIN_TOKEN_EXPIRY,
         DEFAULT_ARCHITECTURE,

@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from lxdnode.drivers.config import Key, between
+from lxdnode.drivers.config import Key, between, boolean, is_true
 
 ISSUER = "oidc.issuer"
 CLIENT_ID = "oidc.client.id"
@@ -16,6 +16,7 @@ AUDIENCE = "oidc.audience"
 SCOPES = "oidc.scopes"
 GROUPS_CLAIM = "oidc.groups.claim"
 CONNECTION_GRACE = "oidc.connection_grace"
+TRUST_EMAIL = "oidc.trust_email"
 TRUST_KEYS = frozenset({ISSUER, CLIENT_ID, DEVICE_CLIENT_ID, AUDIENCE, GROUPS_CLAIM})
 """The keys that decide who can log in, and with which groups."""
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
@@ -88,6 +89,13 @@ KEYS = (
         extension="oidc_scopes",
         doc="Space-separated scopes to request from the identity provider",
     ),
+    Key(
+        TRUST_EMAIL,
+        boolean,
+        "false",
+        live=True,
+        doc="Let an email address name its user even if the provider does not say that it is verified",
+    ),
 )
 
 
@@ -101,6 +109,7 @@ class OidcSettings(msgspec.Struct, frozen=True):
     audience: str
     scopes: tuple[str, ...]
     groups_claim: str
+    trusts_email: bool = False
 
 
 def read(setting: Callable[[str], str]) -> OidcSettings | None:
@@ -115,4 +124,5 @@ def read(setting: Callable[[str], str]) -> OidcSettings | None:
         audience=setting(AUDIENCE),
         scopes=tuple(setting(SCOPES).split()),
         groups_claim=setting(GROUPS_CLAIM),
+        trusts_email=is_true(setting(TRUST_EMAIL)),
     )

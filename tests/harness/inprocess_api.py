@@ -28,6 +28,7 @@ from lxdnode.api.server.listener import Server, bind_unix, serve_unix
 from lxdnode.api.server.tls_listener import TlsListener
 from lxdnode.node.acme.renewal import Acme
 from lxdnode.node.auth.identity import Peer
+from lxdnode.node.auth.password_logins import PasswordLogins
 from lxdnode.node.history.history import History
 from lxdnode.node.members.records import CLUSTER, CLUSTERS, KIND, MEMBERS, Cluster, Member
 from lxdnode.node.metrics.collector import Metrics
@@ -255,6 +256,7 @@ async def _start(
         configuration=Configuration(node, network),
         endpoints=Endpoints(node, network),
         acme=Acme(node),
+        password_logins=PasswordLogins(store),
         storage=cast(Any, SimpleNamespace(driver_versions=list)),
         instances=cast(
             Any,

@@ -125,7 +125,9 @@ class Provider:
         """Return an access token as the provider would sign it, with some claims changed, or removed by None."""
         now = time.time()
         usual = {"iss": self.issuer, "aud": "lxd-node", "sub": user, "iat": now, "exp": now + 3600}
-        claims = usual | {"email": f"{user}@example.org", "groups": []} | changes
+        claims = (
+            usual | {"email": f"{user}@example.org", "email_verified": True, "groups": [], "scope": "email"} | changes
+        )
         present = {name: value for name, value in claims.items() if value is not None}
         return jwt.encode({"alg": "RS256", "kid": self.key.kid}, present, self.key)
 

@@ -5,21 +5,27 @@ import time
 from typing import Any
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 import trio.testing
 from joserfc import jwt
 from joserfc.jwk import ECKey
 
+from lxdnode.node.auth import directory
 from lxdnode.node.auth.identities import display_name
+from lxdnode.node.auth.oidc_jwt import is_access_token
 from lxdnode.node.auth.oidc_provider import KEYS_MAX_AGE, Provider
+from lxdnode.node.auth.records import IDENTITIES, OIDC, IdentityRecord
 from lxdnode.node.cli.auth_arguments import find_identity
 from lxdnode.node.cli.client import ApiError
-from lxdnode.node.errors import Invalid, NodeError, Unauthorized, Unavailable
+from lxdnode.node.errors import Invalid, NodeError, NotFound, Unauthorized, Unavailable
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.connection import HttpResponse
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.settings import db as settings_db
 from lxdnode.node.settings.oidc import OidcSettings
+from lxdnode.node.store.tables import Tx
+from lxdnode.raft.fsm.state import State
 
 ISSUER = "https://sso.example"
 
@@ -116,12 +122,54 @@ def test_bad_setting_is_refused(key: str, value: str) -> None:
         ({"email": "boss@example.org", "email_verified": True}, "boss@example.org"),
         ({"email": "boss@example.org", "email_verified": False}, ""),
         ({"email": "eve@example.org", "email_verified": True}, "eve@example.org"),
-        ({}, "boss@example.org"),
+        ({"email": "boss@example.org"}, ""),
+        ({}, ""),
     ],
 )
 async def test_userinfo_decides_on_an_unconfirmed_address(site: Site, userinfo: dict[str, Any], expected: str) -> None:
     site.document |= {"userinfo_endpoint": ISSUER, "sub": "eve", **userinfo}
     assert (await site.client.user({"sub": "eve", "iat": 0, "email": "boss@example.org"}, "token")).email == expected
+
+
+@pytest.mark.parametrize(("verified", "expected"), [(None, "boss@example.org"), (False, "")])
+async def test_administrator_can_trust_addresses_that_are_not_denied(
+    site: Site, verified: bool | None, expected: str
+) -> None:
+    site.client = Provider(msgspec.structs.replace(site.client.settings, trusts_email=True), Proxies)
+    claims = {"sub": "eve", "iat": 0, "email": "boss@example.org", "email_verified": verified}
+    assert (await site.client.user(claims, "token")).email == expected
+
+
+def test_chosen_name_does_not_capture_a_grant() -> None:
+    listed = {"authentication_method": "oidc", "id": "1" * 32, "name": "alice", "email": ""}
+    with pytest.raises(ApiError, match="not found"):
+        find_identity(Mock(request=Mock(return_value=[listed])), "alice")
+    tx = Tx(State())
+    tx.put(IDENTITIES, "1", IdentityRecord(name="alice", email="alice@example.org"), OIDC)
+    for name in ("alice", "alice@example.org"):
+        with pytest.raises(NotFound):
+            directory.find(tx, OIDC, name)
+
+
+@pytest.mark.parametrize(
+    ("typ", "claims", "expected"),
+    [
+        ("at+jwt", {}, True),
+        ("JWT", {"scope": "openid", "nonce": "n"}, True),
+        ("JWT", {"typ": "Bearer", "nonce": "n"}, True),
+        ("JWT", {"token_use": "access"}, True),
+        ("JWT", {"client_id": "web"}, True),
+        ("JWT", {}, False),
+        ("JWT", {"nonce": "n", "client_id": "web"}, False),
+        ("JWT", {"at_hash": "h", "scope": "openid"}, False),
+        ("JWT", {"typ": "ID", "scope": "openid"}, False),
+        ("JWT", {"token_use": "id"}, False),
+        ("JWT", {"events": {}, "scope": "openid"}, False),
+        ("logout+jwt", {"scope": "openid"}, False),
+    ],
+)
+def test_only_access_tokens_give_access(typ: str, claims: dict[str, Any], expected: bool) -> None:
+    assert is_access_token({"typ": typ}, claims) == expected
 
 
 @pytest.mark.parametrize("subject", ["boss@example.org", "eve\rboss"])

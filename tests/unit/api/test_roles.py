@@ -59,7 +59,13 @@ async def join_team(site: ApiMember) -> KeyPair:
 
 
 async def log_in(site: ApiMember, subject: str, *groups: str) -> str:
-    user = User(issuer="https://sso.test", subject=subject, email="alice@sso.test", provider_groups=list(groups))
+    user = User(
+        issuer="https://sso.test",
+        subject=subject,
+        email="alice@sso.test",
+        is_email_verified=True,
+        provider_groups=list(groups),
+    )
 
     def record(tx: Tx) -> str:
         tx.put(SETTINGS, ISSUER, Setting(value=user.issuer), CLUSTER)

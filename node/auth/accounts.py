@@ -1,0 +1,169 @@
+"""Accounts: people who log in to the web UI with a password, and optionally with a TOTP code as a second factor.
+
+An account is an identity like any other, with its roles in groups. Only its person knows the password, which is set
+through an invitation. The page generates the TOTP key, so that no response contains it.
+
+The functions that hash take a tenth of a second and 64 MiB. `PasswordLogins` calls them in worker threads.
+"""
+
+import base64
+import binascii
+import hmac
+import os
+import re
+import secrets
+import time
+import unicodedata
+from contextlib import suppress
+
+import msgspec
+from cryptography.exceptions import InvalidKey
+from cryptography.hazmat.primitives.hashes import SHA1
+from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
+from cryptography.hazmat.primitives.twofactor.totp import TOTP
+
+from lxdnode.node.auth import logins
+from lxdnode.node.auth.grants import Entitlement, Grants
+from lxdnode.node.auth.groups import grants_of
+from lxdnode.node.auth.identity import Caller, IdentityKind
+from lxdnode.node.auth.records import CREDENTIALS, IDENTITIES, PASSWORD, Credentials, IdentityRecord, Invitation
+from lxdnode.node.errors import AlreadyExists, Invalid
+from lxdnode.node.settings.keys import SECOND_FACTOR
+from lxdnode.node.settings.settings import value_of
+from lxdnode.node.store.tables import Tx, View
+
+INVITATION_LIFETIME = 3 * 86400.0
+"""Seconds for which an invitation can be used."""
+MIN_PASSWORD_LENGTH = 12
+MAX_PASSWORD_LENGTH = 1024
+_NAME = re.compile(r"[a-z0-9][a-z0-9._@+-]{0,99}")
+_TOTP_STEP = 30
+_MIN_KEY_SIZE = 16
+"""Bytes of a TOTP key, from RFC 4226."""
+_MAX_KEY_SIZE = 64
+_MANAGING = (
+    Entitlement.CREATE_IDENTITIES,
+    Entitlement.EDIT_IDENTITIES,
+    Entitlement.EDIT_GROUPS,
+    Entitlement.EDIT_MAPPINGS,
+)
+"""Each of these lets its holder become an administrator."""
+
+
+def author_of(id: str) -> str:
+    """Return the `Caller.author` of the account with an ID."""
+    return f"{IdentityKind.PASSWORD}:{id}"
+
+
+def find(view: View, name: str) -> str | None:
+    """Return the ID of the account with a name, in any case, or None."""
+    return next((id for id, record in view.all(IDENTITIES, PASSWORD) if record.name == name.lower()), None)
+
+
+def create(tx: Tx, name: str) -> str:
+    """Create an account without access or a password, and return its ID. Raises Invalid or AlreadyExists."""
+    if not _NAME.fullmatch(name.lower()):
+        raise Invalid(f'Invalid account name "{name[:100]}": use up to 100 letters, digits and characters of ._@+-')
+    if find(tx, name):
+        raise AlreadyExists(f'Account "{name}" already exists. For a new invitation, run "lxd-node auth reset {name}"')
+    id = secrets.token_hex(16)
+    tx.put(IDENTITIES, id, IdentityRecord(name=name.lower()), PASSWORD)
+    return id
+
+
+def invite(tx: Tx, id: str, secret: str, inviter: Caller) -> Invitation:
+    """Replace an account's password and second factor with an invitation, whose token is `ID.SECRET`."""
+    expires_at = inviter.limit_expiry(time.time() + INVITATION_LIFETIME)
+    invitation = Invitation(logins.hash_of(f"{id}.{secret}"), expires_at, inviter.author, inviter.login)
+    tx.put(CREDENTIALS, id, Credentials(invitation=invitation))
+    return invitation
+
+
+def invitation_of(view: View, token: str) -> Invitation | None:
+    """Return the unused and unexpired invitation that has a token, or None."""
+    invitation = (view.get(CREDENTIALS, logins.id_of(token)) or Credentials()).invitation
+    is_valid = invitation is not None and hmac.compare_digest(invitation.secret_hash, logins.hash_of(token))
+    return invitation if invitation and is_valid and invitation.expires_at > time.time() else None
+
+
+def delete(tx: Tx, id: str) -> None:
+    """Delete an account with its credentials."""
+    tx.delete(IDENTITIES, id, PASSWORD)
+    tx.delete(CREDENTIALS, id)
+
+
+def needs_second_factor(view: View, record: IdentityRecord) -> bool:
+    """Return whether an account must have a second factor, given its present roles."""
+    rule = value_of(view, 0, SECOND_FACTOR)
+    return rule == "all" or (rule == "admins" and any(map(grants_of(view, record).allows, _MANAGING)))
+
+
+def grants(view: View, id: str) -> Grants | None:
+    """Return what an account may do, or None if it is blocked, has no password, or lacks a required second factor."""
+    record = view.get(IDENTITIES, id, PASSWORD)
+    credentials = view.get(CREDENTIALS, id)
+    if record is None or record.blocked or credentials is None or not credentials.password_hash:
+        return None
+    return grants_of(view, record) if credentials.totp_key or not needs_second_factor(view, record) else None
+
+
+# Passwords
+
+
+def check_new_password(password: str, name: str) -> None:
+    """Raise Invalid for a password that is easy to guess. As in NIST SP 800-63B, no kind of character is needed."""
+    if not MIN_PASSWORD_LENGTH <= len(password) <= MAX_PASSWORD_LENGTH:
+        raise Invalid(f"The password must have {MIN_PASSWORD_LENGTH} to {MAX_PASSWORD_LENGTH} characters")
+    if len(set(password.lower().replace(name, ""))) < 5:
+        raise Invalid("The password is too easy to guess. Use several unrelated words")
+
+
+def _encode(password: str) -> bytes:
+    return unicodedata.normalize("NFKC", password).encode(errors="replace")  # Keyboards compose accents differently.
+
+
+def hash_password(password: str) -> str:
+    """Return the Argon2id hash of a password in PHC format, with the second parameters of RFC 9106 in one thread."""
+    argon2 = Argon2id(salt=os.urandom(16), length=32, iterations=3, lanes=1, memory_cost=64 * 1024)
+    return argon2.derive_phc_encoded(_encode(password))
+
+
+def is_password(password: str, password_hash: str) -> bool:
+    """Return whether a password has a hash. An empty hash matches nothing, but takes as long."""
+    if not password_hash:
+        hash_password(password)
+        return False
+    with suppress(InvalidKey):
+        Argon2id.verify_phc_encoded(_encode(password), password_hash)
+        return True
+    return False
+
+
+# The second factor
+
+
+def step_of(totp_key: str, code: str, now: float) -> int:
+    """Return the time step for which an app shows `code`, or 0 unless that is within one step of the Unix time `now`.
+
+    Raises:
+        Invalid: `totp_key` is not the base32 form of a key.
+    """
+    try:
+        key = base64.b32decode(totp_key)
+    except (binascii.Error, ValueError):
+        key = b""
+    if not _MIN_KEY_SIZE <= len(key) <= _MAX_KEY_SIZE:
+        raise Invalid(f'"totp_key" must be {_MIN_KEY_SIZE} to {_MAX_KEY_SIZE} random bytes in base32')
+    totp = TOTP(key, 6, SHA1(), _TOTP_STEP)  # The only parameters that all apps support.
+    given = code.replace(" ", "").encode(errors="replace")
+    present = int(now) // _TOTP_STEP
+    steps = (present + 1, present, present - 1)
+    return next((step for step in steps if hmac.compare_digest(totp.generate(step * _TOTP_STEP), given)), 0)
+
+
+def with_second_factor(credentials: Credentials, totp_key: str, code: str) -> Credentials:
+    """Return credentials with a new TOTP key, or raise Invalid unless `code` shows that an app has it."""
+    step = step_of(totp_key, code, time.time())
+    if not step:
+        raise Invalid("The code is wrong. Enter the one that your app shows now, and check the clocks")
+    return msgspec.structs.replace(credentials, totp_key=totp_key, last_step=step)
