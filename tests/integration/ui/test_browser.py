@@ -10,7 +10,7 @@ from urllib.parse import quote
 import pytest
 from playwright.sync_api import Browser, expect
 
-from tests.harness import failover
+from tests.harness import accounts, failover
 from tests.harness.browser import Ui, chromium, page_paths
 from tests.harness.daemons import PASSWORD, ApiError, Cluster, within
 from tests.harness.offsite import KEY, TARGETS, backup, create_repository
@@ -523,3 +523,35 @@ def test_deleted_instance_is_restored_from_the_trash(ui: Ui, cluster: Cluster) -
     finally:
         api.patch("/1.0", {"config": {"trash.retention": ""}})
     assert ui.take_errors(DELETED) == []
+
+
+@pytest.mark.release
+def test_invited_administrator_logs_in_and_is_asked_before_a_link_replaces_that(ui: Ui, cluster: Cluster) -> None:
+    ui.go("/access/identities")
+    ui.button("Invite a person").click()
+    ui.fill({"Name": "ann", "Role": "Administrator"})
+    ui.button("Invite").click()
+    message = ui.field("Send this to ann").input_value()
+    assert cluster[1].get("/1.0")["environment"]["certificate_fingerprint"] in message
+
+    ui.page.goto(message.split()[0])
+    ui.see("You are logged in as root")
+    key = ui.field("Key").input_value()
+    passwords = dict.fromkeys(("Password", "Repeat the password"), accounts.PASSWORD)
+    ui.fill(passwords | {"Code from the app": accounts.totp_code(key)})
+    assert ui.accessibility_violations() == []
+    ui.button("Save and log in").click()
+    ui.see("ann on m1")
+    ui.button("Log out").click()
+    ui.fill({"Name": "ann", "Password": accounts.PASSWORD, "Code": accounts.totp_code(key, steps_ahead=1)})
+    assert ui.accessibility_violations() == []
+    ui.button("Log in").click()
+    ui.see("ann on m1")
+
+    ui.page.goto(ui.origin + cluster[1].post("/1.0/logins", None)["path"])
+    ui.follow("Stay logged in as ann")
+    ui.see("ann on m1")
+    ui.page.goto(ui.origin + cluster[1].post("/1.0/logins", None)["path"])
+    ui.button("Use the link").click()
+    ui.see("root on m1")
+    cluster[1].delete("/1.0/auth/identities/password/ann")

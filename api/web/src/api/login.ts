@@ -1,7 +1,8 @@
-/** The ways in which a browser gets a session: a login link, and single sign-on. */
+/** The ways in which a browser gets a session: a login link, single sign-on, and an invitation. */
 
-import { start } from "./client";
+import { get, start } from "./client";
 import { type Session, session } from "./session";
+import type { Server } from "./types";
 import * as urls from "./urls";
 
 const PENDING = "lxd-node.pending-login";
@@ -23,12 +24,33 @@ async function finishSingleSignOn(answer: URLSearchParams): Promise<Session> {
   return start<Session>("POST", urls.oidc.callback, { code: answer.get("code"), verifier: pending.verifier });
 }
 
+/** Return a random key for an authenticator app: 160 bits in base32. The server never sends one. */
+export function newTotpKey(): string {
+  const random = crypto.getRandomValues(new Uint8Array(32));
+  return Array.from(random, (byte) => "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"[byte % 32]).join("");
+}
+
+/** What the user has yet to do: accept the `invitation` with this token, or allow a link to `replace` the login. */
+export interface Pending {
+  invitation?: string;
+  replace?: () => Promise<void>;
+}
+
 /** Take the step of a login that the address asks for. It is in the fragment, which browsers send to no server. */
-export async function continueLogin(): Promise<void> {
+export async function continueLogin(): Promise<Pending> {
   const fragment = new URLSearchParams(location.hash.slice(1));
-  if (!["login", "sso", "state"].some((name) => fragment.has(name))) return;
+  if (!["login", "sso", "state", "invitation"].some((name) => fragment.has(name))) return {};
   history.replaceState(null, "", location.pathname + location.search);
-  if (fragment.has("sso")) await beginSingleSignOn();
-  else if (fragment.has("state")) session.set(await finishSingleSignOn(fragment));
-  else session.set(await start<Session>("POST", urls.logins.redeem, { token: fragment.get("login") }));
+  const redeem = async () =>
+    session.set(await start<Session>("POST", urls.logins.redeem, { token: fragment.get("login") }));
+  if (fragment.has("invitation")) return { invitation: fragment.get("invitation")! };
+  if (fragment.has("state")) {
+    session.set(await finishSingleSignOn(fragment));
+    return {};
+  }
+  // Any page can send the browser to such a link.
+  if ((await get<Server>(urls.server.root)).data.auth === "trusted")
+    return { replace: fragment.has("sso") ? beginSingleSignOn : () => redeem().then(() => location.reload()) };
+  await (fragment.has("sso") ? beginSingleSignOn() : redeem());
+  return {};
 }

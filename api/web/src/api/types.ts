@@ -23,6 +23,9 @@ export type Grant = Schemas["Grant"];
 export type Group = Schemas["Group"];
 export type HistoryEntry = Schemas["Entry"];
 export type Image = Schemas["Image"];
+export type InvitationInfo = Schemas["InvitationInfo"];
+export type NewInvitation = Schemas["NewInvitation"];
+export type PasswordSession = Schemas["PasswordSession"];
 export type Instance = Schemas["Instance"];
 export type Login = Schemas["LoginInfo"];
 export type Member = Schemas["ClusterMember"];
@@ -69,6 +72,7 @@ export type InstanceState = Omit<Schemas["State"], "disk" | "network"> & {
 export interface Server {
   auth: "trusted" | "untrusted";
   auth_methods: string[];
+  auth_user_name?: string;
   config?: Config;
   environment?: { server_name: string; server_clustered: boolean; storage_supported_drivers?: { Name: string }[] };
 }

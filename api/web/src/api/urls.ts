@@ -34,7 +34,17 @@ export const placementGroups = collection("/1.0/placement-groups");
 export const registries = collection("/1.0/registries");
 export const pools = collection("/1.0/storage-pools");
 export const certificates = collection("/1.0/certificates");
-export const logins = { ...collection("/1.0/logins"), redeem: "/1.0/logins/redeem", current: "/1.0/logins/current" };
+export const logins = {
+  ...collection("/1.0/logins"),
+  redeem: "/1.0/logins/redeem",
+  current: "/1.0/logins/current",
+  password: "/1.0/logins/password",
+};
+export const invitations = {
+  all: "/1.0/auth/invitations",
+  show: "/1.0/auth/invitations/show",
+  accept: "/1.0/auth/invitations/accept",
+};
 export const identities = {
   ...collection("/1.0/auth/identities"),
   current: "/1.0/auth/identities/current",

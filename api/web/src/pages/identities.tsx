@@ -1,23 +1,31 @@
-/** The pages of identities: users of single sign-on, and client certificates. */
+/** The pages of identities: accounts, users of single sign-on, and client certificates. */
 
 import { Link, useNavigate } from "react-router-dom";
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
-import type { AuthIdentity, Explanation } from "../api/types";
+import type { AuthIdentity, Explanation, NewInvitation } from "../api/types";
 import * as urls from "../api/urls";
 import { Editor } from "../components/Editor";
 import { Table } from "../components/Table";
 import { Action, Delete, DialogAction, type Values } from "../components/actions";
-import { Badge, Copyable, Empty, Facts, Input, Load, Page, Section, TextArea } from "../components/basics";
+import { Badge, Copyable, Empty, Facts, Input, Load, Notice, Page, Section, TextArea } from "../components/basics";
 import { useNames, useScope } from "../context";
 import * as format from "../format";
 import { GroupChoice, PermissionFields, permissionOf } from "./groups";
-import { GrantRole, Grants, nameOf, referenceOf, takesGroups } from "./roles";
+import { GrantRole, Grants, RoleFields, TO_GRANT, nameOf, referenceOf, roleOf, takesGroups } from "./roles";
 
 export function Identities() {
   const { link, onServer } = useScope();
   return (
-    <Section title="Identities" actions={onServer("can_create_identities") && <CreateIdentity />}>
+    <Section
+      title="Identities"
+      actions={
+        <>
+          {onServer("can_create_identities") && <CreateIdentity />}
+          <Invite />
+        </>
+      }
+    >
       <Load from={useApi<AuthIdentity[]>(urls.identities.expanded)}>
         {(rows) => (
           <Table
@@ -25,7 +33,7 @@ export function Identities() {
             rows={rows}
             id={referenceOf}
             searchable
-            empty={<Empty title="No identities yet">A person appears here after the first single sign-on.</Empty>}
+            empty={<Empty title="No identities yet">Invite a person, or set up single sign-on.</Empty>}
             columns={[
               {
                 title: "Name",
@@ -45,6 +53,40 @@ export function Identities() {
         )}
       </Load>
     </Section>
+  );
+}
+
+function showInvitation({ name, path, fingerprint, expires_at, warnings }: NewInvitation) {
+  const text = `${location.origin}${path}\n\nIf your browser warns about the certificate, check its SHA-256 fingerprint:\n${fingerprint}`;
+  return (
+    <>
+      {warnings.map((warning) => (
+        <Notice key={warning} kind="warn">
+          {warning}
+        </Notice>
+      ))}
+      <Copyable label={`Send this to ${name}`} text={text} rows={7} />
+      <p className="muted">The link works once, until {format.time(expires_at)}. It is not shown again.</p>
+    </>
+  );
+}
+
+/** The button that invites a person to an account. `role` is the TYPE/ROLE that it suggests. */
+export function Invite({ role = "server/viewer" }: { role?: string }) {
+  if (!useScope().onServer(...TO_GRANT)) return null;
+  const invite = ({ text }: Values) => call("POST", urls.invitations.all, { name: text("name"), ...roleOf(text) });
+  return (
+    <DialogAction
+      label="Invite a person"
+      submit="Invite"
+      kind="primary"
+      title="Invite a person"
+      run={invite}
+      result={showInvitation}
+    >
+      <Input label="Name" name="name" required help="What they log in with, such as alice or an email address" />
+      <RoleFields initial={role} />
+    </DialogAction>
   );
 }
 
@@ -97,6 +139,10 @@ export function IdentityDetail() {
                 ["Type", identity.type],
                 ["Name", identity.name],
                 ["ID", <code>{identity.id}</code>],
+                [
+                  "Second factor",
+                  identity.authentication_method === "password" && (identity.has_second_factor ? "Yes" : "No"),
+                ],
                 ["Issuer", identity.issuer],
                 ["Subject", identity.subject],
                 ["Provider's groups", identity.identity_provider_groups.join(", ")],
@@ -126,6 +172,8 @@ function Actions({ identity, url }: { identity: AuthIdentity; url: string }) {
   const navigate = useNavigate();
   const name = nameOf(identity);
   const isPerson = identity.authentication_method === "oidc";
+  const isAccount = identity.authentication_method === "password";
+  const reset = () => call("POST", urls.invitations.all, { name: identity.id, reset: true });
   const toggle = () => call("PATCH", url, { blocked: !identity.blocked });
   const remove = async () => {
     await call("DELETE", url);
@@ -141,12 +189,25 @@ function Actions({ identity, url }: { identity: AuthIdentity; url: string }) {
   return (
     <>
       {onServer("can_view_groups") && <Explain identity={identity} />}
-      {onServer("can_edit_identities") && !identity.type.endsWith("(pending)") && block}
+      {isAccount && onServer(...TO_GRANT) && (
+        <DialogAction
+          label="Reset"
+          kind="danger"
+          title={`Reset the account ${name}?`}
+          run={reset}
+          result={showInvitation}
+        >
+          <p>
+            Its password and second factor are deleted, and its logins end. You get a new invitation. The roles stay.
+          </p>
+        </DialogAction>
+      )}
+      {onServer("can_edit_identities") && (isAccount || !identity.type.endsWith("(pending)")) && block}
       {onServer("can_delete_identities") && !(identity.blocked && isPerson) && (
         <Delete noun="identity" name={name} run={remove}>
           {isPerson
             ? "The person can log in again, with the roles of the provider's groups. To prevent that, block the identity instead."
-            : "Its client loses all access."}
+            : "It loses all access."}
         </Delete>
       )}
     </>

@@ -13,12 +13,14 @@ import { useScope } from "../context";
 
 const PROVIDER_GROUP = "provider-group";
 /** Granting and revoking a role takes all that a permission manager has. */
-const TO_GRANT = ["view", "create", "edit", "delete"]
+export const TO_GRANT = ["view", "create", "edit", "delete"]
   .flatMap((verb) => ["identities", "groups", "identity_provider_groups"].map((kind) => `can_${verb}_${kind}`))
   .concat("can_view_permissions");
 
 export const referenceOf = (one: AuthIdentity) => `${one.authentication_method}/${one.id}`;
 export const nameOf = (one: AuthIdentity) => one.email || one.name || one.subject || one.id.slice(0, 12);
+/** Anybody can choose such a name at the identity provider. */
+const isSelfNamed = (one: AuthIdentity) => one.authentication_method === "oidc" && !one.email;
 /** An unrestricted certificate is an administrator without them. */
 export const takesGroups = (one: AuthIdentity) => !one.type.endsWith("(unrestricted)");
 
@@ -44,6 +46,12 @@ export function EntityFields({ type }: { type: string }) {
   );
 }
 
+export const roleOf = (text: Values["text"]) => ({
+  role: text("role").split("/")[1],
+  project: text("project"),
+  instance: text("instance"),
+});
+
 async function send(url: string, body: object): Promise<void> {
   const { warnings } = await call<{ warnings: string[] }>("POST", url, body);
   warnings.forEach((warning) => notify("warn", warning));
@@ -54,9 +62,7 @@ export function GrantRole({ identity }: { identity?: AuthIdentity }) {
   if (!useScope().onServer(...TO_GRANT)) return null;
   const grant = ({ text }: Values) =>
     send(urls.grants.all, {
-      role: text("role").split("/")[1],
-      project: text("project"),
-      instance: text("instance"),
+      ...roleOf(text),
       ...(text("who") === PROVIDER_GROUP ? { provider_group: text("group") } : { identity: text("who") }),
     });
   return (
@@ -75,16 +81,13 @@ export function GrantRole({ identity }: { identity?: AuthIdentity }) {
 
 function GrantFields({ initial }: { initial: string }) {
   const identities = useApi<AuthIdentity[]>(urls.identities.expanded).data ?? [];
-  const roles = useApi<Role[]>(urls.grants.roles).data ?? [];
   const [who, setWho] = useState(initial);
-  const [chosen, choose] = useState("project/viewer");
-  const keyOf = (role: Role) => `${role.entity_type}/${role.name}`;
   // Users choose their own names, so the ID tells namesakes apart.
   const people = identities
     .filter(takesGroups)
     .map((one): [string, string] => [
       referenceOf(one),
-      `${nameOf(one)} (${one.authentication_method}/${one.id.slice(0, 12)})`,
+      `${nameOf(one)} (${isSelfNamed(one) ? "unverified name, " : ""}${one.authentication_method}/${one.id.slice(0, 12)})`,
     ])
     .sort((a, b) => a[1].localeCompare(b[1]));
   return (
@@ -93,7 +96,7 @@ function GrantFields({ initial }: { initial: string }) {
         label="To"
         name="who"
         required
-        help="A person is listed after logging in once"
+        help="A user of single sign-on is listed after logging in once"
         options={[["", "Choose…"], [PROVIDER_GROUP, "A group of the identity provider…"], ...people]}
         value={who}
         onChange={(event) => setWho(event.target.value)}
@@ -101,6 +104,18 @@ function GrantFields({ initial }: { initial: string }) {
       {who === PROVIDER_GROUP && (
         <Input label="Provider's group" name="group" required help="Exactly as in its tokens" />
       )}
+      <RoleFields initial="project/viewer" />
+    </>
+  );
+}
+
+/** The fields that `roleOf` reads. `initial` is TYPE/ROLE. */
+export function RoleFields({ initial }: { initial: string }) {
+  const roles = useApi<Role[]>(urls.grants.roles).data ?? [];
+  const [chosen, choose] = useState(initial);
+  const keyOf = (role: Role) => `${role.entity_type}/${role.name}`;
+  return (
+    <>
       <Select
         label="Role"
         name="role"
