@@ -8,6 +8,7 @@ from urllib.parse import urlencode
 import click
 
 from lxdnode.node.cli import auth_arguments as arguments
+from lxdnode.node.cli import ui
 from lxdnode.node.cli.auth_arguments import IDENTITIES, find_identity, identity_url, on_instance, on_project
 from lxdnode.node.cli.auth_groups import group
 from lxdnode.node.cli.client import Client, state_directory
@@ -22,8 +23,8 @@ _EXIT_DENIED = 3
 def auth() -> None:
     """Decide who may do what.
 
-    IDENTITY is the email address, name or ID of a person or certificate. WHO is an IDENTITY, or provider-group/NAME for
-    everyone in a group of the identity provider.
+    IDENTITY is the name of an account or certificate, a verified email address, or an ID. WHO is an IDENTITY, or
+    provider-group/NAME for everyone in a group of the identity provider.
     """
 
 
@@ -122,6 +123,39 @@ def explain(directory: str | None, project: str | None, instance: str | None, wh
 
 @auth.command()
 @directory_option
+@on_project
+@on_instance
+@ui.address_option
+@click.argument("who", metavar="NAME")
+@click.argument("role")
+def invite(
+    directory: str | None, project: str | None, instance: str | None, address: str | None, who: str, role: str
+) -> None:
+    """Invite a person to an account with one of `auth roles`.
+
+    The link that this prints lets the person set a password and a second factor for the web UI.
+    """
+    client = Client(state_directory(directory))
+    ui.invite(client, ui.site_of(client, address), {"name": who, "role": role} | arguments.scope(project, instance))
+
+
+@auth.command()
+@directory_option
+@ui.address_option
+@yes_option
+@click.argument("who", metavar="NAME")
+def reset(directory: str | None, address: str | None, yes: bool, who: str) -> None:
+    """Print a new invitation for a person who has lost a password or phone."""
+    client = Client(state_directory(directory))
+    site = ui.site_of(client, address)
+    client.request("GET", arguments.object_url(f"{IDENTITIES}/password", who.lower()))
+    effect = f"{who} will lose the password, the second factor and all logins, but keep the roles"
+    confirm(client, f"Reset the account {who}?", yes, effect=effect, is_routine=True)
+    ui.invite(client, site, {"name": who, "reset": True})
+
+
+@auth.command()
+@directory_option
 @click.argument("who", metavar="IDENTITY")
 def block(directory: str | None, who: str) -> None:
     """Lock an identity out, whatever its groups are, and close its terminals and event streams."""
@@ -140,7 +174,7 @@ def unblock(directory: str | None, who: str) -> None:
 
 @auth.group()
 def identity() -> None:
-    """Manage the people who have logged in, and the client certificates."""
+    """Manage the accounts, the users of single sign-on, and the client certificates."""
 
 
 @identity.command("list")
@@ -176,7 +210,7 @@ def create(directory: str | None, groups: tuple[str, ...], name: str, certificat
 @click.argument("who", metavar="IDENTITY")
 @yes_option
 def delete(directory: str | None, who: str, yes: bool) -> None:
-    """Delete an identity. A person can log in again: to prevent that, use `auth block`."""
+    """Delete an identity. A user of single sign-on can log in again: to prevent that, use `auth block`."""
     client = Client(state_directory(directory))
     url = identity_url(client, who)
     found = client.request("GET", url)

@@ -110,6 +110,12 @@ def format_time(time: str | float | None) -> str:
     return "never" if parsed.year == datetime.max.year else parsed.astimezone(UTC).strftime(TIME_FORMAT)
 
 
+def ask(server: object, question: str) -> str:
+    """Ask for an optional text on the terminal, naming the server as `confirm` does."""
+    prompt = escape_unprintable(f"On {server}: {question}")
+    return str(click.prompt(prompt, default="", show_default=False, err=True)).strip()
+
+
 def confirm(
     server: object, question: str, yes: bool, *, effect: str = "", is_routine: bool = False, option: str = "--yes"
 ) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import socket
+import sys
 from contextlib import suppress
 from typing import Any
 from urllib.parse import quote, urlsplit
@@ -10,7 +11,7 @@ import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import format_option, show
+from lxdnode.node.cli.output import ask, escape_unprintable, format_option, format_time, show
 from lxdnode.node.settings.addresses import with_port
 
 _LOCAL_NOTE = (
@@ -19,24 +20,70 @@ _LOCAL_NOTE = (
 )
 
 
+_NO_ACCOUNT = 'For a login with a password, which lasts, run "lxd-node auth invite NAME admin"'
+
+address_option = click.option(
+    "--address", metavar="HOST[:PORT]", help="The address at which a browser reaches this server."
+)
+
+
 @click.group(invoke_without_command=True)
 @directory_option
-@click.option("--address", metavar="HOST[:PORT]", help="The address at which your browser reaches this server.")
+@address_option
 @click.pass_context
 def ui(context: click.Context, /, directory: str | None, address: str | None) -> None:
-    """Print a link that logs a browser in to the web UI with your access. It works once, within an hour."""
+    """Print a link that logs a browser in to the web UI with your access. It works once, within an hour.
+
+    While nobody has an account, it offers to invite you to one as an administrator.
+    """
     if context.invoked_subcommand:
         context.obj = directory
         return
     client = Client(state_directory(directory))
+    site = site_of(client, address)
+    if _lacks_accounts(client):
+        if not (sys.stdin.isatty() and sys.stdout.isatty()):
+            click.echo(_NO_ACCOUNT, err=True)
+        elif name := ask(client, "Name for an administrator's account with a password (empty for a single login)"):
+            invite(client, site, {"name": name, "role": "admin"})
+            return
+    link = client.request("POST", "/1.0/logins")
+    if link["local"]:
+        click.echo(_LOCAL_NOTE, err=True)
+    click.echo(f"{site}{link['path']}")
+
+
+def _lacks_accounts(client: Client) -> bool:
+    """Return whether the caller could create the first way for people to log in."""
+    if "oidc" in client.request("GET", "/1.0")["auth_methods"]:
+        return False
+    is_admin = client.request("GET", "/1.0/auth/identities/current")["access"]["admin"]
+    return bool(is_admin) and not client.request("GET", "/1.0/auth/identities/password")
+
+
+def invite(client: Client, site: str, body: dict[str, Any]) -> None:
+    """Request an invitation, and print its link for the server at `site`. What explains it goes to stderr."""
+    invitation = client.request("POST", "/1.0/auth/invitations", body)
+    for warning in invitation["warnings"]:
+        click.echo(f"Warning: {escape_unprintable(warning)}", err=True)
+    role = invitation["role"] and f" as {invitation['role']}"
+    expiry = format_time(invitation["expires_at"])
+    click.echo(
+        escape_unprintable(f"Invited {invitation['name']}{role}. The link works once, until {expiry}:"), err=True
+    )
+    click.echo(f"{site}{invitation['path']}")
+    click.echo(
+        f"If the browser warns, the certificate's SHA-256 fingerprint must be {invitation['fingerprint']}", err=True
+    )
+
+
+def site_of(client: Client, address: str | None) -> str:
+    """Return `https://HOST:PORT` for a browser, given the value of `address_option`. Raises ApiError."""
     if client.remote and not client.remote.socket:
         own = urlsplit(client.remote.address).netloc
     else:
         own = _own_address(client.request("GET", "/1.0"))
-    link = client.request("POST", "/1.0/logins")
-    if link["local"]:
-        click.echo(_LOCAL_NOTE, err=True)
-    click.echo(f"https://{with_port(address) if address else own}{link['path']}")
+    return f"https://{with_port(address) if address else own}"
 
 
 def _own_address(server: dict[str, Any]) -> str:

@@ -39,7 +39,10 @@ def user_of(browser: Client, member: Daemon) -> str:
 
 
 def test_administrator_needs_a_code_which_works_once_in_the_cluster(cluster: Cluster) -> None:
-    token = invite(cluster[1], "Ann", role="admin")
+    assert b"lxd-node auth invite NAME admin" in cluster[1].command("ui").stderr
+    printed = cluster[1].command("auth", "invite", "Ann", "admin")
+    assert cluster[1].get("/1.0")["environment"]["certificate_fingerprint"] in printed.stderr.decode()
+    token = printed.stdout.decode().strip().partition("/ui/#invitation=")[2]
     with pytest.raises(ApiError, match="needs a second factor"):
         accept(cluster[2], token)
     with pytest.raises(ApiError, match="must have 12"):
@@ -66,7 +69,7 @@ def test_administrator_needs_a_code_which_works_once_in_the_cluster(cluster: Clu
     assert '"ann"' in shown
     assert not [secret for secret in ("argon2", TOTP_KEY, PASSWORD, token.partition(".")[2]) if secret in shown]
 
-    token = invite(cluster[1], "ann", reset=True)
+    token = cluster[1].command("auth", "reset", "ann").stdout.decode().strip().partition("=")[2]
     assert user_of(second, cluster[2]) == ""
     with pytest.raises(ApiError, match="is wrong"):
         log_in(cluster[2], "ann", code=totp_code())

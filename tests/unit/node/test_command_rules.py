@@ -80,7 +80,7 @@ ROW: dict[str, Any] = (
 """An object with the fields of all lists, and values that are hard to print."""
 STEP = ROW | {"action": "overwrite", "path": "", "keeps_snapshot": False, "warnings": []}
 RESPONSES: dict[str, Any] = {
-    "/1.0": {"environment": {"certificate": generate().certificate}},
+    "/1.0": {"environment": {"certificate": generate().certificate, "addresses": [ADDRESS]}, "config": {}},
     "/1.0/backup-status": {"subjects": [ROW | {"status": "OK"}]},
     "/1.0/metadata/configuration": {"entities": {"server": {"entitlements": [ROW]}}},
     "/1.0/cluster/members/[^/]+/evacuation": {"instances": [ROW], "addresses": [ROW]},
