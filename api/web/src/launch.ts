@@ -1,45 +1,209 @@
-/** Turn the fields of the launch form into configuration and devices. */
+/** Turn the launch form into a plan of requests, and a plan into the equivalent commands. */
 
-import type { Config, Devices } from "./api/types";
+import type { Config, Devices, Volume } from "./api/types";
+import { FAILOVER, KEEP, SCHEDULE } from "./protection";
+import * as settings from "./instanceConfig";
 
-const linesOf = (text: string) => text.split(/\r?\n/).filter((line) => line.trim());
+export type Source =
+  | { kind: "image"; fingerprint: string; label: string }
+  | { kind: "remote"; server: string; protocol: string; alias: string }
+  | { kind: "registry"; reference: string }
+  | { kind: "iso"; file?: File; volume?: Volume }
+  | { kind: "disk" | "export"; file?: File }
+  | { kind: "backup"; id: string; of: string };
 
-/** Return the configuration keys and values for lines of the form NAME=VALUE. */
-export function environmentKeys(text: string): string[][] {
-  return linesOf(text).map((line) => {
-    const [, name, value = ""] = /^\s*([^=\s]+)=(.*)$/.exec(line) ?? [];
-    if (!name) throw new Error("Write each line of the environment as NAME=VALUE");
-    return [`environment.${name}`, value];
-  });
+/** The fields of the form. An empty one leaves the choice to the profiles or the cluster. */
+export const BLANK = {
+  name: "",
+  target: "",
+  /** In the order in which they were chosen, which is the order in which they apply. */
+  profiles: ["default"],
+  cpus: "",
+  memory: "",
+  pool: "",
+  size: "",
+  network: "",
+  address: "",
+  firmware: "",
+  volumes: [] as settings.VolumeRow[],
+  ports: [] as settings.PortRow[],
+  variables: [] as settings.VariableRow[],
+  sshKeys: "",
+  sshUser: "",
+  userData: "",
+  command: "",
+  failover: false,
+  backups: false,
+  keep: false,
+  start: true,
+};
+export type Draft = typeof BLANK;
+
+export interface Plan {
+  name: string;
+  source: Source;
+  isVm: boolean;
+  target: string;
+  pool: string;
+  size: string;
+  rootName: string;
+  profiles: string[];
+  config: Config;
+  /** The devices that the instance is created with. Its existing volumes decide its member. */
+  devices: Devices;
+  /** The volumes to create on that member. */
+  volumes: settings.Attachment[];
+  upload?: { file: File; pool: string; name: string };
+  /** The devices that attach the new volumes and the upload. */
+  later: Devices;
+  /** The other instances that must get failover, because they share its volumes. */
+  group: string[];
+  /** The keys that are set last, because they would hinder the deletion after a failure. */
+  last: Config;
+  start: boolean;
 }
 
-/** Return the configuration keys and values that let a user log in with the public key on each line. */
-export function sshKeys(user: string, text: string): string[][] {
+/** An export and a backup bring their own configuration and devices. */
+export const isComplete = ({ kind }: Source) => kind === "export" || kind === "backup";
+
+const FIRMWARE: Record<string, Config> = {
+  uefi: { "security.secureboot": "false" },
+  bios: { "security.secureboot": "false", "security.csm": "true" },
+};
+
+/** Return the configuration keys that let a user log in with the public key on each line. */
+export function sshKeys(user: string, text: string): Config {
   if (text.includes("PRIVATE KEY")) throw new Error("That is a private SSH key. Paste the file that ends in .pub");
-  return linesOf(text).map((line, index) => [`cloud-init.ssh-keys.key${index + 1}`, `${user}:${line.trim()}`]);
-}
-
-/** Return the name and keys of the root disk and of the first NIC, or of those to add. */
-export function mainDevices(devices: Devices): Record<"root" | "nic", [string, Config]> {
-  const all = Object.entries(devices).sort(([a], [b]) => a.localeCompare(b));
-  return {
-    root: all.find(([, one]) => one.type === "disk" && one.path === "/") ?? ["root", { type: "disk", path: "/" }],
-    nic: all.find(([, one]) => one.type === "nic") ?? ["eth0", {}],
-  };
+  const lines = text.split(/\r?\n/).filter((line) => line.trim());
+  return Object.fromEntries(lines.map((line, at) => [`cloud-init.ssh-keys.key${at + 1}`, `${user}:${line.trim()}`]));
 }
 
 /** Return the devices that override the `inherited` ones. An override replaces the whole device of its name. */
-export function overrides(inherited: Devices, pool: string, size: string, network: string): Devices {
+export function overrides(inherited: Devices, pool: string, size: string, network: string, address = ""): Devices {
   const {
     root: [rootName, root],
     nic: [nicName, nic],
-  } = mainDevices(inherited);
+  } = settings.mainDevices(inherited);
   const devices: Devices = {};
   if (pool || size) devices[rootName] = { ...root, ...(pool && { pool }), ...(size && { size }) };
-  if (network && network !== (nic.network ?? nic.parent)) {
-    // Addresses and the like belong to the other network, but filters and limits must not be lost unnoticed.
-    const kept = Object.entries(nic).filter(([key]) => /^(name$|security\.|limits\.)/.test(key));
-    devices[nicName] = { ...Object.fromEntries(kept), type: "nic", network };
-  }
+  if (address || (network && network !== settings.networkOf(nic)))
+    devices[nicName] = settings.changedNic(nic, network, address);
   return devices;
+}
+
+/** Return the keys of the fields that the form shows for this source. The others may have been filled in before. */
+function configOf(draft: Draft, source: Source, workload: settings.Workload): Config {
+  const hasCloudInit = workload !== "application" && source.kind !== "iso";
+  return settings.withoutEmpty({
+    "limits.cpu": draft.cpus.trim(),
+    "limits.memory": draft.memory,
+    ...(workload === "vm" && FIRMWARE[draft.firmware]),
+    ...(workload === "application" && { "oci.command": draft.command.trim() }),
+    ...(workload !== "vm" && settings.variableKeys(draft.variables, workload)),
+    ...(hasCloudInit && sshKeys(draft.sshUser.trim() || "root", draft.sshKeys)),
+    ...(hasCloudInit && { "cloud-init.user-data": draft.userData }),
+    [FAILOVER]: draft.failover ? "true" : "",
+  });
+}
+
+/** Return the plan for a form, or throw an error that says what to correct. `inherited` are the profiles' devices. */
+export function planOf(draft: Draft, source: Source, site: settings.Site, inherited: Devices): Plan {
+  const { name, target, pool, profiles, start } = draft;
+  const isVm = site.workload === "vm";
+  const [rootName] = settings.mainDevices(inherited).root;
+  const bare = { size: "", config: {}, devices: {}, volumes: [], later: {}, group: [], last: {} };
+  const plan: Plan = { name, source, isVm, target, pool, rootName, profiles, start, ...bare };
+  if (isComplete(source)) return plan;
+
+  const attachments = settings.attachmentsOf(draft.volumes, site);
+  const disks = attachments.map((one) => one.device);
+  const volumes = attachments.filter((one) => one.create);
+  if (source.kind === "iso") {
+    const { file, volume } = source;
+    const taken = [...site.volumes, ...volumes].map((one) => one.name);
+    const fresh = settings.freeName(settings.plainName(file?.name ?? "") || "installer", taken);
+    const iso = volume ?? { pool: site.pool, name: fresh };
+    const copies = settings.namesakes(site.volumes, iso.pool, iso.name);
+    if (volume && !copies.some((one) => settings.isOn(one, site.member)))
+      throw new Error(`${volume.name} is on ${volume.location}. Choose that member, or upload the file again`);
+    if (file && !volume) plan.upload = { file, pool: iso.pool, name: iso.name };
+    disks.push({ type: "disk", pool: iso.pool, source: iso.name, "boot.priority": "10" });
+  }
+  const ports = draft.ports.map((row) => settings.portDevice(row, site.workload));
+  const address = isVm && ports.length ? draft.address.trim() : "";
+  const own = overrides(inherited, pool, draft.size, draft.network, address);
+  const added = Object.entries(settings.named([...disks, ...ports], { ...inherited, ...own }));
+  const isNew = ([, device]: [string, Config]) =>
+    [...volumes, plan.upload].some((one) => one && one.pool === device.pool && one.name === device.source);
+  return {
+    ...plan,
+    size: draft.size,
+    config: configOf(draft, source, site.workload),
+    devices: { ...own, ...Object.fromEntries(added.filter((entry) => !isNew(entry))) },
+    volumes,
+    later: Object.fromEntries(added.filter(isNew)),
+    last: settings.withoutEmpty({ [SCHEDULE]: draft.backups ? "@daily" : "", [KEEP]: draft.keep ? "true" : "" }),
+  };
+}
+
+const quote = (word: string) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`);
+const pairs = (config: Config) => Object.entries(config).map(([key, value]) => `${key}=${value}`);
+const option = (name: string, value: string) => (value ? [name, value] : []);
+
+/** Return the shell commands that do the same as a plan, one per line. */
+export function commandsOf(plan: Plan, project: string, isClustered: boolean): string {
+  const { name, source } = plan;
+  const scope = option("--project", project === "default" ? "" : project);
+  const line = (...words: string[]) => [...words, ...scope].map(quote).join(" ");
+  const storage = option("--storage", plan.pool);
+  const place = [...storage, ...option("--target", plan.target)];
+  const profiles = plan.profiles.join() === "default" ? [] : plan.profiles.flatMap((one) => ["--profile", one]);
+  const options = [...place, ...profiles, ...pairs(plan.config).flatMap((pair) => ["--config", pair])];
+  const init = (image: string) =>
+    line(
+      "lxc",
+      "init",
+      image,
+      name,
+      ...(plan.isVm ? ["--vm"] : []),
+      ...(plan.profiles.length ? [] : ["--no-profiles"]),
+      ...options,
+    );
+  const set = (instance: string, config: Config) =>
+    Object.keys(config).length ? [line("lxc", "config", "set", instance, ...pairs(config))] : [];
+
+  const lines: string[] = [];
+  if (source.kind === "image") lines.push(init(source.label));
+  else if (source.kind === "iso") lines.push(init("--empty"));
+  else if (source.kind === "remote") {
+    const add = ["lxc", "remote", "add", "source", source.server, "--protocol", source.protocol, "--public"];
+    lines.push(add.map(quote).join(" "), init(`source:${source.alias}`));
+  } else if (source.kind === "registry")
+    lines.push(line("lxd-node", "launch", source.reference, name, "--no-start", ...options));
+  else if (source.kind === "backup")
+    lines.push(line("lxd-node", "backup", "restore", source.of, "--backup", source.id, "--name", name, ...place));
+  else {
+    const where = plan.target && `    # on ${plan.target}`;
+    lines.push(line("lxc", "import", source.file?.name ?? "FILE", name, ...storage) + where, ...set(name, plan.config));
+  }
+  if (plan.size)
+    lines.push(
+      line("lxc", "config", "device", plan.pool ? "set" : "override", name, plan.rootName, `size=${plan.size}`),
+    );
+
+  const chosen = plan.target ? quote(plan.target) : `"$(${line("lxc", "list", `^${name}$`, "-cL", "-fcsv")})"`;
+  const volume = (...words: string[]) =>
+    line("lxc", "storage", "volume", ...words) + (isClustered ? ` --target ${chosen}` : "");
+  for (const { pool, name, create } of plan.volumes) {
+    const type = create!.content_type === "block" ? ["--type=block"] : [];
+    lines.push(volume("create", pool, name, ...pairs(create!.config), ...type));
+  }
+  if (plan.upload) lines.push(volume("import", plan.upload.pool, plan.upload.file.name, plan.upload.name));
+  for (const [device, { type, ...keys }] of Object.entries({ ...plan.devices, ...plan.later })) {
+    if (device !== plan.rootName)
+      lines.push(line("lxc", "config", "device", "add", name, device, type, ...pairs(keys)));
+  }
+  lines.push(...plan.group.flatMap((other) => set(other, { [FAILOVER]: "true" })), ...set(name, plan.last));
+  if (plan.start) lines.push(line("lxc", "start", name));
+  return lines.join("\n");
 }

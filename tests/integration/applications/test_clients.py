@@ -137,7 +137,9 @@ def test_login_pull_and_launch_in_the_browser(cluster: Cluster, cluster_registry
         expect(ui.link("clicked")).to_be_visible()
         assert ui.accessibility_violations() == []
         ui.load("/launch?project=browser")
-        ui.fill({"Name": "app", "Image": "registry", "Reference": f"{address}/clicked", "Environment": "A=b=c\nD=e"})
+        ui.page.get_by_role("radio", name="Application").check()
+        ui.button("Add variable").click()
+        ui.fill({"Name": "app", "Reference": f"{address}/clicked", "Variable": "A", "Value": "b=c"})
         ui.button("Launch").click()
         ui.page.wait_for_url("**/instances/app?*")
         assert_serves(cluster, "app", b"shell", "browser")

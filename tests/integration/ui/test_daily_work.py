@@ -146,9 +146,12 @@ def test_launch_form_searches_and_configures(ui: Ui, member: Daemon, site: Https
     ui.see("Found 0 images")
     ui.fill({"Image on that server": "busy 3.8"})
     ui.page.get_by_role("button", name="bb/3.8").click()
-    ui.fill({"Storage pool": "fast", "Disk size": "200MiB", "Network": "dmz", "Public SSH keys": SSH_KEY})
-    for label in ("Prevent its deletion", "Back it up daily"):
-        ui.page.get_by_label(label).check()
+    ui.fill({"Storage pool": "fast", "Network": "dmz", "Public SSH keys": SSH_KEY})
+    ui.fill({"Disk size": "200", "Unit of Disk size": "MiB"})
+    ui.field("Prevent its deletion").check()
+    ui.field("Back it up daily").check()
+    ui.see("There is no backup target")
+    ui.field("Back it up daily").uncheck()
     assert ui.accessibility_violations() == []
     ui.button("Launch").click()
     ui.see("10.93.0.")
@@ -163,7 +166,6 @@ def test_launch_form_searches_and_configures(ui: Ui, member: Daemon, site: Https
         "volatile.base_image": remote.fingerprint,
         "cloud-init.ssh-keys.key1": f"root:{SSH_KEY}",
         "security.protection.delete": "true",
-        "backups.schedule": "@daily",
     }
     assert instance["config"].items() >= expected.items()
 

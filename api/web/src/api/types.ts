@@ -65,8 +65,8 @@ export interface Editable {
 // The daemon builds the following as dictionaries, so the OpenAPI document lacks them. These are the fields that we use.
 
 export type InstanceState = Omit<Schemas["State"], "disk" | "network"> & {
-  disk: Record<string, { usage: number }>;
-  network: Record<string, Pick<Schemas["NetworkState"], "addresses" | "counters">> | null;
+  disk: Record<string, { usage: number; total: number }>;
+  network: Record<string, Pick<Schemas["NetworkState"], "addresses" | "counters" | "hwaddr">> | null;
 };
 
 export interface Server {

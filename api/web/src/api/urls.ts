@@ -26,7 +26,7 @@ export const images = { ...collection("/1.0/images"), remote: "/1.0/remote-image
 export const imageAliases = collection("/1.0/images/aliases");
 export const profiles = collection("/1.0/profiles");
 export const projects = collection("/1.0/projects", "state");
-export const networks = { ...collection("/1.0/networks"), allocations: "/1.0/network-allocations" };
+export const networks = { ...collection("/1.0/networks", "leases"), allocations: "/1.0/network-allocations" };
 export const listeners = (network: string, kind: string) => collection(path`/1.0/networks/${network}/${kind}`, "state");
 export const acls = collection("/1.0/network-acls");
 export const externalAddresses = collection("/1.0/cluster/addresses");
@@ -69,6 +69,7 @@ export const OF_OFFSITE_BACKUPS = [backupTargets.all, offsiteBackups.all, offsit
 export const history = collection("/1.0/history", "revert");
 export const volumes = {
   all: "/1.0/storage-volumes",
+  custom: "/1.0/storage-volumes/custom?recursion=1",
   inPool: (pool: string) => path`/1.0/storage-pools/${pool}/volumes/custom`,
   one: (pool: string, name: string) => path`/1.0/storage-pools/${pool}/volumes/custom/${name}`,
 };

@@ -1,6 +1,6 @@
 import { useQuery } from "@tanstack/react-query";
 import { Suspense, lazy, useState } from "react";
-import { Link, Route, Routes, useNavigate } from "react-router-dom";
+import { Link, Route, Routes } from "react-router-dom";
 import { call, download, path, send } from "../api/client";
 import { useApi, useReadings } from "../api/live";
 import type { Instance as InstanceType, InstanceState } from "../api/types";
@@ -21,6 +21,9 @@ import { LatestProgress } from "./Operations";
 import { Snapshots } from "./Snapshots";
 import { BackupsOf } from "./backups";
 import { Health, UpdateImage } from "./health";
+import { ChangeProject, Copy, Publish } from "./instanceCopies";
+import { useOnward } from "./instanceFields";
+import { InstanceSettings, LastFailure, ProtectionSection } from "./instanceSettings";
 
 const Terminal = lazy(() => import("../components/Terminal"));
 const Screen = lazy(() => import("../components/Screen"));
@@ -35,7 +38,7 @@ interface Props {
 export function Instance() {
   const [name] = useNames();
   const { api, link, isAdmin, may, onInstance } = useScope();
-  const navigate = useNavigate();
+  const onward = useOnward();
   const url = urls.instances.one(name);
   const loaded = useApi<InstanceType>(api(url));
   const can = (entitlement: string) => onInstance(entitlement, name);
@@ -62,8 +65,11 @@ export function Instance() {
             {can("can_edit") && <UpdateImage instance={loaded.data} />}
             {can("can_edit") && <Rename instance={loaded.data} url={url} />}
             {can("can_edit") && <Move instance={loaded.data} url={url} />}
+            <ChangeProject instance={loaded.data} />
+            <Copy instance={loaded.data} />
+            <Publish instance={loaded.data} />
             {can("can_manage_backups") && <Export instance={loaded.data} url={url} />}
-            <PowerActions instances={[loaded.data]} onDeleted={() => navigate(link("/instances"))} />
+            <PowerActions instances={[loaded.data]} onDeleted={() => onward(link("/instances"))} />
           </>
         )
       }
@@ -117,9 +123,7 @@ function Overview({ instance }: Pick<Props, "instance">) {
   );
   const state = loaded.data;
   const readings = useReadings(loaded, LIVE_SECONDS / SAMPLE_SECONDS + 2);
-  const [root] = Object.values(state?.disk ?? {});
   const failover = state?.failover;
-  const { failure } = instance;
   return (
     <div className="stack">
       <Facts
@@ -134,12 +138,6 @@ function Overview({ instance }: Pick<Props, "instance">) {
           ["Architecture", instance.architecture],
           ["Created", format.time(instance.created_at)],
           ["Processes", state?.processes === -1 ? "Unknown: the agent is not running" : state?.processes],
-          ["Last failure", failure && `${format.time(failure.at)}: ${failure.reason}`],
-          ["Restarts in a row", failure?.restarts ? failure.restarts : undefined],
-          ["Last exit status", (failure?.exit_status ?? state?.exit_status)?.toString()],
-          ["Disk usage", root?.usage > 0 && format.bytes(root.usage)],
-          ["CPU limit", instance.expanded_config["limits.cpu"]],
-          ["Memory limit", instance.expanded_config["limits.memory"]],
           [
             "Profiles",
             <span className="row">
@@ -152,6 +150,15 @@ function Overview({ instance }: Pick<Props, "instance">) {
                 : instance.profiles.join(", ")}
             </span>,
           ],
+        ]}
+      />
+      <LastFailure instance={instance} state={state} />
+      {instance.status === "Error" && (
+        <Empty title={`${instance.location} is offline`}>The state of this instance is not known.</Empty>
+      )}
+      <ProtectionSection
+        instance={instance}
+        failover={[
           ["Failover", failover && [failover.status, failover.message].filter(Boolean).join(": ")],
           ["Fails over with", failover?.group.join(", ")],
           ["Would not follow", failover?.bound_addresses?.join(". ")],
@@ -160,9 +167,7 @@ function Overview({ instance }: Pick<Props, "instance">) {
           ["Diverged data", failover?.diverged.map((copy) => `${copy.name}: ${describeCopy(copy)}`).join(". ")],
         ]}
       />
-      {instance.status === "Error" && (
-        <Empty title={`${instance.location} is offline`}>The state of this instance is not known.</Empty>
-      )}
+      <InstanceSettings instance={instance} state={state} />
       <UsageCharts
         url={api(urls.instances["usage-history"](instance.name))}
         live={isActive(instance) ? readings : undefined}
@@ -295,10 +300,10 @@ function Move({ instance, url }: Props) {
 
 function Rename({ instance, url }: Props) {
   const { api, link } = useScope();
-  const navigate = useNavigate();
+  const onward = useOnward();
   const rename = async (name: string) => {
     await call("POST", api(url), { name });
-    navigate(link(path`/instances/${name}`), { replace: true });
+    onward(link(path`/instances/${name}`), true);
   };
   return (
     <DialogAction
@@ -342,7 +347,7 @@ function Export({ instance, url }: Props) {
         name="file"
         required
         defaultValue={`${instance.name}.tar.gz`}
-        help="Restore it with: lxc import FILE"
+        help="To restore it, launch an instance from this export"
       />
       <Check name="snapshots" label="Include the snapshots" defaultChecked />
       <LatestProgress description="Backing up instance" />

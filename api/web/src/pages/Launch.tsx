@@ -1,219 +1,497 @@
-import { type FormEvent, useState } from "react";
-import { useNavigate } from "react-router-dom";
-import { call, path } from "../api/client";
-import { useApi } from "../api/live";
-import type { Devices, Image, Named, Network, Pool } from "../api/types";
+/** The form that creates an instance from any source. */
+
+import { useQuery } from "@tanstack/react-query";
+import { type FormEvent, type ReactNode, useEffect, useRef, useState } from "react";
+import { Link } from "react-router-dom";
+import { path } from "../api/client";
+import { messageOf, useApi } from "../api/live";
+import { launch } from "../api/steps";
+import type { Devices, Image, OffsiteBackup, RestoreChange, Volume } from "../api/types";
 import * as urls from "../api/urls";
-import { useRequest } from "../components/actions";
+import { notify, useRequest } from "../components/actions";
 import { Check, Input, Load, Notice, Page, Select, TextArea } from "../components/basics";
-import { helpText, useKeys } from "../components/keys";
 import { useScope, useTargets } from "../context";
-import { environmentKeys, mainDevices, overrides, sshKeys } from "../launch";
+import * as format from "../format";
+import { BLANK, type Draft, type Plan, type Source, commandsOf, isComplete, planOf } from "../launch";
+import * as protection from "../protection";
+import * as settings from "../instanceConfig";
 import { imageLabel } from "./Images";
 import { isVm } from "./Instances";
 import { LatestProgress } from "./Operations";
-import { ReferenceField, registrySource } from "./Registries";
-import { RemoteImageFields, remoteSource } from "./remoteImages";
+import * as fields from "./instanceFields";
+import { FailoverCost, Problems, readPrerequisites } from "./protection";
+import { RemoteImageFields } from "./remoteImages";
+
+const KINDS = {
+  system: ["System image", "A Linux container or VM"],
+  application: ["Application", "An OCI image, as for Docker"],
+  iso: ["ISO", "Install a virtual machine"],
+  disk: ["Disk", "A VM's qcow2, raw or VMDK file"],
+  export: ["Export", "A file of an exported instance"],
+  backup: ["Backup", "From a backup target"],
+};
+type Kind = keyof typeof KINDS;
+type Option = [value: string, label: string];
 
 const REGISTRY = "registry";
 const REMOTE = "remote";
-const DOWNLOADS: [string, string][] = [
-  [REMOTE, "From an image server…"],
-  [REGISTRY, "From an OCI registry…"],
-];
-
-/** The fields that are named for their configuration keys. */
-const KEYS = [
-  "limits.cpu",
-  "limits.memory",
-  "security.secureboot",
-  "cloud-init.user-data",
-  "security.protection.delete",
-  "backups.schedule",
-  "cluster.failover",
-];
+const UPLOAD = "upload";
+const isoId = ({ pool, name }: Pick<Volume, "pool" | "name">) => `${pool}/${name}`;
 
 export function Launch() {
-  const { api, link, inherits, may, onInstance } = useScope();
-  const mayDownload = !inherits("images") || may("create", "images");
-  const navigate = useNavigate();
-  const request = useRequest();
-  const keys = useKeys("instance");
-  const targets = useTargets();
-  const images = useApi<Image[]>(api(urls.images.all, { recursion: 1 }));
-  const profiles = useApi<(Named & { devices: Devices })[]>(api(urls.profiles.all, { recursion: 1 })).data ?? [];
-  const [chosenImage, setImage] = useState("");
-  // In the order in which they were chosen, which is the order in which they apply.
-  const [chosenProfiles, setProfiles] = useState(["default"]);
-  const inherited: Devices = Object.assign(
-    {},
-    ...chosenProfiles.map((name) => profiles.find((one) => one.name === name)?.devices),
-  );
-  const image = chosenImage || images.data?.[0]?.fingerprint || (mayDownload ? REMOTE : "");
-  const [isRemoteVm, setRemoteVm] = useState(false);
-  const makesVm = image === REMOTE ? isRemoteVm : images.data?.some((one) => one.fingerprint === image && isVm(one));
-
-  const isApplication =
-    image === REGISTRY || images.data?.some((one) => one.fingerprint === image && one.properties.type === "oci");
-
-  const onSubmit = (event: FormEvent<HTMLFormElement>) => {
-    event.preventDefault();
-    const form = new FormData(event.currentTarget);
-    const text = (field: string) => String(form.get(field) ?? "");
-    const name = text("name");
-    const configured = KEYS.filter((key) => text(key).trim());
-    const sources: Record<string, object> = { [REMOTE]: remoteSource(text), [REGISTRY]: registrySource(text) };
-    void request.run(async () => {
-      await call("POST", api(urls.instances.all, { target: text("target") }), {
-        name,
-        type: makesVm ? "virtual-machine" : "container",
-        source: sources[image] ?? { type: "image", fingerprint: image },
-        profiles: chosenProfiles,
-        config: Object.fromEntries([
-          ...configured.map((key) => [key, text(key)]),
-          ...environmentKeys(text("environment")),
-          ...sshKeys(text("ssh-user").trim() || "root", text("ssh-keys")),
-        ]),
-        devices: overrides(inherited, text("pool"), text("size").trim(), text("network")),
-        start: form.has("start"),
-      });
-      navigate(link(path`/instances/${name}`));
-    }, `Created instance ${name}`);
-  };
-
+  const { api, project } = useScope();
   return (
     <Page title="Launch an instance" parent={["Instances", "/instances"]}>
-      <Load from={images}>
-        {(local) => (
-          <form className="editor stack" onSubmit={onSubmit}>
-            <Input label="Name" name="name" required autoFocus help="Letters, digits and hyphens" />
-            <Select
-              label="Image"
-              required
-              value={image}
-              onChange={(event) => setImage(event.target.value)}
-              options={[
-                ...local.map((one): [string, string] => [
-                  one.fingerprint,
-                  imageLabel(one) + (isVm(one) ? " (virtual machine)" : ""),
-                ]),
-                ...(mayDownload ? DOWNLOADS : []),
-              ]}
-            />
-            {image === REGISTRY && <ReferenceField />}
-            {image === REMOTE && <RemoteImageFields isVm={isRemoteVm} setVm={setRemoteVm} />}
-            {makesVm && <Check label="Turn off Secure Boot" name="security.secureboot" value="false" />}
-            <fieldset className="plain">
-              <legend>Profiles</legend>
-              <div className="row">
-                {profiles.map(({ name }) => (
-                  <Check
-                    key={name}
-                    label={name}
-                    checked={chosenProfiles.includes(name)}
-                    onChange={(event) =>
-                      setProfiles([
-                        ...chosenProfiles.filter((one) => one !== name),
-                        ...(event.target.checked ? [name] : []),
-                      ])
-                    }
-                  />
-                ))}
-              </div>
-            </fieldset>
-            {targets.length > 0 && (
-              <Select label="Member" name="target" options={[["", "Let the cluster choose"], ...targets]} />
-            )}
-            <div className="columns">
-              <Input
-                label="CPU limit"
-                name="limits.cpu"
-                placeholder={makesVm ? "1" : "Unlimited"}
-                help={helpText(keys["limits.cpu"])}
-              />
-              <Input
-                label="Memory limit"
-                name="limits.memory"
-                placeholder={makesVm ? "1GiB" : "Unlimited"}
-                help={helpText(keys["limits.memory"])}
-              />
-            </div>
-            {may("view", "profiles") && <DeviceFields inherited={inherited} />}
-            <Protection />
-            {!isApplication && (
-              <div className="columns">
-                <TextArea
-                  label="Public SSH keys"
-                  name="ssh-keys"
-                  rows={3}
-                  placeholder="ssh-ed25519 AAAA…"
-                  help="One per line. The image needs cloud-init and an SSH server"
-                />
-                <Input label="SSH user" name="ssh-user" placeholder="root" />
-              </div>
-            )}
-            {isApplication && (
-              <TextArea label="Environment" name="environment" rows={3} help="One NAME=VALUE per line" />
-            )}
-            {!isApplication && (
-              <TextArea
-                label="cloud-init user data"
-                name="cloud-init.user-data"
-                rows={5}
-                placeholder="#cloud-config"
-                help={helpText(keys["cloud-init.user-data"])}
-              />
-            )}
-            {onInstance("can_update_state", "*") && <Check label="Start it" name="start" defaultChecked />}
-            {request.error && <Notice kind="bad">{request.error}</Notice>}
-            <div className="row">
-              <button className="primary" aria-busy={request.isBusy} disabled={request.isBusy}>
-                Launch
-              </button>
-              {request.isBusy && <LatestProgress description="Creating instance" />}
-            </div>
-          </form>
-        )}
+      <Load from={useApi<Image[]>(api(urls.images.expanded))}>
+        {(images) => <Form key={project} images={images} />}
       </Load>
     </Page>
   );
 }
 
-function DeviceFields({ inherited }: { inherited: Devices }) {
-  const { api } = useScope();
-  const pools = useApi<Pool[]>(api(urls.pools.expanded)).data ?? [];
-  const networks = useApi<Network[]>(api(urls.networks.expanded)).data?.filter((one) => one.managed) ?? [];
-  const {
-    root: [, root],
-    nic: [, nic],
-  } = mainDevices(inherited);
-  const options = (all: (Pool | Network)[], current = "None"): (string | [string, string])[] => [
-    ["", `${current} (from profiles)`],
-    ...all.filter((one) => one.status === "Created").map((one) => one.name),
-  ];
+/** Return the chosen source, what it makes, and the fields that choose it. */
+function useSource(images: Image[], volumes: Volume[]) {
+  const { api, inherits, may, onInstance } = useScope();
+  const [kind, setKind] = useState<Kind>("system");
+  const [chosen, setChosen] = useState<Partial<Record<Kind, string>>>({});
+  const [file, setFile] = useState<File>();
+  const [remote, setRemote] = useState({ server: "", protocol: "", alias: "" });
+  const [isRemoteVm, setRemoteVm] = useState(false);
+  const [reference, setReference] = useState("");
+  const stored = useApi<OffsiteBackup[]>(kind === "backup" ? api(urls.offsiteBackups.expanded) : null).data;
+  const backups = stored?.filter((one) => one.kind === "instance" && one.status !== "Missing") ?? [];
+  const isos = volumes.filter((one) => one.content_type === "iso");
+  const isoLabel = (id: string) => {
+    const members = isos.filter((one) => isoId(one) === id).map(settings.memberOf);
+    return [id, members.join(", ")].filter(Boolean).join(" on ");
+  };
+
+  const mayDownload = !inherits("images") || may("create", "images");
+  const when = (isOffered: boolean, option: Option) => (isOffered ? [option] : []);
+  const local = (isOci: boolean) =>
+    images
+      .filter((one) => (one.properties.type === "oci") === isOci)
+      .map((one): Option => [one.fingerprint, imageLabel(one) + (isVm(one) ? " (virtual machine)" : "")]);
+  const options: Partial<Record<Kind, Option[]>> = {
+    system: [...local(false), ...when(mayDownload, [REMOTE, "From an image server…"])],
+    application: [...when(mayDownload, [REGISTRY, "From a registry…"]), ...local(true)],
+    iso: [
+      ...when(may("create", "storage_volumes"), [UPLOAD, "Upload a file…"]),
+      ...[...new Set(isos.map(isoId))].map((id): Option => [id, isoLabel(id)]),
+    ],
+    backup: backups.map((one) => [one.id, `${one.name}, ${format.time(one.created_at)}, on ${one.target}`]),
+  };
+  const offered = options[kind];
+  const value = (offered?.find(([id]) => id === chosen[kind]) ?? offered?.[0])?.[0] ?? "";
+  const choose = (id: string) => setChosen((old) => ({ ...old, [kind]: id }));
+  const image = images.find((one) => one.fingerprint === value);
+
+  const sourceOf = (): Source => {
+    if (kind === "iso") return { kind, file, volume: isos.find((one) => isoId(one) === value) };
+    if (kind === "disk" || kind === "export") return { kind, file };
+    if (kind === "backup") return { kind, id: value, of: backups.find((one) => one.id === value)?.name ?? "" };
+    if (value === REMOTE) return { kind: "remote", ...remote };
+    if (value === REGISTRY) return { kind: "registry", reference: reference.trim() };
+    return { kind: "image", fingerprint: value, label: image?.aliases[0]?.name ?? value.slice(0, 12) };
+  };
+  const makesVm = kind === "iso" || kind === "disk" || (value === REMOTE ? isRemoteVm : image && isVm(image));
+  const workload: settings.Workload = makesVm ? "vm" : kind === "application" ? "application" : "container";
+  const kinds = (Object.keys(KINDS) as Kind[]).filter(
+    (one) => one !== "backup" || onInstance("can_manage_backups", "*"),
+  );
+
+  const element = (
+    <>
+      <div className="sources" role="radiogroup" aria-label="Source">
+        {kinds.map((one) => (
+          <label key={one}>
+            <input
+              type="radio"
+              name="kind"
+              checked={kind === one}
+              onChange={() => {
+                setKind(one);
+                setFile(undefined);
+              }}
+            />
+            <span>
+              <strong>{KINDS[one][0]}</strong> <small>{KINDS[one][1]}</small>
+            </span>
+          </label>
+        ))}
+      </div>
+      {offered && (
+        <Select
+          label={kind === "iso" ? "Installer" : kind === "backup" ? "Stored backup" : "Image"}
+          required
+          options={offered.length ? offered : [["", "There is none in this project"]]}
+          value={value}
+          onChange={(event) => choose(event.target.value)}
+        />
+      )}
+      {value === REMOTE && <RemoteImageFields isVm={isRemoteVm} setVm={setRemoteVm} onChange={setRemote} />}
+      {value === REGISTRY && (
+        <Input
+          label="Reference"
+          required
+          help="Such as nginx or ghcr.io/owner/app:1"
+          value={reference}
+          onChange={(event) => setReference(event.target.value)}
+        />
+      )}
+      {(!offered || value === UPLOAD) && (
+        <Input
+          key={kind}
+          label="File"
+          type="file"
+          required
+          help={kind === "iso" ? "It is kept as a volume. After the installation, eject it on the instance's page" : ""}
+          onChange={(event) => setFile(event.target.files?.[0])}
+        />
+      )}
+    </>
+  );
+  return { source: sourceOf(), workload, element, choose };
+}
+
+function Part({ title, children }: { title: string; children: ReactNode }) {
   return (
-    <div className="columns">
-      <Select label="Storage pool" name="pool" options={options(pools, root.pool)} />
-      <Input label="Disk size" name="size" placeholder={root.size ?? "The pool's default"} help="For example, 20GiB" />
-      <Select label="Network" name="network" options={options(networks, nic.network ?? nic.parent ?? nic.nictype)} />
-    </div>
+    <fieldset className="card stack">
+      <legend>{title}</legend>
+      {children}
+    </fieldset>
   );
 }
 
-function Protection() {
-  const { isClustered } = useScope();
+/** Return what a restore does beyond creating objects, as sentences. */
+const surprises = (changes: RestoreChange[]) =>
+  changes.flatMap(({ action, kind, name, used_by, warnings }) => [
+    ...(action === "overwrite" ? [`It overwrites the ${kind} ${name}.`] : []),
+    ...(used_by.length ? [`It shares the ${kind} ${name} with ${used_by.join(", ")}.`] : []),
+    ...warnings.map((warning) => `Warning: ${warning}.`),
+  ]);
+
+function Form({ images }: { images: Image[] }) {
+  const scope = useScope();
+  const { api, link, isClustered, may, onInstance, project } = scope;
+  const onward = fields.useOnward();
+  const request = useRequest();
+  const targets = useTargets();
+  const choices = fields.useChoices();
+  const { source, workload, element, choose } = useSource(images, choices.volumes);
+  const [typed, setDraft] = useState(BLANK);
+  const [step, setStep] = useState<[text: string, fraction?: number]>([""]);
+  const [isImported, setImported] = useState(false);
+  const form = useRef<HTMLFormElement>(null);
+  const shownSurprises = useRef("");
+  const change = (changed: Partial<Draft>) => setDraft((old) => ({ ...old, ...changed }));
+
+  // The page sends the later steps, so closing it would leave half of them undone.
+  useEffect(() => {
+    if (!request.isBusy) return;
+    const ask = (event: Event) => event.preventDefault();
+    addEventListener("beforeunload", ask);
+    return () => removeEventListener("beforeunload", ask);
+  }, [request.isBusy]);
+
+  const mayStart = onInstance("can_update_state", "*");
+  const takesProfiles = source.kind !== "disk" && !isComplete(source);
+  const draft = { ...typed, start: typed.start && mayStart, profiles: takesProfiles ? typed.profiles : BLANK.profiles };
+  const bind = fields.binder(draft, change);
+  const profiles = draft.profiles.map((name) => choices.profiles.find((one) => one.name === name));
+  const inherited: Devices = Object.assign({}, ...profiles.map((one) => one?.devices));
+  const [, root] = settings.mainDevices(inherited).root;
+  const pool = draft.pool || root.pool || "";
+  const site = { instance: draft.name, workload, pool, member: draft.target, volumes: choices.volumes };
+
+  const isProtected = !isComplete(source) && (draft.failover || draft.backups);
+  const prerequisites = { queryKey: [api(urls.offsiteBackups.status), "prerequisites"], enabled: isProtected };
+  const { data: known, refetch } = useQuery({ ...prerequisites, queryFn: () => readPrerequisites(scope, project) });
+  /** Return the plan, and what keeps it from being protected. Throws if a field is wrong. */
+  const prepare = (facts?: protection.Prerequisites): [Plan, protection.Problem[]] => {
+    const plan = planOf(draft, source, site, inherited);
+    if (!facts || !isProtected) return [plan, []];
+    const problems = draft.backups ? protection.backupProblems(facts) : [];
+    if (!draft.failover) return [plan, problems];
+    const attached = Object.values(plan.devices)
+      .flatMap((device) => settings.namesakes(choices.volumes, device.pool, settings.volumeName(device)))
+      .filter((one) => settings.isOn(one, draft.target));
+    const group = protection.groupOf(attached, choices.volumes, facts.pools, project);
+    const devices = { ...inherited, ...plan.devices, ...plan.later };
+    return [{ ...plan, group }, [...protection.failoverProblems(facts, [devices]), ...problems]];
+  };
+  let preview: ReturnType<typeof prepare> | undefined;
+  let command: string;
+  try {
+    preview = prepare(known);
+    command = commandsOf({ ...preview[0], name: draft.name || "NAME" }, project, isClustered);
+  } catch (error) {
+    command = `# ${messageOf(error)}`;
+  }
+
+  const approve = (changes: RestoreChange[]) => {
+    const text = surprises(changes).join(" ");
+    if (!text || text === shownSurprises.current) return;
+    shownSurprises.current = text;
+    throw new Error(`Nothing was restored yet. ${text} To go ahead, press Launch again.`);
+  };
+  const run = async () => {
+    const [plan, problems] = prepare(isProtected ? (await refetch({ throwOnError: true })).data : undefined);
+    protection.refuse(problems);
+    await launch(plan, {
+      project,
+      isImported,
+      approve,
+      report: (...reported) => setStep(reported),
+      onKept: () => {
+        if (plan.upload) choose(isoId(plan.upload));
+        else setImported(true);
+      },
+    });
+    onward(link(path`/instances/${plan.name}`));
+  };
+  const onSubmit = (event: FormEvent) => {
+    event.preventDefault();
+    const report = (error: unknown) => {
+      if (!form.current) notify("bad", messageOf(error));
+      throw error;
+    };
+    void request.run(() => run().catch(report), `Created instance ${draft.name}`);
+  };
+
+  const fromProfiles = isComplete(source) ? "As it was" : `${root.pool ?? "None"} (from profiles)`;
   return (
-    <fieldset className="plain">
-      <legend>Protection</legend>
-      <Check label="Prevent its deletion" name="security.protection.delete" value="true" />
-      <Check label="Back it up daily (needs a backup target)" name="backups.schedule" value="@daily" />
-      {isClustered && (
-        <Check
-          label="Fail over if its member fails (needs cluster.healing_threshold)"
-          name="cluster.failover"
-          value="true"
+    <form ref={form} className="launch stack" onSubmit={onSubmit}>
+      <fieldset className="plain stack" disabled={request.isBusy}>
+        <fieldset className="card stack" disabled={isImported}>
+          <legend>What and where</legend>
+          <Input
+            label="Name"
+            required
+            autoFocus
+            pattern="[A-Za-z]([A-Za-z0-9\-]*[A-Za-z0-9])?"
+            maxLength={63}
+            help="Letters, digits and hyphens, starting with a letter"
+            {...bind("name")}
+          />
+          {element}
+          <div className="columns">
+            {targets.length > 0 && (
+              <Select label="Member" options={[["", "Let the cluster choose"], ...targets]} {...bind("target")} />
+            )}
+            <Select label="Storage pool" options={[["", fromProfiles], ...choices.pools]} {...bind("pool")} />
+          </div>
+          {isComplete(source) && <small>It gets the settings, devices and protection that it had.</small>}
+        </fieldset>
+        {!isComplete(source) && (
+          <>
+            <Resources {...{ draft, change, workload, inherited, choices }} />
+            {may("view", "storage_volumes") && (
+              <Part title="Volumes">
+                <fields.RowList
+                  noun="volume"
+                  rows={draft.volumes}
+                  blank={fields.BLANK_VOLUME}
+                  onChange={(volumes) => change({ volumes })}
+                >
+                  {(props) => <fields.VolumeFields {...props} site={site} pools={choices.pools} />}
+                </fields.RowList>
+              </Part>
+            )}
+            {settings.permits(choices.restrictions, "devices.proxy") && <Ports {...{ draft, change, workload }} />}
+            {source.kind !== "iso" && <Inside {...{ draft, change, workload }} />}
+            <Part title="Protection">
+              {isClustered && <Flag label="Fail over if its member fails" name="failover" {...{ draft, change }} />}
+              {draft.failover && <FailoverCost threshold={known?.server?.[protection.THRESHOLD]} />}
+              <Flag label="Back it up daily" name="backups" {...{ draft, change }} />
+              <Flag label="Prevent its deletion" name="keep" {...{ draft, change }} />
+              <Problems problems={preview?.[1] ?? []} />
+              {!!preview?.[0].group.length && (
+                <Notice kind="info">
+                  It shares volumes with {preview[0].group.join(", ")}, which get failover too.
+                </Notice>
+              )}
+            </Part>
+          </>
+        )}
+        {takesProfiles && choices.profiles.length > 1 && <Profiles {...{ draft, change, choices }} />}
+      </fieldset>
+      <details className="card">
+        <summary>Equivalent commands</summary>
+        <pre className="commands">{command}</pre>
+      </details>
+      <div className="stack save sticky">
+        {request.error && (
+          <Notice kind="bad">
+            <p>{request.error}</p>
+            {isImported && (
+              <p>
+                Its data has arrived, and is kept. Launch it again from here, or{" "}
+                <Link to={link(path`/instances/${draft.name}`)}>open {draft.name}</Link>.
+              </p>
+            )}
+          </Notice>
+        )}
+        <div className="row">
+          <button className="primary" aria-busy={request.isBusy} disabled={request.isBusy || choices.isLoading}>
+            Launch
+          </button>
+          {mayStart && !request.isBusy && <Flag label="Start it" name="start" {...{ draft, change }} />}
+          {request.isBusy && (
+            <>
+              <span role="status">{step[0]}</span>
+              {step[1] === undefined ? (
+                <LatestProgress description="Creating instance" />
+              ) : (
+                <progress aria-label={step[0]} value={step[1]} />
+              )}
+            </>
+          )}
+        </div>
+      </div>
+    </form>
+  );
+}
+
+interface Props {
+  draft: Draft;
+  change: (fields: Partial<Draft>) => void;
+}
+type WithWorkload = Props & { workload: settings.Workload };
+
+function Flag({
+  label,
+  name,
+  draft,
+  change,
+}: Props & { label: string; name: "failover" | "backups" | "keep" | "start" }) {
+  return <Check label={label} checked={draft[name]} onChange={(event) => change({ [name]: event.target.checked })} />;
+}
+
+function Resources({
+  draft,
+  change,
+  workload,
+  inherited,
+  choices,
+}: WithWorkload & { inherited: Devices; choices: fields.Choices }) {
+  const bind = fields.binder(draft, change);
+  const makesVm = workload === "vm";
+  const { root, nic } = settings.mainDevices(inherited);
+  const config = Object.assign(
+    {},
+    ...draft.profiles.map((name) => choices.profiles.find((one) => one.name === name)?.config),
+  );
+  const network = settings.networkOf(nic[1]) ?? nic[1].nictype ?? "None";
+  return (
+    <Part title="Resources">
+      <div className="cells">
+        <Input label="CPUs" placeholder={config["limits.cpu"] ?? (makesVm ? "1" : "No limit")} {...bind("cpus")} />
+        <fields.SizeInput
+          label="Memory"
+          initial={draft.memory}
+          placeholder={settings.showSize(config["limits.memory"]) || (makesVm ? "1 GiB" : "No limit")}
+          onChange={(memory) => change({ memory })}
+        />
+        <fields.SizeInput
+          label="Disk size"
+          initial={draft.size}
+          placeholder={settings.showSize(root[1].size) || "Default"}
+          onChange={(size) => change({ size })}
+        />
+      </div>
+      <div className="columns">
+        <Select
+          label="Network"
+          options={[["", `${network} (from profiles)`], ...choices.networks]}
+          {...bind("network")}
+        />
+        {makesVm && (
+          <Select
+            label="Firmware"
+            options={[
+              ["", "Default (UEFI with Secure Boot)"],
+              ["uefi", "UEFI without Secure Boot"],
+              ["bios", "Legacy BIOS"],
+            ]}
+            {...bind("firmware")}
+          />
+        )}
+      </div>
+    </Part>
+  );
+}
+
+function Ports({ draft, change, workload }: WithWorkload) {
+  return (
+    <Part title="Published ports">
+      <fields.RowList noun="port" rows={draft.ports} blank={fields.BLANK_PORT} onChange={(ports) => change({ ports })}>
+        {(props) => <fields.PortFields {...props} isVm={workload === "vm"} />}
+      </fields.RowList>
+      {workload === "vm" && draft.ports.length > 0 && (
+        <Input
+          label="Static IPv4 address"
+          required
+          help="The ports of a virtual machine lead to an unused address of its bridge"
+          {...fields.binder(draft, change)("address")}
         />
       )}
-    </fieldset>
+    </Part>
+  );
+}
+
+/** The fields for what runs in the instance. */
+function Inside({ draft, change, workload }: WithWorkload) {
+  const bind = fields.binder(draft, change);
+  return (
+    <>
+      {workload !== "vm" && (
+        <Part title="Environment">
+          {workload === "application" && <Input label="Command" placeholder="That of the image" {...bind("command")} />}
+          <fields.RowList
+            noun="variable"
+            rows={draft.variables}
+            blank={fields.BLANK_VARIABLE}
+            onChange={(variables) => change({ variables })}
+          >
+            {(props) => <fields.VariableFields {...props} />}
+          </fields.RowList>
+        </Part>
+      )}
+      {workload !== "application" && (
+        <Part title="Login">
+          <TextArea
+            label="Public SSH keys"
+            rows={2}
+            placeholder="ssh-ed25519 AAAA…"
+            help="One per line. The image needs cloud-init and an SSH server"
+            {...bind("sshKeys")}
+          />
+          <div className="columns">
+            <Input label="SSH user" placeholder="root" {...bind("sshUser")} />
+            <TextArea label="cloud-init user data" rows={2} placeholder="#cloud-config" {...bind("userData")} />
+          </div>
+        </Part>
+      )}
+    </>
+  );
+}
+
+function Profiles({ draft, change, choices }: Props & { choices: fields.Choices }) {
+  const set = (name: string, isOn: boolean) =>
+    change({ profiles: [...draft.profiles.filter((one) => one !== name), ...(isOn ? [name] : [])] });
+  return (
+    <Part title="Profiles">
+      <div className="row">
+        {choices.profiles.map(({ name }) => (
+          <Check
+            key={name}
+            label={name}
+            checked={draft.profiles.includes(name)}
+            onChange={(event) => set(name, event.target.checked)}
+          />
+        ))}
+      </div>
+    </Part>
   );
 }

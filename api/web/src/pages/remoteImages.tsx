@@ -1,7 +1,7 @@
 /** The form fields that name an image on an image server. */
 
 import { useQuery } from "@tanstack/react-query";
-import { useState } from "react";
+import { useEffect, useState } from "react";
 import { call } from "../api/client";
 import type { OfferedImage } from "../api/types";
 import * as urls from "../api/urls";
@@ -19,11 +19,25 @@ export function remoteSource(text: (name: string) => string) {
   return { type: "image", mode: "pull", ...server, alias: text("remote"), image_type: typeOf(text("vm")) };
 }
 
-export function RemoteImageFields({ isVm, setVm }: { isVm: boolean; setVm: (isVm: boolean) => void }) {
+export interface RemoteImage {
+  server: string;
+  protocol: string;
+  alias: string;
+}
+
+interface Props {
+  isVm: boolean;
+  setVm: (isVm: boolean) => void;
+  /** It must be the same function in each rendering. */
+  onChange?: (image: RemoteImage) => void;
+}
+
+export function RemoteImageFields({ isVm, setVm, onChange }: Props) {
   const { api } = useScope();
   const [server, setServer] = useState("https://images.lxd.canonical.com");
   const [protocol, setProtocol] = useState("simplestreams");
   const [name, setName] = useState("");
+  useEffect(() => onChange?.({ server, protocol, alias: name.trim() }), [onChange, server, protocol, name]);
   // The daemon contacts a server only when the user asks for it.
   const list = useQuery({
     queryKey: [api(urls.images.remote), server, protocol],
