@@ -9,14 +9,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from lxdnode.drivers.config import is_true
-from lxdnode.node.auth.identities import display_name
+from lxdnode.node.auth.identities import display_name, is_email_trusted
 from lxdnode.node.auth.identity import Identity, IdentityKind
 from lxdnode.node.auth.records import IDENTITIES, OIDC, PASSWORD, TLS, IdentityRecord
 from lxdnode.node.certificates.records import CERTIFICATES, TOKENS, Certificate, Token
 from lxdnode.node.errors import Invalid, not_found
-from lxdnode.node.settings.oidc import TRUST_EMAIL
-from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Tx, View
 
 METHODS = {OIDC: IdentityKind.OIDC, PASSWORD: IdentityKind.PASSWORD, TLS: IdentityKind.CERTIFICATE}
@@ -69,7 +66,7 @@ def check_method(method: str) -> None:
 def get(view: View, method: str, id: str) -> Entry | None:
     """Return the identity with this ID, or None."""
     record = view.get(IDENTITIES, id, method)
-    if method == OIDC and record and not (record.is_email_verified or is_true(value_of(view, 0, TRUST_EMAIL))):
+    if method == OIDC and record and not is_email_trusted(view, record):
         record = msgspec.structs.replace(record, email="")
     if method != TLS:
         return Entry(method, id, record.name or display_name(record), record) if record else None

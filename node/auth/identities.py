@@ -5,9 +5,12 @@ from contextlib import AbstractContextManager
 
 import msgspec
 
+from lxdnode.drivers.config import is_true
 from lxdnode.node.auth.identity import IdentityKind
 from lxdnode.node.auth.records import IDENTITIES, OIDC, IdentityRecord
 from lxdnode.node.errors import Forbidden
+from lxdnode.node.settings.oidc import TRUST_EMAIL
+from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.lifecycle_events import attributed_to
 from lxdnode.node.store.tables import Tx, View
 
@@ -27,6 +30,8 @@ class User(msgspec.Struct, frozen=True, kw_only=True):
     provider_groups: list[str] = []
     issued_at: float = 0
     is_email_verified: bool = False
+    is_email_denied: bool = False
+    """The provider says that the user's address is not verified, as opposed to saying nothing."""
 
     @property
     def id(self) -> str:
@@ -39,6 +44,11 @@ class User(msgspec.Struct, frozen=True, kw_only=True):
         return f"{IdentityKind.OIDC}:{self.id}"
 
 
+def is_email_trusted(view: View, record: IdentityRecord) -> bool:
+    """Return whether the email address in an OIDC user's record names that user."""
+    return record.is_email_verified or is_true(value_of(view, 0, TRUST_EMAIL))
+
+
 def login_change(view: View, user: User) -> IdentityRecord | None:
     """Return a user's record as a verified token would leave it, or None if nothing needs to be written.
 
@@ -49,7 +59,8 @@ def login_change(view: View, user: User) -> IdentityRecord | None:
         return None
     base = old or IdentityRecord(issuer=user.issuer, subject=user.subject)
     new = msgspec.structs.replace(base, name=user.name or base.name, provider_groups=user.provider_groups)
-    if user.email or not base.is_email_verified:  # A token need not repeat a verified address.
+    # A token need not repeat the address.
+    if user.email or user.is_email_denied or not is_email_trusted(view, base):
         new = msgspec.structs.replace(new, email=user.email, is_email_verified=user.is_email_verified)
     return None if new == old else msgspec.structs.replace(new, issued_at=user.issued_at)
 

@@ -148,13 +148,15 @@ class Provider:
         names = (_text(claims.get(claim)) for claim in ("name", "preferred_username"))
         email = _text(claims.get("email"))
         is_verified = bool(email) and claims.get("email_verified") in (True, "true")
-        is_trusted = self.settings.trusts_email and claims.get("email_verified") not in (False, "false")
+        is_denied = claims.get("email_verified") in (False, "false")
+        is_trusted = self.settings.trusts_email and not is_denied
         return User(
             issuer=self.settings.issuer,
             subject=claims["sub"],
             name=next((name for name in names if name and "@" not in name), ""),
             email=email if is_verified or is_trusted else "",
             is_email_verified=is_verified,
+            is_email_denied=is_denied,
             provider_groups=sorted(set(map(_text, groups)) - {""}),
             issued_at=claims["iat"],
         )

@@ -1,6 +1,8 @@
 """A real OpenID Connect provider, npm's oidc-provider, and a cluster that trusts it."""
 
+import base64
 import fcntl
+import hashlib
 import json
 import re
 import ssl
@@ -12,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
-from urllib.parse import urlencode
+from urllib.parse import parse_qs, urlencode, urlsplit
 
 from joserfc import jwt
 from joserfc.jwk import RSAKey
@@ -131,16 +133,34 @@ class Provider:
         present = {name: value for name, value in claims.items() if value is not None}
         return jwt.encode({"alg": "RS256", "kid": self.key.kid}, present, self.key)
 
-    def approve(self, url: str, user: str) -> str:
-        """Submit the provider's forms as a user, and return the URL to which it redirects in the end, if any."""
+    def issue(self, user: str) -> dict[str, str]:
+        """Log a user in to the client `cli`, and return the provider's own `access_token` and `id_token`."""
+        client = {"client_id": "cli", "redirect_uri": f"{OTHER_SITE}/oidc/callback"}
+        verifier = "v" * 43
+        challenge = base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest()).decode().rstrip("=")
+        request = {"response_type": "code", "scope": "openid email groups", "code_challenge_method": "S256"}
+        callback = self.approve(f"{self.issuer}/auth?{urlencode(client | request)}&code_challenge={challenge}", user)
+        code = parse_qs(urlsplit(callback).query)["code"][0]
+        form = urlencode(client | {"grant_type": "authorization_code", "code": code, "code_verifier": verifier})
+        with (
+            network_namespace(f"/run/netns/{self.process.host.namespace}"),
+            self._browser().open(f"{self.issuer}/token", form.encode(), scaled_timeout(60)) as response,
+        ):
+            return dict(json.load(response))
+
+    def _browser(self) -> urllib.request.OpenerDirector:
         context = ssl.create_default_context(cafile=self.authority)
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        browser = urllib.request.build_opener(
+        return urllib.request.build_opener(
             urllib.request.ProxyHandler({}),
             urllib.request.HTTPSHandler(context=context),
             urllib.request.HTTPCookieProcessor(),
             _StopAtCallback(),
         )
+
+    def approve(self, url: str, user: str) -> str:
+        """Submit the provider's forms as a user, and return the URL to which it redirects in the end, if any."""
+        browser = self._browser()
         data = None
         with network_namespace(f"/run/netns/{self.process.host.namespace}"):
             for _ in range(8):

@@ -194,6 +194,17 @@ def test_bad_tokens_are_refused(cluster: Cluster, provider: Provider) -> None:
     assert found == {"good": 200} | dict.fromkeys(bad, 401)
 
 
+def test_id_and_logout_tokens_give_no_access(cluster: Cluster, provider: Provider) -> None:
+    provider.set_user("ida", STAFF)
+    issued = provider.issue("ida")
+    assert status(cluster[2], issued["access_token"]) == 200
+    configure(cluster, {"oidc.audience": ""})  # The client is then the audience, as it is of these tokens.
+    logout = provider.token("ida", aud="cli", events={"http://schemas.openid.net/event/backchannel-logout": {}})
+    for token in (issued["id_token"], logout):
+        with pytest.raises(ApiError, match="is no access token"):
+            bearer(token).call(cluster[2], "GET", "/1.0/profiles")
+
+
 def test_blocked_user_is_refused_whatever_the_provider_says(cluster: Cluster, provider: Provider) -> None:
     secret = log_in(cluster[1], provider, "erin")
     cluster[1].patch("/1.0/auth/identities/oidc/erin@example.org", {"blocked": True})

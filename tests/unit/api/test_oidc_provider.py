@@ -12,7 +12,7 @@ from joserfc import jwt
 from joserfc.jwk import ECKey
 
 from lxdnode.node.auth import directory
-from lxdnode.node.auth.identities import display_name
+from lxdnode.node.auth.identities import display_name, record_login
 from lxdnode.node.auth.oidc_jwt import is_access_token
 from lxdnode.node.auth.oidc_provider import KEYS_MAX_AGE, Provider
 from lxdnode.node.auth.records import IDENTITIES, OIDC, IdentityRecord
@@ -23,7 +23,8 @@ from lxdnode.node.http import client as http_client
 from lxdnode.node.http.connection import HttpResponse
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.settings import db as settings_db
-from lxdnode.node.settings.oidc import OidcSettings
+from lxdnode.node.settings.oidc import TRUST_EMAIL, OidcSettings
+from lxdnode.node.settings.records import CLUSTER, SETTINGS, Setting
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import State
 
@@ -138,6 +139,28 @@ async def test_administrator_can_trust_addresses_that_are_not_denied(
     site.client = Provider(msgspec.structs.replace(site.client.settings, trusts_email=True), Proxies)
     claims = {"sub": "eve", "iat": 0, "email": "boss@example.org", "email_verified": verified}
     assert (await site.client.user(claims, "token")).email == expected
+
+
+@pytest.mark.parametrize(
+    ("trusts_email", "later", "expected"),
+    [
+        (False, {}, "boss@example.org"),
+        (True, {}, "boss@example.org"),
+        (False, {"email": "boss@example.org"}, "boss@example.org"),
+        (False, {"email": "boss@example.org", "email_verified": False}, ""),
+        (False, {"email": "eve@example.org", "email_verified": False}, ""),
+        (True, {"email": "boss@example.org", "email_verified": False}, ""),
+    ],
+)
+async def test_address_names_its_user_until_the_provider_denies_it(
+    site: Site, trusts_email: bool, later: dict[str, Any], expected: str
+) -> None:
+    site.client = Provider(msgspec.structs.replace(site.client.settings, trusts_email=trusts_email), Proxies)
+    tx = Tx(State())
+    tx.put(SETTINGS, TRUST_EMAIL, Setting(value=str(trusts_email).lower()), CLUSTER)
+    for claims in ({"email": "boss@example.org", "email_verified": None if trusts_email else True}, later):
+        record_login(tx, await site.client.user({"sub": "eve", "iat": 0, **claims}, "token"))
+    assert [entry.trusted_name for entry in directory.list_all(tx)] == [expected]
 
 
 def test_chosen_name_does_not_capture_a_grant() -> None:
