@@ -4,6 +4,7 @@ import os
 import socket
 import sys
 from contextlib import suppress
+from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote, urlsplit
 
@@ -45,8 +46,13 @@ def ui(context: click.Context, /, directory: str | None, address: str | None) ->
         if not (sys.stdin.isatty() and sys.stdout.isatty()):
             click.echo(_NO_ACCOUNT, err=True)
         elif name := ask(client, "Name for an administrator's account with a password (empty for a single login)"):
-            invite(client, site, {"name": name, "role": "admin"})
-            return
+            try:
+                invite(client, site, {"name": name, "role": "admin"})
+                return
+            except ApiError as error:
+                if error.code != HTTPStatus.SERVICE_UNAVAILABLE:  # A single login works without quorum.
+                    raise
+                click.echo(escape_unprintable(f"Warning: cannot create the account now: {error}"), err=True)
     link = client.request("POST", "/1.0/logins")
     if link["local"]:
         click.echo(_LOCAL_NOTE, err=True)
