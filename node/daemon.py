@@ -33,6 +33,7 @@ from lxdnode.node.auth import attachments
 from lxdnode.node.auth.groups import drop_orphaned_permissions
 from lxdnode.node.auth.password_logins import PasswordLogins
 from lxdnode.node.background import background_tasks
+from lxdnode.node.certificates.tokens import revoke_of_suspended_accounts
 from lxdnode.node.cluster import resync, voters
 from lxdnode.node.cluster.leave import ClusterLeave
 from lxdnode.node.cluster.membership import Membership
@@ -387,6 +388,7 @@ def _admit(tx: Tx) -> None:
     failover_policy.check_transaction(tx)
     placement_groups.update_memberships(tx)
     drop_orphaned_permissions(tx)
+    revoke_of_suspended_accounts(tx)
 
 
 def _manage_disk_reserve(path: Path) -> None:

@@ -17,7 +17,7 @@ from lxdnode.node.auth import accounts, common_roles, directory, password_logins
 from lxdnode.node.auth.password_logins import Attempt, SecondFactorNeeded
 from lxdnode.node.auth.records import PASSWORD
 from lxdnode.node.certificates import tokens
-from lxdnode.node.errors import Forbidden, Invalid
+from lxdnode.node.errors import Forbidden, Invalid, Unavailable
 from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.timeutil import to_datetime
@@ -71,11 +71,15 @@ class InvitationInfo(msgspec.Struct):
 
 
 class CredentialsPost(msgspec.Struct, kw_only=True):
-    """A password and the `code` of the second factor. `totp_key` is the base32 key of a new second factor."""
+    """A password and the `code` of the second factor. `totp_key` is the base32 key of a new second factor.
+
+    `browser` is a random value that the client keeps. After a login with it, others' failures cause no wait.
+    """
 
     password: str = ""
     code: str = ""
     totp_key: str = ""
+    browser: str = ""
 
 
 class AcceptPost(CredentialsPost):
@@ -160,6 +164,9 @@ async def log_in(request: ApiRequest) -> Response:
     _check_own_site(request)
     body = await request.json(PasswordPost)
     await request.view()
+    if request.stale is not None and request.node.log.status().leader is None:
+        # Otherwise the right password would count as a failure, and its error would differ from that of a wrong one.
+        raise Unavailable('A password works only while the cluster has quorum. Run "lxd-node ui" on this member')
     try:
         secret, _login = await request.services.password_logins.log_in(body.name, _attempt(request, body))
     except SecondFactorNeeded:
@@ -175,4 +182,4 @@ def _check_own_site(request: ApiRequest) -> None:
 def _attempt(request: ApiRequest, body: CredentialsPost) -> Attempt:
     address = request.caller.peer.address
     source = address_prefix(address.rpartition(":")[0].strip("[]"))
-    return Attempt(body.password, body.code, body.totp_key, address, source)
+    return Attempt(body.password, body.code, body.totp_key, address, source, body.browser)

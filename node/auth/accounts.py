@@ -45,6 +45,7 @@ _MANAGING = (
     Entitlement.CREATE_IDENTITIES,
     Entitlement.EDIT_IDENTITIES,
     Entitlement.EDIT_GROUPS,
+    Entitlement.CREATE_MAPPINGS,
     Entitlement.EDIT_MAPPINGS,
 )
 """Each of these lets its holder become an administrator."""

@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from lxdnode.node.auth.identity import Caller, IdentityKind
-from lxdnode.node.auth.records import LOGINS, Login
+from lxdnode.node.auth.records import CREDENTIALS, LOGINS, Login
 from lxdnode.node.errors import Forbidden, Invalid, NotFound
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx, View
@@ -221,7 +221,15 @@ def revoke_single_sign_on(tx: Tx) -> None:
 
 
 def revoke_all(tx: Tx, author: str = "") -> None:
-    """Delete all logins, or those of one requestor, so that they stay invalid even if it is trusted again later."""
+    """Delete all logins and invitations, or those of one requestor, so that trusting it again revives none."""
     for id, login in list(tx.all(LOGINS)):
         if author in ("", login.author):
             tx.delete(LOGINS, id)
+    revoke_invitations(tx, author)
+
+
+def revoke_invitations(tx: Tx, author: str = "") -> None:
+    """Delete all unused invitations to accounts, or those that one requestor has issued. The accounts stay."""
+    for id, credentials in list(tx.all(CREDENTIALS)):
+        if credentials.invitation and author in ("", credentials.invitation.author):
+            tx.put(CREDENTIALS, id, msgspec.structs.replace(credentials, invitation=None))

@@ -23,7 +23,7 @@ from lxdnode.node.store.tables import Tx, View
 T = TypeVar("T")
 logger = structlog.get_logger(__name__)
 _CONCURRENT_HASHES = 2
-_KNOWN_SOURCES = 10
+_KNOWN_SOURCES = 20
 _REFUSED = "The name, password or code is wrong, or the code has been used. An administrator can reset your account"
 _INVALID_INVITATION = "This invitation is invalid, has expired or has been used. Ask an administrator for a new one"
 
@@ -35,6 +35,7 @@ class Attempt(NamedTuple):
         totp_key: A new second factor, for which `code` is the proof, or "".
         address: The client's address, for the history.
         source: The network that the client controls: its IPv4 address, or its IPv6 prefix.
+        browser: A random value that the browser keeps, or "". It gives no access, but tells the browser from others.
     """
 
     password: str
@@ -42,6 +43,12 @@ class Attempt(NamedTuple):
     totp_key: str
     address: str
     source: str
+    browser: str
+
+    @property
+    def sources(self) -> list[str]:
+        """The attempt's entries in `Credentials.sources`, the most specific first."""
+        return [logins.hash_of(self.browser), self.source] if self.browser else [self.source]
 
 
 class SecondFactorNeeded(Forbidden):
@@ -74,7 +81,7 @@ class PasswordLogins:
         """Verify a password and a code.
 
         Raises:
-            Forbidden: Something is wrong. Neither the message nor the time taken tells what.
+            Forbidden: Something is wrong. The message does not tell what, nor the time whether the account exists.
             SecondFactorNeeded: Repeat the attempt with a `totp_key`.
             OverBudget: It comes too soon after failed ones.
             Unavailable: There is no quorum, without which a code could be used on several members.
@@ -83,8 +90,10 @@ class PasswordLogins:
         view = self._store.view()
         id = accounts.find(view, name) or ""
         known = view.get(CREDENTIALS, id) or Credentials()
-        counters = throttle.counters_of(name, attempt.source, known.sources)
-        codes = [throttle.code_counter(name)]
+        account = logins.hash_of(f"{known.password_hash} {name}")  # A new password starts without waits.
+        source = next((source for source in attempt.sources if source in known.sources), attempt.source)
+        counters = throttle.counters_of(account, source, known.sources)
+        codes = [throttle.code_counter(account)]
         self._throttle.check([*counters, *codes], trio.current_time())
         self._throttle.add(counters, trio.current_time())
         password = attempt.password[: accounts.MAX_PASSWORD_LENGTH + 1]
@@ -160,7 +169,7 @@ def _enrolled(tx: Tx, id: str, record: IdentityRecord, credentials: Credentials,
 
 
 def _start_session(tx: Tx, id: str, credentials: Credentials, attempt: Attempt, secret: str) -> Login:
-    sources = [attempt.source, *(source for source in credentials.sources if source != attempt.source)]
+    sources = list(dict.fromkeys([*attempt.sources, *credentials.sources]))
     tx.put(CREDENTIALS, id, msgspec.structs.replace(credentials, sources=sources[:_KNOWN_SOURCES]))
     until = time.time() + 3600 * int(value_of(tx, 0, LOGIN_EXPIRY))
     login = logins.new_session(accounts.author_of(id), secret, until)

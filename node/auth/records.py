@@ -76,7 +76,7 @@ class Credentials(Record, frozen=True):
         password_hash: In PHC format, or "" until an invitation is accepted.
         totp_key: The key of the second factor in base32, or "".
         last_step: The time step of the last code that was used. No earlier or equal one is accepted.
-        sources: The networks from which it has last logged in, newest first.
+        sources: The networks and the hashed browsers from which it has last logged in, newest first.
     """
 
     password_hash: str = ""

@@ -34,7 +34,8 @@ Counter = tuple[Rule, str]
 def counters_of(account: str, source: str, known_sources: Collection[str]) -> list[Counter]:
     """Return the counters of an attempt to log in to an account, which need not exist.
 
-    Failures from elsewhere or with other names do not count at a source from which the account has logged in.
+    Failures from elsewhere or with other names do not count at a source from which the account has logged in. Such a
+    source can be a browser, because a stranger may share the person's address, as behind NAT or a proxy.
     """
     own = [(_PAIR, f"{source} {account}")]
     return own if source in known_sources else [*own, (_SOURCE, source), (_ACCOUNT, account)]

@@ -13,15 +13,17 @@ from typing import Any
 import msgspec
 
 from lxdnode.drivers.errors import with_remedy
-from lxdnode.node.auth import logins
+from lxdnode.node.auth import accounts, logins
 from lxdnode.node.auth.grants import ADMIN, Entitlement, Grants
-from lxdnode.node.auth.identity import Identity
+from lxdnode.node.auth.identity import Identity, IdentityKind
+from lxdnode.node.auth.records import CREDENTIALS, GROUPS, IDENTITIES, LOGINS
 from lxdnode.node.auth.trust import is_revoked
 from lxdnode.node.certificates.records import JOIN_TOKENS, TOKEN_TABLES, TOKENS, Token
 from lxdnode.node.errors import AlreadyExists, Forbidden, not_found
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import RUNNING, STATUSES
+from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Table, Tx, View
 from lxdnode.node.timeutil import to_datetime
@@ -84,7 +86,8 @@ def issue_for_join(tx: Tx, id: str, token: Token) -> None:
 
 
 def revoke_issued_by(tx: Tx, issuer: str) -> None:
-    """Delete the tokens of an issuer, so that they stay invalid even if it is trusted again later."""
+    """Delete the tokens and invitations of an issuer, so that they stay invalid even if it is trusted again later."""
+    logins.revoke_invitations(tx, issuer)
     for table in TOKEN_TABLES:
         for id, token in list(tx.all(table)):
             if token.issuer == issuer:
@@ -95,6 +98,23 @@ def revoke_with_logins(tx: Tx, issuer: str) -> None:
     """Delete the tokens and the browser logins of a client that is no longer trusted."""
     revoke_issued_by(tx, issuer)
     logins.revoke_all(tx, issuer)
+
+
+def revoke_of_suspended_accounts(tx: Tx) -> None:
+    """Delete the tokens and logins of the accounts that lack a required second factor, before `tx` can revive them.
+
+    They stopped working with a promotion or a stricter setting, so their user could not even log out.
+    """
+    if not any(table in (IDENTITIES.name, GROUPS.name, SETTINGS.name) for table, _group, _id in tx.written_keys):
+        return
+    before = tx.peek
+    issuers = {login.author for _id, login in before.all(LOGINS)}
+    issuers |= {token.issuer for table in TOKEN_TABLES for _id, token in before.all(table)}
+    issuers |= {one.invitation.author for _id, one in before.all(CREDENTIALS) if one.invitation}
+    for issuer in sorted(issuers):
+        kind, _, id = issuer.partition(":")
+        if kind == IdentityKind.PASSWORD and accounts.grants(before, id) is None:
+            revoke_with_logins(tx, issuer)
 
 
 def revoke(tx: Tx, id: str) -> None:

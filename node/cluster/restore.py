@@ -53,6 +53,7 @@ from lxdnode.node.settings.keys import (
     METRICS_AUTHENTICATION,
     ORIGIN,
     PASSWORD,
+    SECOND_FACTOR,
     TRUST_CA,
 )
 from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SECRET_GROUP, SETTINGS, Setting, member_group
@@ -254,6 +255,11 @@ def _keep_common_trust(tx: Tx, present: View) -> None:
     for key in (METRICS_AUTHENTICATION, TRUST_CA):
         if present.get(SETTINGS, key, CLUSTER_EXTRA) is None:
             tx.delete(SETTINGS, key, CLUSTER_EXTRA)
+    for key in (SECOND_FACTOR, oidc.TRUST_EMAIL):
+        if setting := present.get(SETTINGS, key, CLUSTER):
+            tx.put(SETTINGS, key, setting, CLUSTER)
+        else:
+            tx.delete(SETTINGS, key, CLUSTER)
     for keys in ({PASSWORD}, {ORIGIN}, candid.KEYS, oidc.TRUST_KEYS):
         if any(tx.get(SETTINGS, key, CLUSTER) != present.get(SETTINGS, key, CLUSTER) for key in keys):
             for key in keys:
@@ -283,3 +289,4 @@ def _keep_common_roles(tx: Tx, present: View) -> None:
         tx.delete(CREDENTIALS, id)
     for id, credentials in present.all(CREDENTIALS):
         tx.put(CREDENTIALS, id, credentials)
+    logins.revoke_invitations(tx)

@@ -87,6 +87,9 @@ def test_account_follows_its_roles(cluster: Cluster) -> None:
 
     cluster[1].post("/1.0/auth/grants", {"identity": "password/bob", "role": "admin"})
     assert user_of(viewer, cluster[3]) == ""
+    for rule in ("none", ""):
+        cluster[1].patch("/1.0", {"config": {"core.ui_second_factor": rule}})
+        assert user_of(viewer, cluster[3]) == "", "an ended session does not come back"
     assert log_in(cluster[3], "bob") == {"secret": "", "needs_second_factor": True}
     admin = browser_of(log_in(cluster[3], "bob", totp_key=TOTP_KEY, code=totp_code()))
     assert user_of(viewer, cluster[3]) == "", "its password alone has opened that session"

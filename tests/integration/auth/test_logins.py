@@ -1,8 +1,10 @@
 """Browser logins and the web UI's responses, on a cluster."""
 
 import json
+import pty
 import re
 import signal
+import subprocess
 from collections.abc import Iterator
 from http.client import HTTPConnection
 from pathlib import Path
@@ -10,13 +12,15 @@ from typing import Any
 
 import pytest
 
-from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.accounts import PASSWORD
+from tests.harness.daemons import LXD_NODE, Cluster, Daemon, within
 from tests.harness.projects import create
 from tests.harness.restricted import Client
 
 pytestmark = pytest.mark.slow
 
 REDEEM = "/1.0/logins/redeem"
+INVITATIONS = "/1.0/auth/invitations"
 STRANGER = Client()
 UPGRADE = {
     "Upgrade": "websocket",
@@ -202,6 +206,18 @@ def test_login_has_the_current_rights_of_its_requestor(cluster: Cluster, contain
     assert STRANGER.request(member, "POST", REDEEM, {"token": unused["token"]})[0] == 403
 
 
+def first_ui_on_terminal(member: Daemon) -> bytes:
+    """Return what `lxd-node ui` prints to a user who accepts its offer of an account."""
+    ours, theirs = pty.openpty()
+    with open(ours, "r+b", buffering=0) as user, open(theirs, "r+b", buffering=0) as terminal:
+        user.write(b"ann\n")
+        argv = [*(member.host.enter if member.host else []), str(LXD_NODE), "ui"]
+        subprocess.run(argv, env=member.environment, stdin=terminal, stdout=terminal, stderr=terminal, timeout=120)
+        shown = user.read(4096)
+    assert b"Name for an administrator's account" in shown
+    return shown
+
+
 @pytest.mark.release
 def test_login_without_quorum_is_local_to_the_member(cluster: Cluster, container: str, tmp_path: Path) -> None:
     member, others, earlier = cluster[2], (cluster[1], cluster[3]), log_in(cluster[2])
@@ -212,6 +228,9 @@ def test_login_without_quorum_is_local_to_the_member(cluster: Cluster, container
         with earlier.events(member, "type=health") as events:
             assert next(event for event in events if not event["metadata"]["has_quorum"])
         assert client.request(member, "POST", "/1.0/logins")[0] == 503
+        guess = {"name": "ann", "password": "not counted"}
+        assert [STRANGER.request(member, "POST", "/1.0/logins/password", guess)[0] for _ in range(4)] == [503] * 4
+        assert b"#login=" in first_ui_on_terminal(member)
         printed = member.command("ui")
         assert b"valid only on this member" in printed.stderr
         token = printed.stdout.decode().strip().partition("#login=")[2]
@@ -234,10 +253,20 @@ def test_login_without_quorum_is_local_to_the_member(cluster: Cluster, container
 @pytest.mark.own_cluster
 def test_forced_removal_and_restore_revoke_all_logins(cluster: Cluster, tmp_path: Path) -> None:
     member, browser = cluster[1], log_in(cluster[3])
+    tokens = [
+        {"token": member.post(INVITATIONS, {"name": name, "role": "viewer"})["path"].partition("=")[2]}
+        for name in ("ann", "bob")
+    ]
+    STRANGER.call(member, "POST", f"{INVITATIONS}/accept", tokens[0] | {"password": PASSWORD})
     member.command("cluster", "backup", str(tmp_path / "backup"))
+    assert b"argon2" not in member.command("store", "dump", str(tmp_path / "backup")).stdout
     member.delete("/1.0/cluster/members/m3?force=1")
+    assert STRANGER.request(member, "POST", f"{INVITATIONS}/show", tokens[1])[0] == 403
     assert not is_trusted(browser, member)
     for other in (cluster[2], cluster[3]):
         other.kill()
     member.command("cluster", "restore", "--yes", str(tmp_path / "backup"))
     assert not is_trusted(browser, member)
+    assert STRANGER.request(member, "POST", f"{INVITATIONS}/show", tokens[1])[0] == 403
+    session = STRANGER.call(member, "POST", "/1.0/logins/password", {"name": "ann", "password": PASSWORD})
+    assert browser_with(session["secret"]).call(member, "GET", "/1.0/profiles")

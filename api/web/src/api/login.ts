@@ -6,6 +6,7 @@ import type { Server } from "./types";
 import * as urls from "./urls";
 
 const PENDING = "lxd-node.pending-login";
+const BROWSER = "lxd-node.browser";
 
 /** Leave for the identity provider. What only this tab knows keeps anyone else from finishing the login, or forcing one. */
 export async function beginSingleSignOn(): Promise<void> {
@@ -28,6 +29,13 @@ async function finishSingleSignOn(answer: URLSearchParams): Promise<Session> {
 export function newTotpKey(): string {
   const random = crypto.getRandomValues(new Uint8Array(32));
   return Array.from(random, (byte) => "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"[byte % 32]).join("");
+}
+
+/** Return the random value by which the server knows this browser, so that others' failed logins do not delay it. */
+export function browserId(): string {
+  const id = localStorage.getItem(BROWSER) ?? crypto.randomUUID();
+  localStorage.setItem(BROWSER, id);
+  return id;
 }
 
 /** What the user has yet to do: accept the `invitation` with this token, or allow a link to `replace` the login. */

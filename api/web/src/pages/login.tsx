@@ -4,7 +4,7 @@ import { QRCodeSVG } from "qrcode.react";
 import { type FormEvent, type ReactNode, useEffect, useState } from "react";
 import { start } from "../api/client";
 import { messageOf } from "../api/live";
-import { beginSingleSignOn, newTotpKey } from "../api/login";
+import { beginSingleSignOn, browserId, newTotpKey } from "../api/login";
 import { session } from "../api/session";
 import type { InvitationInfo, PasswordSession, Server } from "../api/types";
 import * as urls from "../api/urls";
@@ -80,7 +80,7 @@ export function LogIn({ server, firstError }: { server: Server; firstError: stri
   const [error, setError] = useState(firstError);
   const [enrolling, setEnrolling] = useState("");
   const logIn = async (fields: Fields) => {
-    const answer = await start<PasswordSession>("POST", urls.logins.password, fields);
+    const answer = await start<PasswordSession>("POST", urls.logins.password, { ...fields, browser: browserId() });
     if (answer.needs_second_factor) setEnrolling(String(fields.name));
     else enter(answer);
   };
@@ -128,7 +128,8 @@ export function Invitation({ server, token }: { server: Server; token: string })
   }, [token]);
   const accept = async ({ password, repeated, totp_key, code }: Fields) => {
     if (password !== repeated) throw new Error("The passwords differ");
-    enter(await start<PasswordSession>("POST", urls.invitations.accept, { token, password, totp_key, code }));
+    const body = { token, password, totp_key, code, browser: browserId() };
+    enter(await start<PasswordSession>("POST", urls.invitations.accept, body));
   };
   const password = { type: "password", autoComplete: "new-password", required: true };
   return (
