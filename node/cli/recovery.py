@@ -109,7 +109,7 @@ def restore(directory: str | None, file: Path, yes: bool) -> None:
     with progress("restoring"):
         result = client.request("POST", "/internal/cluster/restore", data)
     click.echo(f"Restored the database to index {result['index']}, in epoch {result['epoch']}")
-    click.echo("Review who is trusted now: lxc config trust list, and core.trust_password in lxc config show")
+    click.echo("Review who is trusted now: lxc config trust list, lxd-node auth list, and core.trust_password")
     click.echo(f"The previous database was saved in {result['kept']}")
     if result["problems"]:
         raise ApiError(
