@@ -544,6 +544,7 @@ def test_invited_administrator_logs_in_and_is_asked_before_a_link_replaces_that(
     ui.see("ann on m1")
     ui.button("Log out").click()
     ui.fill({"Name": "ann", "Password": accounts.PASSWORD, "Code": accounts.totp_code(key, steps_ahead=1)})
+    assert ui.take_errors("status of (403|503)") == []  # The page may still have been loading at the logout.
     assert ui.accessibility_violations() == []
     ui.button("Log in").click()
     ui.see("ann on m1")
