@@ -74,7 +74,34 @@ function Figure({ label, value }: { label: string; value?: string }) {
   );
 }
 
-function AddMember() {
+export function EnableClustering() {
+  return (
+    <DialogAction
+      label="Enable clustering"
+      title="Make this server the first member of a cluster"
+      done="Enabled clustering"
+      run={({ text }) => call("PUT", "/1.0/cluster", { enabled: true, server_name: text("name") })}
+    >
+      <Input label="Name of this member" name="name" required />
+    </DialogAction>
+  );
+}
+
+export function RemoveMember({ member }: { member: Member }) {
+  const name = member.server_name;
+  return (
+    <DialogAction
+      label="Remove"
+      kind="danger"
+      title={`Remove ${name}?`}
+      run={() => call("DELETE", urls.members.one(name))}
+    >
+      <p>It leaves the cluster.</p>
+    </DialogAction>
+  );
+}
+
+export function AddMember() {
   const show = ({ metadata }: Operation) => {
     const { serverName, fingerprint, addresses, secret, expiresAt } = metadata!;
     const token = format.token({ server_name: serverName, fingerprint, addresses, secret, expires_at: expiresAt });

@@ -64,14 +64,14 @@ export function BackupTargets() {
         { title: "Last verified", text: (row) => format.time(row.verified_at), minor: true },
       ]}
       purpose="A target is a place outside the cluster that keeps encrypted backups: a directory, SFTP, S3 or a restic server."
-      actions={<AddTarget />}
+      actions={<AddBackupTarget />}
     >
       <Activity project="default" />
     </ListPage>
   );
 }
 
-function AddTarget() {
+export function AddBackupTarget() {
   const [config, setConfig] = useState<Config>({});
   // The key outlasts the dialog: a failed attempt may have created the repository with it.
   const [generated, setGenerated] = useState(generateKey);

@@ -38,7 +38,7 @@ export function Networks() {
   );
 }
 
-function CreateNetwork() {
+export function CreateNetwork() {
   const { api, isClustered, hasOwnNetworks: hasOwn } = useScope();
   const [type, setType] = useState(hasOwn || isClustered ? "overlay" : "bridge");
   return (

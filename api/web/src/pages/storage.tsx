@@ -12,9 +12,6 @@ import { useMemberChoice } from "./configuration";
 import { Create, DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
 
 export function Pools() {
-  const drivers = useApi<Server>(urls.server.root).data?.environment?.storage_supported_drivers?.map(
-    (driver) => driver.Name,
-  ) ?? ["dir"];
   return (
     <ListPage<Pool>
       title="Pools"
@@ -28,18 +25,23 @@ export function Pools() {
         USED_BY,
       ]}
       purpose="Instances and volumes keep their files in a storage pool."
-      actions={
-        useScope().isAdmin && (
-          <Create
-            noun="pool"
-            entity="storage-pool"
-            run={(body, { text }) => call("POST", urls.pools.all, { ...body, driver: text("driver") })}
-          >
-            <Select label="Driver" name="driver" options={drivers} />
-          </Create>
-        )
-      }
+      actions={useScope().isAdmin && <CreatePool />}
     />
+  );
+}
+
+export function CreatePool() {
+  const drivers = useApi<Server>(urls.server.root).data?.environment?.storage_supported_drivers?.map(
+    (driver) => driver.Name,
+  ) ?? ["dir"];
+  return (
+    <Create
+      noun="pool"
+      entity="storage-pool"
+      run={(body, { text }) => call("POST", urls.pools.all, { ...body, driver: text("driver") })}
+    >
+      <Select label="Driver" name="driver" options={drivers} />
+    </Create>
   );
 }
 
