@@ -63,6 +63,7 @@ REQUEST_EVENTS = {
     ("GET", f"{_INSTANCE}/console"): RequestEvent("instance-console-retrieved", _INSTANCE),
     ("DELETE", f"{_INSTANCE}/console"): RequestEvent("instance-console-reset", _INSTANCE),
     ("GET", f"{_INSTANCE}/files"): RequestEvent("instance-file-retrieved", _INSTANCE, _path),
+    ("GET", f"{_INSTANCE}/directory"): RequestEvent("instance-file-retrieved", _INSTANCE, _path),
     ("POST", f"{_INSTANCE}/files"): RequestEvent("instance-file-pushed", _INSTANCE, _path),
     ("DELETE", f"{_INSTANCE}/files"): RequestEvent("instance-file-deleted", _INSTANCE, _path),
     ("GET", _LOG): RequestEvent("instance-log-retrieved", _LOG),

@@ -23,6 +23,7 @@ from lxdnode.api.types.cluster import (
     MemberConfig,
     MemberPost,
     MemberPut,
+    MemberRemoval,
     MemberState,
     SystemInfo,
 )
@@ -38,6 +39,7 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import BLOCKED, MemberStatus, daemon_version, member_status
 from lxdnode.node.members.records import STANDALONE, Member, MemberSettings, settings_of
 from lxdnode.node.operations.operations import ownerless_id
+from lxdnode.node.projects import trash
 from lxdnode.node.settings.keys import JOIN_TOKEN_EXPIRY
 from lxdnode.node.store.lifecycle_events import requestor_of
 from lxdnode.node.store.tables import Tx, View
@@ -280,6 +282,20 @@ async def remove_member(request: ApiRequest) -> Response:
         return forward(request, min(others))
     await removals.remove(departing.name, force, request.caller.author)
     return empty()
+
+
+@blueprint.api_route("GET", "/1.0/cluster/members/<name>/removal", permission=Permission.ADMIN, response=MemberRemoval)
+async def show_removal(request: ApiRequest) -> Response:
+    """Get the effect of removing a member, without changing anything."""
+    view = await request.view()
+    member = member_db.get_by_name(view, request.arguments["name"])
+    return sync(
+        MemberRemoval(
+            obstacles=request.services.cluster.removals.obstacles(view, member.number),
+            lost=request.services.recovery.member_losses(member.name),
+            trash=len(list(trash.on_member(view, member.number))),
+        )
+    )
 
 
 def _render(request: ApiRequest, view: View, member: Member) -> ClusterMember:

@@ -23,11 +23,12 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import Upgrade, empty, raw, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_instance_with_files
+from lxdnode.api.types.files import MAX_ENTRIES, Directory, DirectoryEntry
 from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.linux import capabilities
 from lxdnode.drivers.linux.blocking_io import close, open_files, thread_limiter
-from lxdnode.drivers.linux.files import RAMFS, TMPFS, Attributes, Root, Status, file_system_type
+from lxdnode.drivers.linux.files import RAMFS, TMPFS, Attributes, Entry, Root, Status, file_system_type
 from lxdnode.drivers.storage.tar_transfer import prepend
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.instances.driver.handle import InstanceHandle
@@ -42,6 +43,7 @@ from lxdnode.node.instances.sessions.files import (
 )
 from lxdnode.node.instances.sessions.guest_files import GuestFile
 from lxdnode.node.timeutil import to_datetime
+from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("instance_files", __name__)
 
@@ -107,6 +109,30 @@ async def read_file(request: ApiRequest) -> Response:
         return byte_range.to_response(chunks, headers)
     guard = release_at_stop(request.services.node.jobs, instance.id, live, content)
     return byte_range.to_response(_stream(instance.id, content, byte_range.first, byte_range.length, guard), headers)
+
+
+@blueprint.api_route("GET", "/1.0/instances/<name>/directory", permission=Permission.FILES, response=Directory)
+async def list_directory(request: ApiRequest) -> Response:
+    """List the directory `path` in an instance, with the type, size and modification time of each entry."""
+    instance = await find_instance_with_files(request)
+    path = _path(request)
+    try:
+        if remote := _guest_file(request, instance):
+            entries, total = await remote.entries(MAX_ENTRIES)
+        else:
+            entries, total = await _in_root(request, instance, lambda root: root.entries(path, MAX_ENTRIES))
+    except (FileNotFoundError, NotADirectoryError):
+        raise NotFound(f"The instance has no directory '{path}'") from None
+    return sync(Directory([_render_entry(entry) async for entry in Sliced(entries)], total))
+
+
+def _render_entry(entry: Entry) -> DirectoryEntry:
+    name, target = (os.fsencode(text).decode(errors="replace") for text in (entry.name, entry.target))
+    size = entry.status.size if entry.status.type == "file" else None
+    rendered = DirectoryEntry(name, entry.status.type, size, None, target, entry.is_directory)
+    with suppress(ValueError, OverflowError, OSError):  # A guest can set any time.
+        rendered.modified_at = to_datetime(entry.status.modified)
+    return rendered
 
 
 def _sanitize_names(names: list[str]) -> list[str]:

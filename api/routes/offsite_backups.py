@@ -1,15 +1,20 @@
 """The /1.0/offsite-backups and /1.0/backup-status endpoints."""
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
+from datetime import datetime
 from functools import partial
 
+import msgspec
 from quart.wrappers import Response
 
-from lxdnode.api.forward import forward
+from lxdnode.api import backup_stream
+from lxdnode.api.forward import forward, leave_witness
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
+from lxdnode.api.types.files import MAX_ENTRIES, Directory, DirectoryEntry
 from lxdnode.api.types.offsite import (
     BackupStatus,
     BackupSubject,
@@ -19,6 +24,7 @@ from lxdnode.api.types.offsite import (
     OffsiteRestorePost,
     OffsiteTestPost,
 )
+from lxdnode.drivers.restic.repository import DirectoryNode
 from lxdnode.node.auth.grants import Entitlement, Grants
 from lxdnode.node.errors import Invalid, NotFound, not_found
 from lxdnode.node.images import db as image_db
@@ -27,7 +33,7 @@ from lxdnode.node.instances.config.instance_keys import PLACEMENT_GROUP
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.records import INSTANCES, expand, expanded_value
 from lxdnode.node.members.db import members, name_of
-from lxdnode.node.offsite_backups import catalog, coverage, restore_test
+from lxdnode.node.offsite_backups import browse, catalog, coverage, restore_test
 from lxdnode.node.offsite_backups.catalog import Found
 from lxdnode.node.offsite_backups.coverage import Coverage, Subject
 from lxdnode.node.offsite_backups.jobs import PROGRESS, check_not_paused
@@ -50,6 +56,7 @@ _ALL = "/1.0/offsite-backups"
 _ONE = f"{_ALL}/<id>"
 _MAX_TEST_TIMEOUT = 3600
 _VIEW = {"instance": Entitlement.VIEW, "volume": Entitlement.VIEW_VOLUMES, "image": Entitlement.VIEW_IMAGES}
+_FILE_TYPES = {"dir": "directory", "file": "file", "symlink": "symlink"}
 _BACK_UP = {"instance": Entitlement.BACKUPS, "volume": Entitlement.EDIT_VOLUMES, "image": Entitlement.EDIT_IMAGES}
 
 
@@ -197,6 +204,46 @@ async def test_backup(request: ApiRequest) -> Response:
             await offsite.tests.run(found, config, running)
 
     return _start(request, "Testing backup", run, catalog.backup_url(view, found))
+
+
+@blueprint.api_route("GET", f"{_ONE}/directory", permission=Permission.OFFSITE, response=Directory)
+async def list_directory(request: ApiRequest) -> Response:
+    """List the directory `path` in the backup of a container or a volume, or in one `volume` of a backup."""
+    found, options = await _find_files(request)
+    async with request.turn(), request.services.offsite.reading(found) as backup:
+        nodes, total = await browse.list_directory(backup, options, MAX_ENTRIES)
+    return sync(Directory([_render_node(node) async for node in Sliced(nodes)], total))
+
+
+@blueprint.api_route("GET", f"{_ONE}/files", permission=Permission.OFFSITE)
+async def download_file(request: ApiRequest) -> Response:
+    """Download the regular file `path` from a backup, or from one `volume` in it. A failure breaks the connection."""
+    found, options = await _find_files(request)
+
+    async def pack(descriptor: int) -> None:
+        async with request.services.offsite.reading(found) as backup:
+            await browse.write_file(backup, options, descriptor)
+
+    resources = {"offsite_backups": [catalog.backup_url(request.node.store.view(), found)]}
+    return await backup_stream.respond(request, "Downloading file from off-site backup", resources, pack)
+
+
+async def _find_files(request: ApiRequest) -> tuple[Found, RestoreOptions]:
+    """Return the backup and the path that a request reads. It needs the same rights as restoring that path."""
+    view = await request.view()
+    found = await _find_restorable(request, view)
+    project = get_project(view, catalog.project_of(view, found.series)).name
+    body = OffsiteRestorePost(path=request.query.get("path") or "/", volume=request.query.get("volume", ""))
+    _authorize_restore(request, found, project, body)
+    leave_witness(request)
+    return found, _options(request, view, found, project, body)
+
+
+def _render_node(node: DirectoryNode) -> DirectoryEntry:
+    entry = DirectoryEntry(node.name, _FILE_TYPES.get(node.type, "special"), node.size, is_directory=node.type == "dir")
+    with suppress(msgspec.ValidationError):
+        entry.modified_at = msgspec.convert(node.mtime, datetime)
+    return entry
 
 
 def _own_projects(request: ApiRequest) -> Collection[str] | None:

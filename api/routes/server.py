@@ -4,6 +4,7 @@ import socket
 from typing import Any
 
 import msgspec
+import trio
 from quart.wrappers import Response
 
 from lxdnode.api import config_metadata
@@ -14,14 +15,16 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, etag_of, redirect, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.server import ServerPut
-from lxdnode.drivers.hardware import inventory
+from lxdnode.drivers.hardware import free_devices, inventory
+from lxdnode.drivers.hardware.free_devices import FreeDevices
 from lxdnode.drivers.hardware.types import Inventory
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.auth.trust import check_still_trusted
+from lxdnode.node.networks.records import find_network
 from lxdnode.node.server.environment import addresses_of, environment
 from lxdnode.node.settings.keys import HEALING_THRESHOLD, PASSWORD, render
 from lxdnode.node.settings.settings import effective
-from lxdnode.node.store.tables import View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 blueprint = ApiBlueprint("server", __name__, needs_project=False)
 _EXTENSIONS = msgspec.Raw(msgspec.json.encode(ADVERTISED))
@@ -154,6 +157,17 @@ async def show_resources(request: ApiRequest) -> Response:
     if (target := request.other_target(await request.view())) is not None:
         return forward(request, target)
     return sync(await inventory.collect())
+
+
+@blueprint.api_route("GET", "/1.0/resources/free", permission=Permission.ADMIN, target=True, response=FreeDevices)
+async def show_free_devices(request: ApiRequest) -> Response:
+    """Get a member's blank disks, and the interfaces that a new network could use."""
+    view = await request.view()
+    if (target := request.other_target(view)) is not None:
+        return forward(request, target)
+    disks = await free_devices.disks(request.node.directory)
+    interfaces = await trio.to_thread.run_sync(free_devices.host_interfaces)
+    return sync(FreeDevices(disks, [one for one in interfaces if not find_network(view, one.name, DEFAULT_PROJECT)]))
 
 
 async def _change(request: ApiRequest, replace: bool) -> Response:

@@ -24,10 +24,12 @@ from lxdnode.api.app import App
 from lxdnode.api.auth import identify, is_cross_site, is_embedded, is_essential
 from lxdnode.api.forward import splice, tunnel, websocket_owner
 from lxdnode.api.request import BAD_PERCENT_ESCAPE, body_length, headers_of
+from lxdnode.api.server import downloads
 from lxdnode.api.server.adapter import is_handshake, serve_websocket
 from lxdnode.api.server.listener import DRAIN_SECONDS, Connection
 from lxdnode.api.server.sendfile import sendfile
 from lxdnode.node import budgets
+from lxdnode.node.auth.downloads import Download
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.errors import Invalid, OverBudget, error_message, first_exception, is_internal_error
 from lxdnode.node.http import h11_limits
@@ -132,6 +134,15 @@ class Protocol:
             await self._send_error_response(400)
             self._client.end()
             return
+        request, link = downloads.resolve(self._app.node.trust.downloads, request)
+        try:
+            await self._dispatch(request, link)
+        finally:
+            if link:
+                link.has_responded.set()
+
+    async def _dispatch(self, request: h11.Request, link: Download | None) -> None:
+        """Handle a well-formed request. `link` is the download link that it has come from, if any."""
         scope = self._scope(request)
         headers: Mapping[str, str] = scope["lxdnode.headers"]
         if self._app.node.logins.applies_to(headers):
@@ -164,7 +175,9 @@ class Protocol:
             scope["lxdnode.send_file"] = self._send_file
         with self._app.limiter.requests.admit(account) if account else nullcontext() as charge:
             budgets.request_charge.set(charge)
-            send = partial(self._respond_within, charge, scope["method"]) if charge else self._respond
+            send: downloads.Send = partial(self._respond_within, charge, scope["method"]) if charge else self._respond
+            if link:
+                send = partial(downloads.send_attachment, link, send)
             await self._app(cast(Any, scope), cast(Any, self._receive), cast(Any, send))
         if self._client.is_untrusted and "transfer-encoding" in headers:
             await self._recycle(0)  # Do not drain: chunks and trailers are expensive and would bypass the rate limit.

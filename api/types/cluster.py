@@ -147,3 +147,17 @@ class ClusterGroup(msgspec.Struct):
     name: str
     description: str
     members: list[str]
+
+
+class MemberRemoval(msgspec.Struct):
+    """The effect of removing a member.
+
+    Attributes:
+        obstacles: The reasons for which a removal without force would be refused.
+        lost: The objects that a forced removal would drop from the database.
+        trash: The number of the member's entries in the trash. Only those in shared pools can outlast a removal.
+    """
+
+    obstacles: list[str]
+    lost: list[str]
+    trash: int

@@ -18,6 +18,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path, PurePosixPath
+from typing import NamedTuple
 
 from lxdnode.drivers.linux import capabilities, mountinfo
 from lxdnode.drivers.linux.idmap import IdMap, contains_uid, to_container, to_host
@@ -103,6 +104,15 @@ class Status:
     modified: float = field(default=0.0, compare=False)
 
 
+class Entry(NamedTuple):
+    """A file in a directory, with the `target` of a symlink. `is_directory` is also true for a symlink to one."""
+
+    name: str
+    status: Status
+    target: str
+    is_directory: bool
+
+
 @dataclass(frozen=True)
 class Attributes:
     """Ownership and mode to set on a file. None keeps the current value, or uses the default for a new file."""
@@ -175,6 +185,22 @@ class Root:
         """Return the target of a symlink."""
         with self._at(path, os.O_PATH | os.O_NOFOLLOW) as descriptor:
             return os.readlink("", dir_fd=descriptor)
+
+    def entries(self, path: str, limit: int) -> tuple[list[Entry], int]:
+        """Return a directory's first entries by name, and the number of all. This follows a final symlink."""
+        directory = path.rstrip("/")
+        names = self.list(f"{directory}/.")
+        found = []
+        for name in sorted(names)[:limit]:
+            with suppress(OSError):  # It has just been deleted.
+                status = self.status(f"{directory}/{name}")
+                entry = Entry(name, status, "", status.type == "directory")
+                if status.type == "symlink":
+                    with suppress(OSError):  # The link is dangling, or leads to a file.
+                        entry = entry._replace(target=self.read_link(f"{directory}/{name}"))
+                        entry = entry._replace(is_directory=self.status(f"{directory}/{name}/.").type == "directory")
+                found.append(entry)
+        return found, len(names)
 
     def list(self, path: str) -> list[str]:
         """Return the entry names in a directory, without `.` and `..`.

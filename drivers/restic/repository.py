@@ -130,6 +130,16 @@ class File(msgspec.Struct):
     mtime: datetime = datetime.fromtimestamp(0, UTC)
 
 
+class DirectoryNode(msgspec.Struct):
+    """A line of the output of `restic ls --json` for one directory. `mtime` is text, because a guest can set any."""
+
+    path: str = ""
+    name: str = ""
+    type: str = ""
+    size: int | None = None
+    mtime: str = ""
+
+
 class _Change(msgspec.Struct):
     path: str = ""
     modifier: str = ""
@@ -278,6 +288,30 @@ class Repository:
                 raise
         snapshot, *files = await compute(msgspec.json.Decoder(File).decode_lines, output) or [File()]
         return snapshot.id, [file for file in files if file.type == "file"]
+
+    async def list_directory(
+        self, tags: Sequence[str], path: str, limit: int
+    ) -> tuple[DirectoryNode | None, list[DirectoryNode], int]:
+        """Return the node at an absolute path or None, the first `limit` nodes in it, and the number of all in it."""
+        own = None
+        nodes: list[DirectoryNode] = []
+        total = 0
+        rest = b""
+        decoder = msgspec.json.Decoder(DirectoryNode)
+
+        async def collect(block: bytes) -> None:
+            nonlocal own, total, rest
+            lines, _, rest = (rest + block).rpartition(b"\n")
+            for node in decoder.decode_lines(lines):
+                if node.path == path:
+                    own = node
+                elif node.path == f"{path}/{node.name}":
+                    total += 1
+                    if total <= limit:
+                        nodes.append(node)
+
+        await self._run_on_newest(tags, "ls", "--json", path, consume=collect)
+        return own, nodes, total
 
     async def modified(self, old: str, new: str) -> set[str]:
         """Compare the snapshots with two IDs, and return the absolute paths that were added, removed or modified."""

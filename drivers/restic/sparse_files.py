@@ -16,7 +16,7 @@ from lxdnode.drivers import sandbox
 from lxdnode.drivers.config import format_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.files import Root
-from lxdnode.drivers.restic.repository import Repository, Summary
+from lxdnode.drivers.restic.repository import Consume, Repository, Summary
 
 ARCHIVE = "sparse.tar"
 _MIN_HOLES = 1 << 20
@@ -113,3 +113,28 @@ async def restore(repository: Repository, tags: Sequence[str], target: Path, nam
         with suppress(trio.BrokenResourceError):  # tar has all that it needs, or reports its own error.
             await repository.stream(tags, f"/{ARCHIVE}", stdin.send_all)
         await stdin.aclose()
+
+
+async def stream(repository: Repository, tags: Sequence[str], name: str, consume: Consume) -> None:
+    """Pass the contents of a saved file to `consume`, with zeros for its holes. Raises DriverError for a link."""
+    argv = ("tar", *_OPTIONS, "--read-full-records", "--to-stdout", "-xf", "-", "--", name)
+    is_empty = True
+    async with sandbox.running(*argv, name="tar", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as tar:
+        stdin = tar.stdin
+        assert stdin is not None and tar.stdout is not None
+
+        async def feed() -> None:
+            async with stdin:
+                with suppress(trio.BrokenResourceError):
+                    await repository.stream(tags, f"/{ARCHIVE}", stdin.send_all)
+
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(feed)
+                async for block in tar.stdout:
+                    is_empty = False
+                    await consume(bytes(block))
+        except ExceptionGroup as group:
+            raise group.exceptions[0] from None
+    if is_empty:
+        raise DriverError("The file is saved as a link, so it cannot be downloaded. Restore it instead")

@@ -20,6 +20,7 @@ from cryptography import x509
 
 from lxdnode.drivers.config import InvalidKey, is_true
 from lxdnode.node.auth import accounts
+from lxdnode.node.auth.downloads import Downloads
 from lxdnode.node.auth.entitlements import operator_of
 from lxdnode.node.auth.grants import ADMIN, NO_ACCESS, Entitlement, Grants
 from lxdnode.node.auth.groups import grants_of
@@ -154,6 +155,7 @@ class Authenticator:
         self._settings = settings
         self._logins = logins
         self.browser_logins = BrowserLogins()
+        self.downloads = Downloads()
         self.oidc = OidcLogins(store, settings)
 
     def authenticate(self, peer: Peer, headers: Mapping[str, str]) -> Caller | None:

@@ -111,6 +111,20 @@ class MemberRemovals:
 
     # Members
 
+    def obstacles(self, view: View, number: int) -> list[str]:
+        """Return the reasons for which a member cannot be removed without force."""
+        reasons = []
+        for check in self._checks(view, number):
+            try:
+                check()
+            except NodeError as error:
+                reasons.append(str(error))
+        return reasons
+
+    def _checks(self, view: View, number: int) -> list[Callable[[], None]]:
+        of_resources = (partial(manager.check_removable, view, number) for manager in self._resources)
+        return [*of_resources, partial(member_db.check_removable, view)]
+
     async def remove(self, name: str, force: bool, requestor: str) -> None:
         """Remove a member: demote it from voter, revoke its access, and ask it to reset itself.
 
@@ -122,9 +136,8 @@ class MemberRemovals:
         view = node.store.view()
         departing = member_db.get_by_name(view, name)
         if not force:
-            for manager in self._resources:
-                manager.check_removable(view, departing.number)
-            member_db.check_removable(view)
+            for check in self._checks(view, departing.number):
+                check()
         async with node.locks.hold_named("removal", name):
             await node.local_state.put(_REMOVALS, str(departing.number), _RemovalIntent())
             await self._remove(departing, force, requestor)

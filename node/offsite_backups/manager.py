@@ -4,7 +4,7 @@ import math
 import re
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
 from typing import NamedTuple
 
@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from lxdnode.node.cluster.recovery import Recovery
+from lxdnode.node.errors import NotFound
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES
 from lxdnode.node.instance_manager import InstanceManager
@@ -22,7 +23,7 @@ from lxdnode.node.offsite_backups.capture import Capturer
 from lxdnode.node.offsite_backups.catalog import Found
 from lxdnode.node.offsite_backups.coverage import RETRY_INTERVAL, Coverages, next_attempt
 from lxdnode.node.offsite_backups.disaster import DisasterRecovery
-from lxdnode.node.offsite_backups.jobs import Jobs
+from lxdnode.node.offsite_backups.jobs import Jobs, naming
 from lxdnode.node.offsite_backups.maintenance import Maintenance
 from lxdnode.node.offsite_backups.manifest import SavedBackup
 from lxdnode.node.offsite_backups.records import RECOVERY, SERIES, TARGET_STATES, TARGETS, Outcome, Target, is_paused
@@ -147,6 +148,14 @@ class Offsite:
                 await self._file_restores.restore(backup, options, operation)
             else:
                 await self._restores.restore(backup, options, operation)
+
+    @asynccontextmanager
+    async def reading(self, found: Found) -> AsyncIterator[SavedBackup]:
+        """Open a backup for a client that looks at its files. This is no job, so it neither waits nor needs quorum."""
+        if (target := self._node.store.view().get(TARGETS, found.series.target)) is None:
+            raise NotFound("The backup target has been removed")
+        with naming(target):
+            yield await SavedBackup.open(self.jobs.repository(found.series.target, target), found.backup.id)
 
     def _has_targets(self) -> bool:
         return bool(self._node.store.view().raw_records(TARGETS.name, ""))

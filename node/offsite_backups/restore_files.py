@@ -52,7 +52,7 @@ _MAX_PATH = 4000
 
 
 @dataclass(frozen=True)
-class _Source:
+class Source:
     """A relative path in a tree of a backup, and the ID map of that tree's files."""
 
     tree: str
@@ -122,20 +122,18 @@ class FileRestores:
         Both paths are as the guest sees them, or start at the top of a volume. An instance's directory includes the
         volumes that are mounted below it, except where the destination is read-only.
         """
-        copies = [(_locate_saved(backup, options, options.path), self._locate(backup, options, options.destination))]
+        copies = [(locate_saved(backup, options, options.path), self._locate(backup, options, options.destination))]
         prefix = options.path.rstrip("/") + "/"
-        instance = None if options.volume else backup.manifest.instance
-        attached = [disk for one in backup.manifest.volumes if instance for disk in instance.disks_of(one).values()]
-        for point in sorted(map(_mount_point, attached)):
+        for point in mount_points(backup, options):
             if point != "/" and point.startswith(prefix):
                 with suppress(_ReadOnly):
                     place = self._locate(backup, options, posixpath.join(options.destination, point[len(prefix) :]))
-                    copies.append((_locate_saved(backup, options, point), place))
+                    copies.append((locate_saved(backup, options, point), place))
         if announce([place.change for _source, place in copies], options, operation):
             for source, place in copies:
                 await self._restore(backup, options, source, place)
 
-    async def _restore(self, backup: SavedBackup, options: RestoreOptions, source: _Source, place: _Place) -> None:
+    async def _restore(self, backup: SavedBackup, options: RestoreOptions, source: Source, place: _Place) -> None:
         limit = self._storage.disk_limit(place.driver.pool, options.project)
         like = HostVolume(Kind.IMAGE, "", {"size": str(place.size)} if place.size else {})
         like = await place.driver.sized_for_copy(like, place.volume, place.driver)
@@ -280,8 +278,15 @@ def _check_may_use_volumes(options: RestoreOptions) -> None:
         )
 
 
-def _locate_saved(backup: SavedBackup, options: RestoreOptions, path: str) -> _Source:
-    """Return where a backup has a path."""
+def mount_points(backup: SavedBackup, options: RestoreOptions) -> list[str]:
+    """Return the sorted paths at which the saved instance had the volumes of its backup, unless one is selected."""
+    instance = None if options.volume else backup.manifest.instance
+    attached = [disk for one in backup.manifest.volumes if instance for disk in instance.disks_of(one).values()]
+    return sorted(map(_mount_point, attached))
+
+
+def locate_saved(backup: SavedBackup, options: RestoreOptions, path: str) -> Source:
+    """Return where a backup has a path. Raises NodeError if it has no files there, or the client may not read them."""
     instance = backup.manifest.instance
     if instance is None and not backup.manifest.volumes:
         raise Invalid("Only the backups of instances and volumes have single files")
@@ -291,7 +296,7 @@ def _locate_saved(backup: SavedBackup, options: RestoreOptions, path: str) -> _S
         device, relative = _disk_at(instance.expanded_devices, path)
         if not device:
             _check_has_files(instance.type)
-            return _Source(instance.tree, f"{_ROOTFS}/{relative}".rstrip("/"), instance.own.config.get(DISK_IDMAP, ""))
+            return Source(instance.tree, f"{_ROOTFS}/{relative}".rstrip("/"), instance.own.config.get(DISK_IDMAP, ""))
         disk = instance.expanded_devices[device]
         relative = posixpath.join(subpath(disk), relative).strip("/")
         volumes = [one for one in volumes if device in instance.disks_of(one)]
@@ -300,7 +305,7 @@ def _locate_saved(backup: SavedBackup, options: RestoreOptions, path: str) -> _S
     _check_may_use_volumes(options)
     volume = volumes[0]
     volumes_db.check_mountable(volume.record)
-    return _Source(volume.tree, relative, volume.record.config.get(LAST_MAP, ""))
+    return Source(volume.tree, relative, volume.record.config.get(LAST_MAP, ""))
 
 
 @asynccontextmanager

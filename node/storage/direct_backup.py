@@ -76,7 +76,8 @@ class DirectBackup:
                     os.close(pipe)
         if self._pump_failure:
             raise self._pump_failure
-        await self._send(last.pop())
+        if last:
+            await self._send(last.pop())
 
     async def _pump(self, output: trio.lowlevel.FdStream, last: list[bytes]) -> None:
         """Send all blocks but the last. A failure only closes the pipe: a cancelled packing skips its rollback."""

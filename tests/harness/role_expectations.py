@@ -87,7 +87,7 @@ _RULES = [
     (r"GET (/|/1.0|/healthz|/readyz|/ui.*|/.well-known/.*|/internal/transaction)|\w+ /oidc/.*", ANYONE),
     (r"\w+ /internal/(acme|(containers|volumes|images|backup-targets)/.*|.*/(problems|refetch|chunks))", MEMBER),
     (r"GET (metadata/configuration|cluster(/(members|groups)(/x)?)?|auth/(roles|identities/current))", ANYONE),
-    (r"GET (certificates|logins)|POST logins", ANYONE),
+    (r"GET (certificates|logins|downloads/.*)|POST (logins|downloads)", ANYONE),
     (r"GET auth/identities(/x)?", ANYONE),
     (r"POST auth/identities/tls", "create identities"),
     *_collection("auth/identities/x", "identities"),
@@ -108,7 +108,7 @@ _RULES = [
     (r"GET operations/x(/wait)?", "view operations"),
     (r"\w+ instances/x/(exec|logs.*)", "exec instances"),
     (r"\w+ instances/x/console.*", "access_console instances"),
-    (r"\w+ instances/x/(files|metadata.*)", "access_files instances"),
+    (r"\w+ instances/x/(files|directory|metadata.*)", "access_files instances"),
     (r"GET instances/x/sftp", "connect_sftp instances"),
     (r"PUT instances(/x/state)?", "update_state instances"),
     (r"(?!GET)\w+ instances/x/snapshots.*", "manage_snapshots instances"),
@@ -135,6 +135,7 @@ _RULES = [
     (r"POST trash/x", "create instances"),
     (r"DELETE trash(/x)?", "delete instances"),
     (r"POST offsite-backups(/x/test)?", "manage_backups instances"),
+    (r"GET offsite-backups/x/(directory|files)", "manage_backups instances, access_files instances"),
     (r"POST offsite-backups/x/restore", "manage_backups instances, create instances"),
 ]
 """Requests without `/1.0/`, and the abilities that they need. The first match applies. The rest need `ADMIN`."""

@@ -2,11 +2,11 @@
 
 import errno
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 from lxdnode.drivers.errors import DriverError, with_remedy
-from lxdnode.drivers.linux.files import Attributes, Status
+from lxdnode.drivers.linux.files import Attributes, Entry, Status
 from lxdnode.drivers.sftp.client import Client
 from lxdnode.node.errors import Forbidden, NodeError, NotFound
 from lxdnode.node.instances.records import Expanded
@@ -49,6 +49,24 @@ class GuestFile:
                     return status, bytes(content)
                 content += data
             raise OSError(errno.EFBIG, "It is much larger than its reported size. Use lxc exec")
+
+    async def entries(self, limit: int) -> tuple[list[Entry], int]:
+        """Like `Root.entries`, for the directory at this path."""
+        directory = self._path.rstrip("/")
+        found = []
+        async with self._session() as client:
+            names = await client.names(f"{directory}/.")
+            for name in sorted(names)[:limit]:
+                with suppress(OSError):  # It has just been deleted.
+                    path = f"{directory}/{name}"
+                    status = await client.status(path)
+                    entry = Entry(name, status, "", status.type == "directory")
+                    if status.type == "symlink":
+                        with suppress(OSError):  # The link is dangling.
+                            entry = entry._replace(target=(await client.read_link(path)).decode(errors="replace"))
+                            entry = entry._replace(is_directory=(await client.status(f"{path}/.")).type == "directory")
+                    found.append(entry)
+        return found, len(names)
 
     async def stream(self, first: int, size: int) -> AsyncIterator[bytes]:
         """Yield exactly `size` bytes of a file, starting at offset `first`."""

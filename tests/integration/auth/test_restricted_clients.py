@@ -42,14 +42,14 @@ UNTRUSTED = re.compile(
     r"GET /(1\.0|healthz|readyz|1\.0/images(/<fingerprint>(/export)?|/aliases/.*)?|1\.0/operations/<id>/websocket)"
     r"|GET /internal/cluster/standing|POST /1\.0/certificates|POST /internal/cluster/(accept|refetch|root-pool)"
     r"|GET /ui.*|POST /1\.0/logins/redeem|(GET|POST) /oidc/.*"
-    r"|GET /\.well-known/acme-challenge/<token>"
+    r"|GET /\.well-known/acme-challenge/<token>|GET /1\.0/downloads/<id>"
     r"|POST /1\.0/auth/identities/tls"
 )
 WITHOUT_PROJECT = re.compile(
     r"GET /\.well-known/.*|"
     r"GET /(1\.0|healthz|readyz|internal/transaction|1\.0/(metadata|cluster|certificates).*(?<!/state)(?<!/failover)"
-    r"(?<!/addresses)(?<!/evacuation)(?<!/usage-history))"
-    r"|(PUT|PATCH) /1\.0/certificates/.*|\w+ /1\.0/operations/.*"
+    r"(?<!/addresses)(?<!/evacuation)(?<!/usage-history)(?<!/removal))"
+    r"|(PUT|PATCH) /1\.0/certificates/.*|\w+ /1\.0/(operations/|downloads).*"
     r"|GET /(ui.*|1\.0/(logins|projects))|POST /1\.0/logins|DELETE /1\.0/logins/.*"
     r"|GET /1\.0/auth/(explain|roles|identities(/<method>|/current)?)|\w+ /oidc/.*"
 )

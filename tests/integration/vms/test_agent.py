@@ -108,6 +108,11 @@ def test_files_are_pushed_pulled_and_deleted(api: Daemon, tmp_path: Path) -> Non
     api.lxc("file", "push", "-r", str(tree), "v1/root")
     api.lxc("file", "pull", "-r", "v1/root/tree", str(tmp_path / "back"))
     assert (tmp_path / "back/tree/link").read_bytes() == (tree / "large").read_bytes()
+    listed = api.get(f"{URL}/directory?path=/root/tree")["entries"]
+    assert [(one["name"], one["size"], one["target"]) for one in listed] == [
+        ("large", 1_200_000, ""),
+        ("link", None, "large"),
+    ]
 
     url = f"{URL}/files?path=/root/note"
     api.call("POST", url, b"one", {"X-LXD-uid": "5", "X-LXD-mode": "0600"})

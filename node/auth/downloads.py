@@ -1,0 +1,80 @@
+"""Download links, with which a browser saves the response to one GET request without holding it in the page.
+
+A link carries no rights of its own. It stands for a URL and the Authorization header of the request that created it,
+and both are checked as usual when it is used. Links exist only in this daemon's memory.
+"""
+
+import hmac
+import secrets
+from dataclasses import dataclass, field
+
+import trio
+
+from lxdnode.node.errors import NotFound, OverBudget
+
+LIFETIME = 60.0
+"""Seconds for which a link can be used."""
+EXPIRED = "This download link has expired or has been used, or is from another member. Start the download again"
+_MAX_PER_AUTHOR = 100
+
+
+@dataclass
+class Download:
+    """A link to the response for `url`, which is saved as the file `name`.
+
+    Attributes:
+        authorization: The value of the creator's header, or "" if its connection has authenticated it.
+        deadline: The time on trio's clock at which the link expires.
+        has_responded: Set once `status` is known, and for an error also its response `body`.
+    """
+
+    author: str
+    authorization: str = field(repr=False)
+    url: str
+    name: str
+    deadline: float
+    id: str = field(default_factory=lambda: secrets.token_hex(8))
+    secret: str = field(default_factory=lambda: secrets.token_urlsafe(32), repr=False)
+    is_used: bool = False
+    has_responded: trio.Event = field(default_factory=trio.Event)
+    status: int = 0
+    body: bytes = b""
+
+
+class Downloads:
+    """The download links of this daemon."""
+
+    def __init__(self) -> None:
+        self._links: dict[str, Download] = {}
+
+    def create(self, author: str, authorization: str, url: str, name: str) -> Download:
+        """Create a link, or raise OverBudget if its author has too many."""
+        now = trio.current_time()
+        self._links = {id: link for id, link in self._links.items() if link.deadline > now}
+        if sum(link.author == author for link in self._links.values()) >= _MAX_PER_AUTHOR:
+            raise OverBudget(f"You have started {_MAX_PER_AUTHOR} downloads within a minute. Try again in a minute")
+        link = Download(author, authorization, url, name, now + LIFETIME)
+        self._links[link.id] = link
+        return link
+
+    def use(self, id: str, secret: str) -> Download | None:
+        """Return a link and invalidate it, or return None if it is not valid."""
+        link = self._links.get(id)
+        if link is None or link.is_used or link.deadline <= trio.current_time():
+            return None
+        if not hmac.compare_digest(link.secret.encode(), secret.encode()):
+            return None
+        link.is_used = True
+        return link
+
+    async def wait(self, id: str, author: str) -> Download:
+        """Return an author's link once its response has begun. Raises NotFound if it expires unused."""
+        link = self._links.get(id)
+        if link is None or link.author != author:
+            raise NotFound(EXPIRED)
+        with trio.move_on_at(link.deadline):
+            await link.has_responded.wait()
+        if not link.is_used:
+            raise NotFound("The browser has not started the download. Allow downloads from this site, and try again")
+        await link.has_responded.wait()
+        return link
