@@ -190,6 +190,7 @@ def page_paths(member: Daemon, instance: str, volume: str) -> list[str]:
     return [
         *("/cluster", f"/cluster/{member.name}", "/risks", "/instances", "/launch"),
         *(f"/instances/{instance}{tab}" for tab in tabs),
+        f"/instances/{instance}/files",
         *("/images", image, "/profiles", "/profiles/default", "/profiles/default/used-by"),
         *("/networks", "/networks/lxdbr0", "/pools", "/pools/default"),
         *("/networks/lxdbr0/forwards", "/acls", "/addresses", "/placement-groups", "/trash"),

@@ -21,7 +21,7 @@ import { Risks } from "./pages/Risks";
 import { Trash } from "./pages/Trash";
 import { AccessPage, accessTabs } from "./pages/access";
 import { BackupTargetDetail, BackupTargets } from "./pages/backupTargets";
-import { Backups } from "./pages/backups";
+import { BackupFiles, Backups } from "./pages/backups";
 import { CertificateDetail, Certificates } from "./pages/certificates";
 import {
   PlacementGroupDetail,
@@ -74,6 +74,7 @@ const ROUTES: Record<string, ReactNode> = {
   "certificates/:name/*": <CertificateDetail />,
   trash: <Trash />,
   "backups/*": <Backups />,
+  "backups/files/:id": <BackupFiles />,
   "backup-targets": <BackupTargets />,
   "backup-targets/:name": <BackupTargetDetail />,
   operations: <Operations />,

@@ -28,7 +28,7 @@ OF_PROJECT = [
     "Operations",
 ]
 OF_INSTANCE = ["Instances", "Operations", "Projects"]
-READING = {"Reload", "Follow", "Reconnect"}
+READING = {"Reload", "Follow", "Reconnect", "Go", "Upload"}
 
 
 @pytest.fixture(scope="module")
@@ -131,6 +131,8 @@ def test_no_page_offers_or_requests_what_is_forbidden(
     for path in page_paths(member, "web", "data"):
         ui.go(path)
         offered = set(controls.evaluate_all("(all) => all.map((one) => one.ariaLabel ?? one.innerText)"))
+        if path.endswith("/files") and "Upload" in buttons:
+            offered = {name for name in offered if not name.startswith("Download ")}
         assert offered - {"Explain access", "Check now"} <= buttons, path
     assert [error for error in ui.take_errors() if "status of 403" in error or "uncaught" in error] == []
 

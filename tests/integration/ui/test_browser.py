@@ -374,9 +374,6 @@ def test_offsite_backup_from_the_target_to_the_restore(
         ui.button("Restore like this").click()
         expect(dialog).to_have_count(0)
 
-    files = {"How": "files", "Path": "/note", "Destination": "/old"}
-    overwrite(files, "Overwrite /old in instance web of project default on m2")
-    assert (read_note(member, "default", "web"), read_note(member, "default", "web", "/old")) == ("changed", "saved")
     ui.go("/backups/stored")
     ui.confirm(f"Restore backup {id} of instance web", {"New name": "copy", "Member": "m3"})
     assert (member.get("/1.0/instances/copy")["location"], read_note(member, "default", "copy")) == ("m3", "saved")

@@ -102,14 +102,17 @@ export async function wait(id: string, project?: string): Promise<Operation> {
   }
 }
 
-/** Save a response as a file. A link would not carry the login. */
+/**
+ * Have the browser save a response as a file, and return once it has begun. A plain link would not carry the login, so
+ * the server issues one that works once.
+ */
 export async function download(url: string, name: string): Promise<void> {
-  const blob = await (await send("GET", url)).blob();
+  const issued = await start<{ id: string; path: string }>("POST", "/1.0/downloads", { url, name });
   const link = document.createElement("a");
-  link.href = URL.createObjectURL(new Blob([blob], { type: "application/octet-stream" }));
+  link.href = issued.path;
   link.download = name;
   link.click();
-  setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
+  await send("GET", path`/1.0/downloads/${issued.id}/wait`);
 }
 
 /** Open a websocket. Browsers allow no headers there, so the login is offered as a subprotocol. */

@@ -15,10 +15,14 @@ export type BalancerState = Schemas["NetworkLoadBalancerState"];
 export type Certificate = Schemas["lxdnode.api.types.certificates.Certificate"];
 export type CurrentIdentity = Schemas["IdentityInfo"];
 export type DataCopy = Schemas["DataCopy"];
+export type Directory = Schemas["Directory"];
+export type DirectoryEntry = Schemas["DirectoryEntry"];
 export type Explanation = Schemas["Explanation"];
 export type ExternalAddress = Schemas["AddressStatus"];
 export type FailoverStatus = Schemas["FailoverStatus"];
 export type Finding = Schemas["ClusterFinding"];
+export type FreeDevices = Schemas["FreeDevices"];
+export type FreeInterface = Schemas["FreeInterface"];
 export type Grant = Schemas["Grant"];
 export type Group = Schemas["Group"];
 export type HistoryEntry = Schemas["Entry"];
@@ -29,6 +33,7 @@ export type PasswordSession = Schemas["PasswordSession"];
 export type Instance = Schemas["Instance"];
 export type Login = Schemas["LoginInfo"];
 export type Member = Schemas["ClusterMember"];
+export type MemberRemoval = Schemas["MemberRemoval"];
 export type MemberState = Schemas["MemberState"];
 export type Network = Schemas["Network"];
 export type NotificationChannel = Schemas["NotificationChannel"];
@@ -36,6 +41,7 @@ export type OfferedImage = Schemas["OfferedImage"];
 export type OffsiteBackup = Schemas["OffsiteBackup"];
 export type Permission = Schemas["Permission"];
 export type Pool = Schemas["Pool"];
+export type PoolResources = Schemas["Resources"];
 export type ProjectState = Schemas["ProjectState"];
 export type ProviderGroup = Schemas["ProviderGroup"];
 export type Registry = Schemas["Registry"];
@@ -47,6 +53,7 @@ export type TrashEntry = Schemas["TrashEntry"];
 export type UsageHistory = Schemas["UsageHistory"];
 export type UsageSample = Schemas["UsageSample"];
 export type Volume = Schemas["PoolVolume"];
+export type VolumeState = Schemas["VolumeState"];
 
 export type Config = Instance["config"];
 export type Devices = Instance["devices"];
@@ -74,7 +81,12 @@ export interface Server {
   auth_methods: string[];
   auth_user_name?: string;
   config?: Config;
-  environment?: { server_name: string; server_clustered: boolean; storage_supported_drivers?: { Name: string }[] };
+  environment?: {
+    addresses?: string[];
+    server_name: string;
+    server_clustered: boolean;
+    storage_supported_drivers?: { Name: string }[];
+  };
 }
 
 export interface Health {

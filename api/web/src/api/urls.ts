@@ -14,10 +14,12 @@ export const server = {
   events: "/1.0/events",
   configurationKeys: "/1.0/metadata/configuration",
   failover: "/1.0/cluster/failover",
+  cluster: "/1.0/cluster",
+  freeDevices: "/1.0/resources/free",
   healthChecks: "/1.0/health-checks",
 };
 export const instances = {
-  ...collection("/1.0/instances", "failover", "state", "update", "usage-history"),
+  ...collection("/1.0/instances", "directory", "failover", "files", "state", "update", "usage-history"),
   states: "/1.0/instance-states",
   session: (name: string, kind: string) => path`/1.0/instances/${name}/${kind}`,
 };
@@ -32,7 +34,7 @@ export const acls = collection("/1.0/network-acls");
 export const externalAddresses = collection("/1.0/cluster/addresses");
 export const placementGroups = collection("/1.0/placement-groups");
 export const registries = collection("/1.0/registries");
-export const pools = collection("/1.0/storage-pools");
+export const pools = collection("/1.0/storage-pools", "resources");
 export const certificates = collection("/1.0/certificates");
 export const logins = {
   ...collection("/1.0/logins"),
@@ -55,14 +57,14 @@ export const groups = collection("/1.0/auth/groups");
 export const providerGroups = collection("/1.0/auth/identity-provider-groups");
 export const grants = { all: "/1.0/auth/grants", revoke: "/1.0/auth/grants/revoke", roles: "/1.0/auth/roles" };
 export const oidc = { login: "/oidc/login", callback: "/oidc/callback" };
-export const members = collection("/1.0/cluster/members", "state", "evacuation", "usage-history");
+export const members = collection("/1.0/cluster/members", "state", "evacuation", "removal", "usage-history");
 export const operations = collection("/1.0/operations", "websocket");
 export const trash = collection("/1.0/trash");
 export const warnings = collection("/1.0/warnings");
 export const notificationChannels = collection("/1.0/notification-channels", "test");
 export const backupTargets = collection("/1.0/backup-targets");
 export const offsiteBackups = {
-  ...collection("/1.0/offsite-backups", "restore", "test"),
+  ...collection("/1.0/offsite-backups", "directory", "files", "restore", "test"),
   status: "/1.0/backup-status",
 };
 export const OF_OFFSITE_BACKUPS = [backupTargets.all, offsiteBackups.all, offsiteBackups.status];

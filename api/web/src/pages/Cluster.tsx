@@ -2,18 +2,42 @@ import { useEffect, useState } from "react";
 import { Link } from "react-router-dom";
 import { call, path, query, start } from "../api/client";
 import { useApi, useLive } from "../api/live";
-import type { FailoverStatus, Member, MemberState, Operation, Warning } from "../api/types";
+import type {
+  Config,
+  FailoverStatus,
+  Member,
+  MemberRemoval,
+  MemberState,
+  Operation,
+  Server,
+  Warning,
+} from "../api/types";
 import * as urls from "../api/urls";
 import { Editor } from "../components/Editor";
 import { Table } from "../components/Table";
 import { UsageCharts } from "../components/UsageCharts";
-import { Action, DialogAction } from "../components/actions";
-import { Badge, Copyable, Empty, Input, ListInput, Load, Meter, Page, Section, Select } from "../components/basics";
+import { Action, DialogAction, type Values } from "../components/actions";
+import {
+  Badge,
+  Check,
+  Copyable,
+  Empty,
+  Input,
+  ListInput,
+  Load,
+  Meter,
+  Notice,
+  Page,
+  Section,
+  Select,
+} from "../components/basics";
 import { useNames, useScope } from "../context";
 import * as format from "../format";
+import { memberAddresses, remainingRedundancy } from "../provision";
 import { DivergedData, describeCopy } from "./DivergedData";
 import { Maintenance } from "./evacuation";
 import { ExternalAddresses } from "./listeners";
+import "./provisioning.css";
 
 /** Seconds between readings of the load and of the replicas, whose changes cause no events. */
 const USAGE_SECONDS = 10;
@@ -26,7 +50,10 @@ export function Cluster() {
     (member) => member.status !== "Offline" && !health?.offline.includes(member.server_name),
   );
   return (
-    <Page title={isClustered ? "Cluster" : "Server"} actions={isClustered && isAdmin && <AddMember />}>
+    <Page
+      title={isClustered ? "Cluster" : "Server"}
+      actions={isAdmin && (isClustered ? <AddMember /> : <EnableClustering />)}
+    >
       {isClustered && (
         <dl className="grid figures">
           <Figure label="Members online" value={online && `${online.length} of ${members.data!.length}`} />
@@ -41,7 +68,12 @@ export function Cluster() {
             {(all) => (
               <div className="grid">
                 {all.map((member) => (
-                  <MemberCard key={member.server_name} member={member} isOnline={online!.includes(member)} />
+                  <MemberCard
+                    key={member.server_name}
+                    member={member}
+                    isOnline={online!.includes(member)}
+                    isOnly={all.length === 1}
+                  />
                 ))}
               </div>
             )}
@@ -74,39 +106,61 @@ function Figure({ label, value }: { label: string; value?: string }) {
   );
 }
 
+/** Seconds after which an offline member's protected instances start elsewhere. `lxd-node init` chooses the same. */
+const HEALING_THRESHOLD = "30";
+
 export function EnableClustering() {
+  const { config = {}, environment } = useApi<Server>(urls.server.root).data ?? {};
+  const before = config["cluster.https_address"] ?? "";
+  const addresses = memberAddresses(
+    [before, ...(environment?.addresses ?? [])].filter(Boolean),
+    before || location.host,
+  );
+  const configure = (changed: Config) => call("PATCH", urls.server.root, { config: changed });
+  const enable = async ({ text, flag }: Values) => {
+    const isOther = text("address") !== (before || config["core.https_address"]);
+    if (isOther) await configure({ "cluster.https_address": text("address") });
+    try {
+      await call("PUT", urls.server.cluster, { enabled: true, server_name: text("name") });
+    } catch (error) {
+      if (isOther) await configure({ "cluster.https_address": before }).catch(() => {});
+      throw error;
+    }
+    if (flag("failover")) await configure({ "cluster.healing_threshold": HEALING_THRESHOLD });
+  };
   return (
     <DialogAction
       label="Enable clustering"
+      submit="Enable"
+      kind="primary"
       title="Make this server the first member of a cluster"
-      done="Enabled clustering"
-      run={({ text }) => call("PUT", "/1.0/cluster", { enabled: true, server_name: text("name") })}
+      done="Enabled clustering. You can now add members"
+      run={enable}
     >
-      <Input label="Name of this member" name="name" required />
-    </DialogAction>
-  );
-}
-
-export function RemoveMember({ member }: { member: Member }) {
-  const name = member.server_name;
-  return (
-    <DialogAction
-      label="Remove"
-      kind="danger"
-      title={`Remove ${name}?`}
-      run={() => call("DELETE", urls.members.one(name))}
-    >
-      <p>It leaves the cluster.</p>
+      <p>Its instances keep running, and its pools, networks and logins become those of the cluster.</p>
+      <Input label="Name of this member" name="name" defaultValue={environment?.server_name} required />
+      <Input
+        label="Address"
+        name="address"
+        help="The other members connect to it, so it must stay the same"
+        placeholder="192.0.2.1:8443"
+        defaultValue={addresses[0]}
+        list="member-addresses"
+        required
+      />
+      <datalist id="member-addresses">
+        {[...new Set(addresses)].map((one) => (
+          <option key={one} value={one} />
+        ))}
+      </datalist>
+      {!Number(config["cluster.healing_threshold"]) && (
+        <Check label="Let protected instances fail over, once there are three members" name="failover" defaultChecked />
+      )}
     </DialogAction>
   );
 }
 
 export function AddMember() {
-  const show = ({ metadata }: Operation) => {
-    const { serverName, fingerprint, addresses, secret, expiresAt } = metadata!;
-    const token = format.token({ server_name: serverName, fingerprint, addresses, secret, expires_at: expiresAt });
-    return <Copyable label="Run this on the new server. It works once." text={`lxd-node cluster join ${token}`} />;
-  };
   return (
     <DialogAction
       label="Add member"
@@ -114,14 +168,95 @@ export function AddMember() {
       kind="primary"
       title="Add a cluster member"
       run={({ text }) => start("POST", urls.members.all, { server_name: text("name") })}
-      result={show}
+      result={(operation: Operation) => <JoinCommand operation={operation} />}
     >
+      <p>The new server needs lxd-node installed, and no instances. It gets the cluster's pools and networks.</p>
       <Input label="Name of the new member" name="name" required />
     </DialogAction>
   );
 }
 
-function MemberCard({ member, isOnline }: { member: Member; isOnline: boolean }) {
+function JoinCommand({ operation }: { operation: Operation }) {
+  const { serverName, fingerprint, addresses, secret, expiresAt } = operation.metadata!;
+  const token = format.token({ server_name: serverName, fingerprint, addresses, secret, expires_at: expiresAt });
+  const expiry = format.time(expiresAt as string | undefined);
+  const hasJoined = useApi<Member[]>(urls.members.expanded).data?.some((one) => one.server_name === serverName);
+  if (hasJoined) return <Notice kind="info">{String(serverName)} has joined the cluster.</Notice>;
+  return (
+    <>
+      <Copyable label="Run this on the new server. It works once." text={`lxd-node cluster join ${token}`} />
+      <p className="muted">
+        Waiting for {String(serverName)} to join. You can close this.{expiry && ` The token expires on ${expiry}.`}
+      </p>
+    </>
+  );
+}
+
+export function RemoveMember({ member }: { member: Member }) {
+  const name = member.server_name;
+  const { environment } = useApi<Server>(urls.server.root).data ?? {};
+  const remove = ({ flag }: Values) => {
+    if (!flag("reviewed")) throw new Error("The effect has not been loaded yet. Try again");
+    return call("DELETE", query(urls.members.one(name), { force: flag("force") ? 1 : undefined }));
+  };
+  return (
+    <DialogAction
+      label="Remove"
+      name={`Remove member ${name}`}
+      kind="danger"
+      title={`Remove member ${name}?`}
+      done={`Removed ${name}`}
+      run={remove}
+    >
+      <RemovalEffect member={member} isServing={environment?.server_name === name} />
+    </DialogAction>
+  );
+}
+
+function RemovalEffect({ member, isServing }: { member: Member; isServing: boolean }) {
+  const name = member.server_name;
+  const members = useApi<Member[]>(urls.members.expanded).data ?? [];
+  const isOffline = useLive((live) => live.health)?.offline.includes(name) || member.status === "Offline";
+  const other = members.find((one) => one.server_name !== name && one.status === "Online");
+  return (
+    <Load from={useApi<MemberRemoval>(urls.members.removal(name), USAGE_SECONDS)}>
+      {({ obstacles, lost, trash }) => {
+        const effects = [
+          isOffline
+            ? "It cannot be reached, so it can only be removed by force. Do that only if it is gone for good."
+            : "It becomes an empty standalone server.",
+          isOffline && lost.length > 0 && `The cluster forgets what only it has: ${lost.join("; ")}.`,
+          isOffline &&
+            "Every login ends, including yours. The cluster's certificate is replaced, or must be if you supplied it.",
+          trash > 0 && `Its part of the trash (${format.count(trash, "object")}) is lost, except in shared pools.`,
+          remainingRedundancy(members.length),
+          isServing && `It serves this page, which will stop working. Continue at ${other?.url ?? "another member"}.`,
+        ].filter(Boolean);
+        return (
+          <>
+            <input type="hidden" name="reviewed" />
+            {!isOffline && obstacles.length > 0 && (
+              <Notice kind="warn">
+                {[
+                  "It cannot be removed yet. Move these to other members or delete them:",
+                  ...obstacles.map((one) => one.replace(/^node still has the following /, "Its ")),
+                ].join("\n")}
+              </Notice>
+            )}
+            <ul className="effects">
+              {effects.map((effect) => (
+                <li key={String(effect)}>{effect}</li>
+              ))}
+            </ul>
+            {isOffline && <Check label={`${name} is gone for good: remove it by force`} name="force" required />}
+          </>
+        );
+      }}
+    </Load>
+  );
+}
+
+function MemberCard({ member, isOnline, isOnly }: { member: Member; isOnline: boolean; isOnly: boolean }) {
   const { isClustered, isAdmin } = useScope();
   const name = member.server_name;
   const { data: state, error } = useApi<MemberState>(isOnline ? urls.members.state(name) : null, USAGE_SECONDS);
@@ -142,8 +277,11 @@ function MemberCard({ member, isOnline }: { member: Member; isOnline: boolean })
       ) : (
         <p className="muted">{isOnline ? (error?.message ?? "Loading…") : "It does not respond."}</p>
       )}
-      {isClustered && !member.roles.includes("witness") && isAdmin && (
-        <Maintenance member={member} isOnline={isOnline} />
+      {isClustered && isAdmin && (
+        <div className="row">
+          {!member.roles.includes("witness") && <Maintenance member={member} isOnline={isOnline} />}
+          {!isOnly && <RemoveMember member={member} />}
+        </div>
       )}
     </article>
   );

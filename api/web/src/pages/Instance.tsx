@@ -20,6 +20,7 @@ import { PowerActions, isActive, isVm, statusOf, typeLabel } from "./Instances";
 import { LatestProgress } from "./Operations";
 import { Snapshots } from "./Snapshots";
 import { BackupsOf } from "./backups";
+import { InstanceFiles } from "./files";
 import { Health, UpdateImage } from "./health";
 import { ChangeProject, Copy, Publish } from "./instanceCopies";
 import { useOnward } from "./instanceFields";
@@ -48,6 +49,7 @@ export function Instance() {
       Console: can("can_access_console") && <WhileRunning instance={instance} kind="console" />,
       Screen: can("can_access_console") && isVm(instance) && <WhileRunning instance={instance} kind="screen" />,
       Logs: (can("can_exec") || can("can_access_console")) && <Logs instance={instance} url={url} />,
+      Files: can("can_access_files") && <InstanceFiles instance={instance} />,
       Snapshots: <Snapshots url={url} noun="instance" name={name} />,
       Backups: may("view", "instances") && <BackupsOf kind="instance" name={name} />,
       Devices: <Devices instance={instance} url={url} />,

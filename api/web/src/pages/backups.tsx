@@ -1,17 +1,27 @@
 /** The pages of off-site backups: what is backed up, and the backups themselves. */
 
 import { useEffect, useState } from "react";
-import { Link, Route, Routes } from "react-router-dom";
-import { call, query, start } from "../api/client";
+import { Link, Route, Routes, useSearchParams } from "react-router-dom";
+import { call, path, query, start } from "../api/client";
 import { messageOf, refresh, useApi } from "../api/live";
-import type { BackupStatus, BackupSubject, Named, OffsiteBackup, Operation, RestoreChange, Server } from "../api/types";
+import type {
+  BackupStatus,
+  BackupSubject,
+  DirectoryEntry,
+  Named,
+  OffsiteBackup,
+  Operation,
+  RestoreChange,
+  Server,
+} from "../api/types";
 import * as urls from "../api/urls";
 import { type Column, Table } from "../components/Table";
 import { Action, Delete, DialogAction, type Values, notify } from "../components/actions";
 import { Badge, Check, Empty, Input, Load, Notice, Page, Section, Select, Tabs } from "../components/basics";
-import { useParameter, useScope, useTargets } from "../context";
+import { useNames, useParameter, useScope, useTargets } from "../context";
 import * as format from "../format";
 import { OperationTable, isRunning, subjectOf, useKnownOperations } from "./Operations";
+import { FileBrowser } from "./files";
 
 /** Seconds between readings of the status. A backup becomes overdue without an event. */
 const SAMPLE = 30;
@@ -41,7 +51,14 @@ function useBackupRights() {
     if (row.kind === "instance") return onInstance("can_manage_backups", "*", row.project);
     return may("edit", kindOf(row), row.project);
   };
-  return { mayBackUp, mayRestore: (row: Subject) => mayBackUp(row) && may("create", kindOf(row), row.project) };
+  const mayBrowse = (row: Subject) =>
+    mayBackUp(row) &&
+    (row.kind === "volume" || (row.kind === "instance" && onInstance("can_access_files", "*", row.project)));
+  return {
+    mayBackUp,
+    mayBrowse,
+    mayRestore: (row: Subject) => mayBackUp(row) && may("create", kindOf(row), row.project),
+  };
 }
 
 /** Return a function that limits a list's URL to the selected project, unless all are chosen. */
@@ -259,7 +276,7 @@ function Stored({
   only?: (row: OffsiteBackup) => boolean;
 }) {
   const { isAdmin } = useScope();
-  const { mayRestore } = useBackupRights();
+  const { mayBrowse, mayRestore } = useBackupRights();
   const url = useListUrl(isAll)(query(urls.offsiteBackups.expanded, { name }));
   return (
     <Load from={useApi<OffsiteBackup[]>(url)}>
@@ -282,6 +299,14 @@ function Stored({
           ]}
           actions={(row) => (
             <>
+              {row.status !== "Missing" && mayBrowse(row) && (
+                <Link
+                  aria-label={`Browse backup ${titleOf(row)}`}
+                  to={query(path`/backups/files/${row.id}`, { project: projectOf(row) })}
+                >
+                  Browse
+                </Link>
+              )}
               {row.kind !== "configuration" && row.status !== "Missing" && mayRestore(row) && <Restore backup={row} />}
               {row.kind === "instance" && row.status !== "Missing" && mayRestore(row) && <Test backup={row} />}
               {isAdmin && (
@@ -327,36 +352,144 @@ interface Proposal {
   carryOut: () => Promise<unknown>;
 }
 
-function Restore({ backup }: { backup: OffsiteBackup }) {
-  const restore = async ({ text, flag, form }: Values): Promise<Proposal | undefined> => {
-    const url = backupUrl(backup, urls.offsiteBackups.restore, text("member"));
+/** Plan a restore, and carry it out at once unless it needs consent. */
+async function propose(url: string, body: object, done: string): Promise<Proposal | undefined> {
+  const plan = (await call("POST", url, { ...body, dry_run: true })).metadata?.plan as RestoreChange[];
+  const carryOut = () => call("POST", url, { ...body, plan }).then(() => notify("good", done));
+  if (plan.some((one) => one.action === "overwrite" || one.used_by.length || one.warnings.length)) {
+    return { plan, carryOut };
+  }
+  await carryOut();
+}
+
+const ask = (proposal: Proposal | undefined, close: () => void) =>
+  proposal && (
+    <>
+      <ul>
+        {proposal.plan.map((one) => (
+          <li key={describe(one)}>{describe(one)}</li>
+        ))}
+      </ul>
+      <Action label="Restore like this" kind="danger" run={() => proposal.carryOut().then(close)} />
+    </>
+  );
+
+const volumesOf = (backup: OffsiteBackup) =>
+  backup.kind === "instance" ? backup.volumes.map((one) => `${one.pool}/${one.name}`) : [];
+
+function SharedVolumes({ backup }: { backup: OffsiteBackup }) {
+  return volumesOf(backup).map((one) => (
+    <Check
+      key={one}
+      label={`Write into volume ${one} even if it serves another instance`}
+      name="overwrite_volumes"
+      value={one}
+    />
+  ));
+}
+
+/** The page with the files in one backup. */
+export function BackupFiles() {
+  const [, id] = useNames();
+  const { api } = useScope();
+  const [parameters, setParameters] = useSearchParams();
+  const volume = parameters.get("volume") ?? "";
+  const loaded = useApi<OffsiteBackup>(api(urls.offsiteBackups.one(id)));
+  const choose = (chosen: string) => setParameters(api("", { volume: chosen }));
+  return (
+    <Page
+      title={loaded.data ? `Backup of ${nameOf(loaded.data)}` : "Backup"}
+      parent={["Stored backups", "/backups/stored"]}
+    >
+      <Load from={loaded}>
+        {(backup) => (
+          <div className="stack">
+            <p className="muted">
+              Taken {format.time(backup.created_at)}, and kept on {backup.target}.
+            </p>
+            {volumesOf(backup).length > 0 && (
+              <div className="key narrow">
+                <Select
+                  label="Files of"
+                  options={[
+                    ["", "The instance"],
+                    ...volumesOf(backup).map((one): [string, string] => [one, `Volume ${one}`]),
+                  ]}
+                  value={volume}
+                  onChange={(event) => choose(event.target.value)}
+                />
+              </div>
+            )}
+            <FileBrowser
+              isFixed
+              listUrl={query(backupUrl(backup, urls.offsiteBackups.directory), { volume })}
+              fileUrl={query(backupUrl(backup, urls.offsiteBackups.files), { volume })}
+              actions={(file, entry) => <RestoreFile {...{ backup, volume, file, entry }} />}
+            />
+          </div>
+        )}
+      </Load>
+    </Page>
+  );
+}
+
+interface FileProps {
+  backup: OffsiteBackup;
+  /** The volume of an instance's backup in which the path `file` is, or "". */
+  volume: string;
+  file: string;
+  entry: DirectoryEntry;
+}
+
+function RestoreFile({ backup, volume, file, entry }: FileProps) {
+  const restore = ({ text, form }: Values) => {
     const body = {
-      ...Object.fromEntries(
-        ["name", "project", "pool", "volume", "path", "destination"].map((key) => [key, text(key)]),
-      ),
+      name: text("name"),
+      volume,
+      path: file,
+      destination: form.get("destination"),
+      overwrite_volumes: form.getAll("overwrite_volumes"),
+    };
+    return propose(backupUrl(backup, urls.offsiteBackups.restore), body, `Restored ${file}`);
+  };
+  return (
+    <DialogAction
+      label="Restore"
+      name={`Restore ${entry.name}`}
+      title={`Restore ${file} as of ${format.time(backup.created_at)}`}
+      submit="Continue"
+      run={restore}
+      result={ask}
+    >
+      <Input
+        label={`Into ${volume ? "volume" : backup.kind}`}
+        name="name"
+        defaultValue={volume ? volume.slice(volume.indexOf("/") + 1) : backup.name}
+        required
+      />
+      <Input
+        label="Destination"
+        name="destination"
+        defaultValue={file}
+        required
+        help={`Change it to keep the present one as well.${entry.is_directory ? " Files that only the destination has are kept." : ""}`}
+      />
+      {!volume && <SharedVolumes backup={backup} />}
+    </DialogAction>
+  );
+}
+
+function Restore({ backup }: { backup: OffsiteBackup }) {
+  const restore = ({ text, flag, form }: Values) => {
+    const body = {
+      ...Object.fromEntries(["name", "project", "pool", "volume"].map((key) => [key, text(key)])),
       replace: text("mode") === "replace",
       no_snapshot: flag("no_snapshot"),
       overwrite_volumes: form.getAll("overwrite_volumes"),
       keep_volumes: flag("keep_volumes"),
     };
-    const plan = (await call("POST", url, { ...body, dry_run: true })).metadata?.plan as RestoreChange[];
-    const carryOut = () => call("POST", url, { ...body, plan }).then(() => notify("good", "Restored the backup"));
-    if (plan.some((one) => one.action === "overwrite" || one.used_by.length || one.warnings.length)) {
-      return { plan, carryOut };
-    }
-    await carryOut();
+    return propose(backupUrl(backup, urls.offsiteBackups.restore, text("member")), body, "Restored the backup");
   };
-  const ask = (proposal: Proposal | undefined, close: () => void) =>
-    proposal && (
-      <>
-        <ul>
-          {proposal.plan.map((one) => (
-            <li key={describe(one)}>{describe(one)}</li>
-          ))}
-        </ul>
-        <Action label="Restore like this" kind="danger" run={() => proposal.carryOut().then(close)} />
-      </>
-    );
   return (
     <DialogAction
       label="Restore"
@@ -386,7 +519,7 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
     .map((one) => one.name)
     .filter((name) => may("create", kindOf(backup), name));
   const pools = useApi<Named[]>(useScope().api(urls.pools.expanded)).data?.map((one) => one.name) ?? [];
-  const volumes = backup.kind === "instance" ? backup.volumes.map((one) => `${one.pool}/${one.name}`) : [];
+  const volumes = volumesOf(backup);
   const noun = volume ? "volume" : backup.kind;
   const saved = volume ? volume.slice(volume.indexOf("/") + 1) : backup.name;
   const asBefore: [string, string] = ["", "As in the backup"];
@@ -403,11 +536,11 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
       )}
       <Select
         label="How"
+        help="For single files, browse the backup instead"
         name="mode"
         options={[
           ["new", `As a new ${noun}`],
           ["replace", `In place of the existing ${noun}`],
-          ["files", "Only one file or directory"],
         ]}
         value={mode}
         onChange={(event) => setMode(event.target.value)}
@@ -426,25 +559,10 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
           {members.length > 0 && <Select label="Member" name="member" options={[["", "Automatic"], ...members]} />}
         </>
       )}
-      {mode === "files" ? (
-        <>
-          <Input label="Path" name="path" placeholder="/etc/hosts" required />
-          <Input label="Destination" name="destination" help="If empty, what is at the path is overwritten" />
-        </>
-      ) : (
-        volumes.length > 0 &&
-        !volume && <Check label="Attach the existing volumes instead of restoring them" name="keep_volumes" />
+      {volumes.length > 0 && !volume && (
+        <Check label="Attach the existing volumes instead of restoring them" name="keep_volumes" />
       )}
-      {mode !== "new" &&
-        !volume &&
-        volumes.map((one) => (
-          <Check
-            key={one}
-            label={`Write into volume ${one} even if it serves another instance`}
-            name="overwrite_volumes"
-            value={one}
-          />
-        ))}
+      {mode === "replace" && !volume && <SharedVolumes backup={backup} />}
       {mode === "replace" && (
         <>
           <Check label="Keep no snapshot of what is overwritten" name="no_snapshot" />

@@ -7,10 +7,22 @@ import type { Acl, Allocation, Network } from "../api/types";
 import * as urls from "../api/urls";
 import { type RowField, Rows } from "../components/Rows";
 import { Table } from "../components/Table";
-import { Badge, Empty, Load, Page, Select } from "../components/basics";
+import { DialogAction, type Values } from "../components/actions";
+import { Badge, Check, Empty, Input, Load, Page, Select } from "../components/basics";
 import { useNames, useScope } from "../context";
+import { addressConfig, creationSteps, filled, usableInterfaces } from "../provision";
 import { useMemberChoice } from "./configuration";
 import { FORWARD, ListenerList, LOAD_BALANCER } from "./listeners";
+import {
+  Advanced,
+  type MemberRow,
+  MemberRows,
+  UseByDefault,
+  addToProfile,
+  advancedOf,
+  createOnMembers,
+  membersOf,
+} from "./provisioning";
 import { Create, DESCRIPTION, DetailPage, ListPage, ObjectLink, USED_BY } from "./resource";
 
 /** Seconds between readings of the addresses, because DHCP leases cause no events. */
@@ -38,23 +50,98 @@ export function Networks() {
   );
 }
 
+const TYPES: Record<string, [label: string, help: string]> = {
+  overlay: ["Overlay", "One private network across all members. An instance keeps its addresses wherever it runs"],
+  bridge: ["Bridge", "A separate private network on each member"],
+  macvlan: ["Macvlan", "Instances join the LAN of a host's interface, but cannot reach that host"],
+  physical: ["Physical", "One instance on each member gets a whole interface of the host"],
+};
+const hasSubnet = (type: string) => type === "overlay" || type === "bridge";
+
 export function CreateNetwork() {
-  const { api, isClustered, hasOwnNetworks: hasOwn } = useScope();
-  const [type, setType] = useState(hasOwn || isClustered ? "overlay" : "bridge");
+  const { api } = useScope();
+  const create = async (values: Values) => {
+    const { text, flag } = values;
+    const name = text("name");
+    const type = text("type");
+    const key = type === "bridge" ? "bridge.external_interfaces" : "parent";
+    const members = type === "overlay" ? [] : membersOf(values);
+    const shared = hasSubnet(type)
+      ? addressConfig({ ipv4: text("ipv4"), hasIpv6: flag("ipv6"), hasNat: flag("nat") })
+      : filled({ vlan: text("vlan") });
+    const steps = creationSteps(
+      { ...shared, ...advancedOf(values) },
+      members.map((member) => [member, filled({ [key]: text(`interface/${member}`) })]),
+    );
+    const body = { name, type, description: text("description") };
+    await createOnMembers(api(urls.networks.all), api(urls.networks.one(name)), body, steps);
+    await addToProfile(values, api(urls.profiles.one("default")), {
+      eth0: { type: "nic", name: "eth0", network: name },
+    });
+  };
   return (
-    <Create
-      noun="network"
-      entity={`network-${type}`}
-      run={(body) => call("POST", api(urls.networks.all), { ...body, type })}
+    <DialogAction
+      label="Create network"
+      submit="Create"
+      kind="primary"
+      title="Create a network"
+      done="Created the network"
+      run={create}
     >
+      <NetworkFields />
+    </DialogAction>
+  );
+}
+
+function NetworkFields() {
+  const { hasOwnNetworks } = useScope();
+  const [type, setType] = useState("overlay");
+  return (
+    <>
+      <Input label="Name" name="name" required />
+      <Input label="Description" name="description" />
       <Select
         label="Type"
-        help="On an overlay, an instance keeps its addresses on every member"
-        options={hasOwn ? ["overlay"] : ["bridge", "overlay", "macvlan", "physical"]}
+        name="type"
+        help={TYPES[type][1]}
+        options={(hasOwnNetworks ? ["overlay"] : Object.keys(TYPES)).map((one) => [one, TYPES[one][0]])}
         value={type}
         onChange={(event) => setType(event.target.value)}
       />
-    </Create>
+      {hasSubnet(type) ? (
+        <>
+          <Input
+            label="IPv4 gateway and subnet"
+            name="ipv4"
+            placeholder="Automatic"
+            help="Such as 10.20.0.1/24. If empty, an unused subnet is chosen"
+          />
+          <Check label="Also give instances IPv6 addresses" name="ipv6" defaultChecked />
+          <Check label="Let instances connect to the outside, through NAT" name="nat" defaultChecked />
+        </>
+      ) : (
+        <Input label="VLAN" name="vlan" type="number" min={1} max={4094} placeholder="None" />
+      )}
+      {type !== "overlay" && <MemberRows>{(row) => <InterfaceChoice key={type} type={type} {...row} />}</MemberRows>}
+      {type !== "physical" && <UseByDefault matches={(device) => device.type === "nic"} />}
+      <Advanced key={type} entity={`network-${type}`} />
+    </>
+  );
+}
+
+function InterfaceChoice({ type, member, suffix, devices, problem }: MemberRow & { type: string }) {
+  const field = { label: `Interface${suffix}`, name: `interface/${member}`, required: type !== "bridge" };
+  if (!devices) return <Input {...field} help={problem} />;
+  const usable = usableInterfaces(type, devices.interfaces);
+  return (
+    <Select
+      {...field}
+      help={usable.length ? undefined : "It has no unused interface"}
+      options={[
+        ["", type === "bridge" ? "None: route through the host" : "Choose…"],
+        ...usable.map((one): [string, string] => [one.name, [one.name, ...one.addresses.slice(0, 1)].join(" · ")]),
+      ]}
+    />
   );
 }
 

@@ -1,15 +1,97 @@
 /** The pages of storage pools and custom volumes. */
 
-import { call, path, query } from "../api/client";
-import { useApi } from "../api/live";
-import type { Pool, Server, Volume } from "../api/types";
+import { useQueries } from "@tanstack/react-query";
+import { useState } from "react";
+import { useNavigate } from "react-router-dom";
+import { call, get, path, query } from "../api/client";
+import { useApi, useLive } from "../api/live";
+import type { Named, Pool, PoolResources, Server, Volume, VolumeState } from "../api/types";
 import * as urls from "../api/urls";
-import { Badge, Facts, Select } from "../components/basics";
+import { DialogAction, type Values } from "../components/actions";
+import { Badge, Check, Facts, Input, Meter, Notice, Select } from "../components/basics";
 import { useNames, useScope, useTargets } from "../context";
+import * as format from "../format";
+import { EXISTING, OWN, creationSteps, filled, isDisk, poolConfig } from "../provision";
 import { Snapshots } from "./Snapshots";
 import { BackupsOf } from "./backups";
 import { useMemberChoice } from "./configuration";
-import { Create, DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
+import {
+  Advanced,
+  type MemberRow,
+  MemberRows,
+  UseByDefault,
+  addToProfile,
+  advancedOf,
+  createOnMembers,
+  membersOf,
+} from "./provisioning";
+import { DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
+
+/** Seconds between readings of the usage, whose changes cause no events. */
+const USAGE_SECONDS = 30;
+const SHARED = "ceph";
+/** The drivers, best first, with what they are good for and what their existing storage is called. */
+const DRIVERS: Record<string, { label: string; help: string; existing: string }> = {
+  zfs: {
+    label: "ZFS",
+    help: "Instant snapshots and copies, size limits, and replicas for failover",
+    existing: "ZFS pool or dataset",
+  },
+  btrfs: {
+    label: "Btrfs",
+    help: "Instant snapshots and copies, size limits, and replicas for failover",
+    existing: "btrfs directory",
+  },
+  lvm: { label: "LVM", help: "Instant snapshots, and a block device for each volume", existing: "volume group" },
+  [SHARED]: { label: "Ceph", help: "Shared by all members. It needs a Ceph cluster", existing: "" },
+  dir: { label: "Directory", help: "Plain files. Snapshots and copies are slow", existing: "directory" },
+};
+
+const share = (used: number, total: number) => ({
+  fraction: used / total,
+  text: `${format.bytes(used)} of ${format.bytes(total)}`,
+});
+
+/** Return the space of a pool on each member that is online, fullest first. A shared pool has one, named "". */
+function usePoolSpace(pool: Pool) {
+  const { api, isClustered } = useScope();
+  const offline = useLive((live) => live.health)?.offline ?? [];
+  const members = isClustered && pool.driver !== SHARED ? pool.locations.filter((one) => !offline.includes(one)) : [""];
+  const results = useQueries({
+    queries: members.map((target) => {
+      const url = api(urls.pools.resources(pool.name), { target });
+      return {
+        queryKey: [url],
+        queryFn: () => get<PoolResources>(url),
+        enabled: pool.status !== "Pending",
+        refetchInterval: 1000 * USAGE_SECONDS,
+      };
+    }),
+  });
+  const known = results.flatMap(({ data }, index) =>
+    data ? [{ member: members[index], ...share(data.data.space.used ?? 0, data.data.space.total) }] : [],
+  );
+  return known.sort((a, b) => b.fraction - a.fraction);
+}
+
+function FullestMember({ pool }: { pool: Pool }) {
+  const [fullest, ...others] = usePoolSpace(pool);
+  if (!fullest) return null;
+  return <Meter label={others.length ? `Fullest: ${fullest.member}` : fullest.member || "Used"} {...fullest} />;
+}
+
+function PoolSpace({ pool }: { pool: Pool }) {
+  const spaces = usePoolSpace(pool).sort((a, b) => a.member.localeCompare(b.member));
+  return (
+    spaces.length > 0 && (
+      <div className="grid limits card">
+        {spaces.map((space) => (
+          <Meter key={space.member} label={space.member ? `Used on ${space.member}` : "Used"} {...space} />
+        ))}
+      </div>
+    )
+  );
+}
 
 export function Pools() {
   return (
@@ -19,10 +101,11 @@ export function Pools() {
       name={(row) => row.name}
       to={(row) => path`/pools/${row.name}`}
       columns={[
-        { title: "Driver", text: (row) => row.driver },
+        { title: "Driver", text: (row) => row.driver, minor: true },
         { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
+        { title: "Usage", render: (row) => <FullestMember pool={row} /> },
         DESCRIPTION,
-        USED_BY,
+        { ...USED_BY, minor: true },
       ]}
       purpose="Instances and volumes keep their files in a storage pool."
       actions={useScope().isAdmin && <CreatePool />}
@@ -31,17 +114,139 @@ export function Pools() {
 }
 
 export function CreatePool() {
-  const drivers = useApi<Server>(urls.server.root).data?.environment?.storage_supported_drivers?.map(
-    (driver) => driver.Name,
-  ) ?? ["dir"];
+  const { api } = useScope();
+  const create = async (values: Values) => {
+    const { text } = values;
+    const name = text("name");
+    const driver = text("driver");
+    const members = driver === SHARED ? [] : membersOf(values);
+    const ceph = filled({ "ceph.cluster_name": text("ceph"), "ceph.osd.pool_name": text("osd") });
+    const steps = creationSteps(
+      { ...ceph, ...advancedOf(values) },
+      members.map((member) => [member, poolConfig(text(`place/${member}`), text(`detail/${member}`))]),
+    );
+    const body = { name, driver, description: text("description") };
+    await createOnMembers(urls.pools.all, urls.pools.one(name), body, steps);
+    await addToProfile(values, api(urls.profiles.one("default")), { root: { type: "disk", path: "/", pool: name } });
+  };
   return (
-    <Create
-      noun="pool"
-      entity="storage-pool"
-      run={(body, { text }) => call("POST", urls.pools.all, { ...body, driver: text("driver") })}
+    <DialogAction
+      label="Create pool"
+      submit="Create"
+      kind="primary"
+      title="Create a pool"
+      done="Created the pool"
+      run={create}
     >
-      <Select label="Driver" name="driver" options={drivers} />
-    </Create>
+      <PoolFields />
+    </DialogAction>
+  );
+}
+
+function PoolFields() {
+  const installed = useApi<Server>(urls.server.root).data?.environment?.storage_supported_drivers ?? [];
+  const drivers = Object.keys(DRIVERS).filter((name) => name === "dir" || installed.some((one) => one.Name === name));
+  const [driver, setDriver] = useState(drivers.find((one) => one !== SHARED)!);
+  const [places, setPlaces] = useState<Record<string, string>>({});
+  const erased = Object.entries(places)
+    .filter(([, place]) => isDisk(place))
+    .map(([member, disk]) => (member ? `${disk} on ${member}` : disk))
+    .join(", ");
+  return (
+    <>
+      <Input label="Name" name="name" required />
+      <Input label="Description" name="description" />
+      <Select
+        label="Driver"
+        name="driver"
+        help={DRIVERS[driver].help}
+        options={drivers.map((one) => [one, DRIVERS[one].label])}
+        value={driver}
+        onChange={({ target }) => {
+          setDriver(target.value);
+          setPlaces({});
+        }}
+      />
+      {driver === SHARED ? (
+        <>
+          <Input label="Ceph cluster" name="ceph" placeholder="ceph" />
+          <Input label="OSD pool" name="osd" placeholder="As this pool's name" />
+        </>
+      ) : (
+        <MemberRows>
+          {(row) => (
+            <PlaceChoice
+              {...row}
+              driver={driver}
+              place={places[row.member] ?? OWN}
+              onChange={(place) => setPlaces({ ...places, [row.member]: place })}
+            />
+          )}
+        </MemberRows>
+      )}
+      {driver !== SHARED && driver !== "dir" && (
+        <small>Only blank disks are listed: one with partitions or a file system is never erased.</small>
+      )}
+      {/* Its key withdraws the consent when the disks change. A disk without a signature can still hold data. */}
+      {erased && <Check key={erased} label={`Format ${erased}, and erase everything there`} required />}
+      <UseByDefault matches={(device) => device.type === "disk" && device.path === "/"} />
+      <Advanced entity="storage-pool" />
+    </>
+  );
+}
+
+function PlaceChoice({
+  member,
+  suffix,
+  devices,
+  problem,
+  driver,
+  place,
+  onChange,
+}: MemberRow & { driver: string; place: string; onChange: (place: string) => void }) {
+  const isDirectory = driver === "dir";
+  const disks = (isDirectory ? [] : (devices?.disks ?? [])).map((disk): [string, string] => [
+    disk.path,
+    [disk.path, format.bytes(disk.size), disk.model].filter(Boolean).join(" · "),
+  ]);
+  // Otherwise the field would show another choice than the one to which the user has consented.
+  if (isDisk(place) && !disks.some(([disk]) => disk === place)) disks.push([place, place]);
+  const name = `detail/${member}`;
+  return (
+    <>
+      <Select
+        label={`Storage${suffix}`}
+        name={`place/${member}`}
+        help={isDirectory ? undefined : problem || (disks.length ? undefined : "It has no blank disk")}
+        options={[
+          [OWN, isDirectory ? "In the state directory" : "A file in the state directory"],
+          ...disks,
+          [EXISTING, `An existing ${DRIVERS[driver].existing}`],
+        ]}
+        value={place}
+        onChange={(event) => onChange(event.target.value)}
+      />
+      {place === OWN && !isDirectory && (
+        <Input
+          label="Size in GiB"
+          aria-label={`Size in GiB${suffix}`}
+          name={name}
+          type="number"
+          min={1}
+          placeholder="Automatic"
+        />
+      )}
+      {place === EXISTING && (
+        <Input
+          label="Name or path"
+          aria-label={`Name or path${suffix}`}
+          name={name}
+          required
+          pattern="(?!\s*/+dev/).*"
+          title="To format a disk, choose it from the list"
+        />
+      )}
+    </>
   );
 }
 
@@ -66,6 +271,7 @@ export function PoolDetail() {
               ["Status", pool && <Badge>{pool.status}</Badge>],
             ]}
           />
+          {pool && <PoolSpace pool={pool} />}
           {control}
         </>
       }
@@ -80,9 +286,7 @@ export function PoolDetail() {
 const NO_MEMBER = "none";
 
 export function Volumes() {
-  const { api, isClustered, may } = useScope();
-  const pools = useApi<Pool[]>(api(urls.pools.all, { recursion: 1 })).data ?? [];
-  const targets = useTargets();
+  const { isClustered, may } = useScope();
   return (
     <ListPage<Volume>
       title="Volumes"
@@ -92,27 +296,167 @@ export function Volumes() {
       to={(row) => path`/volumes/${row.pool}/${row.location || NO_MEMBER}/${row.name}`}
       columns={[
         { title: "Pool", text: (row) => row.pool },
-        ...(isClustered ? [{ title: "Member", text: (row: Volume) => row.location }] : []),
-        { title: "Size limit", text: (row) => row.config.size ?? "", minor: true },
+        ...(isClustered ? [{ title: "Member", text: (row: Volume) => row.location, minor: true }] : []),
+        { title: "Usage", render: (row) => <VolumeUsage pool={row.pool} volume={row} /> },
         DESCRIPTION,
-        USED_BY,
+        { ...USED_BY, minor: true },
       ]}
       purpose="A custom volume holds data independently of the instances to which it is attached."
-      actions={
-        may("create", "storage_volumes") && (
-          <Create
-            noun="volume"
-            entity="storage-volume"
-            run={(body, { text }) =>
-              call("POST", api(urls.volumes.inPool(text("pool")), { target: text("target") }), body)
-            }
-          >
-            <Select label="Pool" name="pool" required options={pools.map((pool) => pool.name)} />
-            {targets.length > 0 && <Select label="Member" name="target" options={[["", "This member"], ...targets]} />}
-          </Create>
-        )
-      }
+      actions={may("create", "storage_volumes") && <CreateVolume />}
     />
+  );
+}
+
+interface VolumeProps {
+  pool: string;
+  volume: Omit<Volume, "pool">;
+}
+
+const memberOf = ({ location }: VolumeProps["volume"]) => (location === NO_MEMBER ? "" : location);
+
+function VolumeUsage({ pool, volume }: VolumeProps) {
+  const target = memberOf(volume);
+  const isOffline = useLive((live) => live.health)?.offline.includes(target);
+  const url = useScope().api(`${urls.volumes.one(pool, volume.name)}/state`, { target });
+  const { data, error } = useApi<VolumeState>(isOffline ? null : url, USAGE_SECONDS);
+  if (!data && !error && !isOffline) return <span className="muted">…</span>;
+  if (!data) return <span className="muted">Unknown</span>;
+  if (!data.usage)
+    return <span className="muted">Not measured{volume.config.size && `, size ${volume.config.size}`}</span>;
+  const { used, total } = data.usage;
+  return total ? <Meter label="Used" {...share(used, total)} /> : `${format.bytes(used)}, no limit`;
+}
+
+/** The fields for the pool and the member of a volume. A shared pool needs no member. */
+function Destination({ project, pool = "", member = "" }: { project: string; pool?: string; member?: string }) {
+  const pools = (useApi<Pool[]>(query(urls.pools.expanded, { project })).data ?? []).filter(
+    (one) => one.status !== "Pending",
+  );
+  const targets = useTargets();
+  const [wanted, setPool] = useState(pool);
+  const chosen = pools.find((one) => one.name === wanted) ?? pools[0];
+  return (
+    <>
+      <Select
+        label="Pool"
+        name="pool"
+        required
+        options={pools.map((one) => one.name)}
+        value={chosen?.name ?? ""}
+        onChange={(event) => setPool(event.target.value)}
+      />
+      {targets.length > 0 && chosen?.driver !== SHARED && (
+        <Select
+          label="Member"
+          name="target"
+          options={[["", member ? `${member}, as before` : "This member"], ...targets.filter((one) => one !== member)]}
+        />
+      )}
+    </>
+  );
+}
+
+function CreateVolume() {
+  const { api, project } = useScope();
+  const create = (values: Values) => {
+    const { text } = values;
+    return call("POST", api(urls.volumes.inPool(text("pool")), { target: text("target") }), {
+      name: text("name"),
+      description: text("description"),
+      content_type: text("content"),
+      config: { ...filled({ size: text("size") && `${text("size")}GiB` }), ...advancedOf(values) },
+    });
+  };
+  return (
+    <DialogAction
+      label="Create volume"
+      submit="Create"
+      kind="primary"
+      title="Create a volume"
+      done="Created the volume"
+      run={create}
+    >
+      <Input label="Name" name="name" required />
+      <Input label="Description" name="description" />
+      <Destination project={project} />
+      <Select
+        label="Content"
+        name="content"
+        options={[
+          ["filesystem", "Files"],
+          ["block", "A disk for a virtual machine"],
+        ]}
+      />
+      <Input label="Size in GiB" name="size" type="number" min={1} placeholder="The pool's default" />
+      <Advanced entity="storage-volume" />
+    </DialogAction>
+  );
+}
+
+/** The fields of a copy or a move. */
+function TransferFields({ pool, volume, name, mayLeave = true }: VolumeProps & { name: string; mayLeave?: boolean }) {
+  const { may, project: own } = useScope();
+  const [project, setProject] = useState(own);
+  const others = (useApi<Named[]>(urls.projects.expanded).data ?? [])
+    .map((one) => one.name)
+    .filter((one) => mayLeave && one !== own && may("create", "storage_volumes", one));
+  return (
+    <>
+      <Input label="Name" name="name" defaultValue={name} required />
+      <Select
+        label="Project"
+        name="project"
+        options={[own, ...others]}
+        value={project}
+        onChange={(event) => setProject(event.target.value)}
+      />
+      <Destination project={project} pool={pool} member={memberOf(volume)} />
+    </>
+  );
+}
+
+function CopyVolume({ pool, volume }: VolumeProps) {
+  const { project } = useScope();
+  const location = memberOf(volume);
+  const copy = ({ text, flag }: Values) =>
+    call(
+      "POST",
+      query(urls.volumes.inPool(text("pool")), { project: text("project"), target: text("target") || location }),
+      {
+        name: text("name"),
+        content_type: volume.content_type,
+        source: { type: "copy", name: volume.name, pool, project, location, volume_only: !flag("snapshots") },
+      },
+    );
+  return (
+    <DialogAction label="Copy" title={`Copy volume ${volume.name}`} done="Copied the volume" run={copy}>
+      <TransferFields pool={pool} volume={volume} name={`${volume.name}-copy`} />
+      <Check label="Include the snapshots" name="snapshots" defaultChecked />
+    </DialogAction>
+  );
+}
+
+function MoveVolume({ pool, volume }: VolumeProps) {
+  const { api, may } = useScope();
+  const navigate = useNavigate();
+  const source = memberOf(volume);
+  const move = async ({ text }: Values) => {
+    const page = location.pathname;
+    await call("POST", api(urls.volumes.one(pool, volume.name), { target: text("target") || source }), {
+      name: text("name"),
+      pool: text("pool"),
+      project: text("project"),
+      source: { location: source },
+    });
+    if (location.pathname === page) navigate(query("/volumes", { project: text("project") }), { replace: true });
+  };
+  return (
+    <DialogAction label="Move" title={`Move or rename volume ${volume.name}`} done="Moved the volume" run={move}>
+      {!!volume.used_by.length && (
+        <Notice kind="warn">It is attached. To go to another member or project, it must be detached first.</Notice>
+      )}
+      <TransferFields pool={pool} volume={volume} name={volume.name} mayLeave={may("delete", "storage_volumes")} />
+    </DialogAction>
   );
 }
 
@@ -120,6 +464,8 @@ export function VolumeDetail() {
   const [pool, member, name] = useNames();
   const url = urls.volumes.one(pool, name);
   const target = member === NO_MEMBER ? undefined : member;
+  const { api, may } = useScope();
+  const volume = useApi<Volume>(api(url, { target })).data;
   return (
     <DetailPage
       noun="volume"
@@ -127,7 +473,16 @@ export function VolumeDetail() {
       name={name}
       parent={["Volumes", "/volumes"]}
       base={path`/volumes/${pool}/${member}/${name}`}
-      url={useScope().api(url, { target })}
+      url={api(url, { target })}
+      actions={
+        volume &&
+        may("edit", "storage_volumes") && (
+          <>
+            {may("create", "storage_volumes") && <CopyVolume pool={pool} volume={volume} />}
+            <MoveVolume pool={pool} volume={volume} />
+          </>
+        )
+      }
       entity="storage-volume"
       fields={["description", "config"]}
       above={
@@ -135,6 +490,7 @@ export function VolumeDetail() {
           items={[
             ["Pool", pool],
             ["Member", target],
+            ["Usage", volume && <VolumeUsage pool={pool} volume={volume} />],
           ]}
         />
       }
