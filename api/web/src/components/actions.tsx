@@ -30,7 +30,7 @@ const dismiss = (id: number) => setToasts(toasts.filter((one) => one.id !== id))
 /** Report an outcome. A warning or failure stays until it is dismissed. */
 export function notify(kind: Toast["kind"], text: string): void {
   const id = ++lastId;
-  setToasts([...toasts.slice(-3), { id, kind, text }]);
+  setToasts([...toasts.filter((one) => one.text !== text).slice(-3), { id, kind, text }]);
   if (kind === "good") setTimeout(() => dismiss(id), 4000);
 }
 
@@ -49,10 +49,15 @@ export function Toasts() {
   );
 }
 
-/** Track one request at a time. `run` resolves to whether it succeeded. */
+/** Track one request at a time. `run` resolves to whether it succeeded. If the user has left, a failure is a toast. */
 export function useRequest() {
   const [isBusy, setBusy] = useState(false);
   const [error, setError] = useState("");
+  const isShown = useRef(false);
+  useEffect(() => {
+    isShown.current = true;
+    return () => void (isShown.current = false);
+  }, []);
   const run = async (work: () => Promise<unknown>, done?: string): Promise<boolean> => {
     setBusy(true);
     setError("");
@@ -61,7 +66,8 @@ export function useRequest() {
       if (done) notify("good", done);
       return true;
     } catch (failure) {
-      setError(messageOf(failure));
+      if (isShown.current) setError(messageOf(failure));
+      else notify("bad", messageOf(failure));
       return false;
     } finally {
       setBusy(false);
@@ -84,7 +90,11 @@ interface ActionProps {
 /** A button that sends a request at once. */
 export function Action({ label, name, kind, disabled, done, run }: ActionProps & { run: () => Promise<unknown> }) {
   const request = useRequest();
-  const work = () => run().catch((error) => Promise.reject(notify("bad", messageOf(error))));
+  const work = () =>
+    run().catch((error) => {
+      notify("bad", messageOf(error));
+      throw error;
+    });
   return (
     <button
       type="button"
@@ -157,10 +167,7 @@ function Dialog({
       flag: (name: string) => form.has(name),
     };
     void request.run(async () => {
-      const value = await run(values).catch((error) => {
-        if (!dialog.current?.open) notify("bad", messageOf(error));
-        throw error;
-      });
+      const value = await run(values);
       const close = () => dialog.current?.close();
       const outcome = result?.(value as never, close);
       if (outcome) setShown(outcome);
@@ -189,6 +196,33 @@ function Dialog({
           )}
         </div>
       </form>
+    </dialog>
+  );
+}
+
+/** A dialog without a form, which is open while it is rendered. A click beside it closes it. */
+export function Overlay({
+  label,
+  className,
+  onClose,
+  children,
+}: {
+  label: string;
+  className: string;
+  onClose: () => void;
+  children: ReactNode;
+}) {
+  const dialog = useRef<HTMLDialogElement>(null);
+  useEffect(() => dialog.current?.showModal(), []);
+  return (
+    <dialog
+      ref={dialog}
+      className={`overlay ${className}`}
+      aria-label={label}
+      onClose={(event) => event.target === dialog.current && onClose()}
+      onClick={(event) => event.target === dialog.current && dialog.current.close()}
+    >
+      <div className="stack">{children}</div>
     </dialog>
   );
 }
