@@ -15,10 +15,11 @@ from lxdnode.node.errors import NotFound, Unavailable
 blueprint = ApiBlueprint("ui", __name__, needs_project=False)
 
 _BUILT = Path(__file__).parents[1] / "web" / "dist"
-_FILE = re.compile(r"icon\.svg|licenses\.txt|assets/[\w.-]+\.(js|css)", re.ASCII)
+_FILE = re.compile(r"icon\.svg|licenses\.txt|assets/[\w.-]+\.(js|css|svg|png)", re.ASCII)
 _TYPES = {
     ".js": "text/javascript",
     ".css": "text/css",
+    ".png": "image/png",
     ".svg": "image/svg+xml",
     ".html": "text/html; charset=utf-8",
     ".txt": "text/plain; charset=utf-8",

@@ -1,4 +1,4 @@
-"""Measure how soon the web UI's list of instances is usable, and count its requests while it is idle."""
+"""Measure how soon the web UI's lists of instances are usable, and count their requests while they are idle."""
 
 import argparse
 import os
@@ -16,7 +16,7 @@ from tests.harness.servers import POOL, ROOT_ALONE
 _IDLE_SECONDS = 30
 # Runs in the page, so that the times exclude Playwright's own delays. They count from the start of the navigation.
 _PROBE = """window.times = (async () => {
-    const rows = () => document.querySelectorAll("tbody tr").length;
+    const rows = () => document.querySelectorAll("tbody tr:not(.group)").length;
     const painted = async (condition) => {
         do await new Promise(requestAnimationFrame); while (!condition());
         await new Promise((done) => setTimeout(done));
@@ -35,17 +35,16 @@ _BARE_REQUEST = """async () => {
 }"""
 
 
-def _report(ui: Ui, rounds: int) -> None:
-    ui.page.add_init_script(_PROBE)
+def _report(ui: Ui, path: str, rounds: int) -> None:
     samples = []
     for _ in range(rounds):
-        ui.load("/instances")
+        ui.load(path)
         times = ui.page.evaluate("window.times")
         ui.page.wait_for_timeout(1000)
         samples.append([ui.page.evaluate(_BARE_REQUEST), *times])
     labels = ("bare API request", "navigation to rows visible", "navigation to search result")
     bare = statistics.median(sample[0] for sample in samples)
-    print("| | median ms | worst ms | ratio to the bare request |\n|---|---|---|---|")
+    print(f"| {path} | median ms | worst ms | ratio to the bare request |\n|---|---|---|---|")
     for label, values in zip(labels, zip(*samples, strict=True), strict=True):
         median = statistics.median(values)
         print(f"| {label} | {median:.0f} | {max(values):.0f} | {median / bare:.1f} |")
@@ -73,7 +72,9 @@ def main() -> None:
                 ui = Ui(browser, member)
                 ui.log_in(member.post("/1.0/logins", {})["path"])
                 print(f"{len(names)} instances; load average {os.getloadavg()[0]:.1f} on {os.cpu_count()} CPUs\n")
-                _report(ui, options.rounds)
+                ui.page.add_init_script(_PROBE)
+                for path in ("/instances", "/home"):
+                    _report(ui, path, options.rounds)
         finally:
             cluster.stop()
 

@@ -188,6 +188,7 @@ def page_paths(member: Daemon, instance: str, volume: str) -> list[str]:
     image, certificate = (member.get(f"/1.0/{kind}")[0].removeprefix("/1.0") for kind in ("images", "certificates"))
     tabs = ("", "/terminal", "/console", "/logs", "/snapshots", "/backups", "/devices", "/configuration", "/history")
     return [
+        *("/home", "/settings/keys", "/manual/failover"),
         *("/cluster", f"/cluster/{member.name}", "/risks", "/instances", "/launch"),
         *(f"/instances/{instance}{tab}" for tab in tabs),
         f"/instances/{instance}/files",

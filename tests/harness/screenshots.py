@@ -58,6 +58,7 @@ def main() -> None:
             ui = Ui(browser, cluster[1])
             ui.log_in(cluster[1].post("/1.0/logins", {})["path"])
             if sys.argv[1] == "--readme":
+                ui.go("/cluster")
                 expect(ui.page.get_by_text("Pool default")).to_have_count(3)
                 ui.see("Protected")
                 ui.resize((LAPTOP[0], 870))

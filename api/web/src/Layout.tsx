@@ -1,25 +1,31 @@
 /** The frame around all pages, and the table of their paths. */
 
-import { Component, type ReactNode, useEffect, useState } from "react";
-import { Link, NavLink, Navigate, Route, Routes, useLocation, useNavigate } from "react-router-dom";
-import { call, query } from "./api/client";
+import { Component, type ReactNode, Suspense, lazy, useEffect, useState } from "react";
+import { Link, Navigate, Route, Routes, useLocation, useNavigate } from "react-router-dom";
+import { call, path, query } from "./api/client";
 import { session } from "./api/session";
-import { messageOf, refresh, useApi, useEventStream, useLive, useOperations } from "./api/live";
+import { messageOf, refresh, useApi, useEventStream, useLive } from "./api/live";
 import type { CurrentIdentity, Named, Server } from "./api/types";
 import * as urls from "./api/urls";
+import { Search } from "./components/Search";
 import { Action, Toasts } from "./components/actions";
 import { Empty, Load, Notice, Page, Select } from "./components/basics";
+import { closeShell, closeShells, useShells } from "./components/shells";
 import { ScopeContext, useParameter, useScope } from "./context";
+import { helpFor, manualLink } from "./manual";
+import { entryOf, mayOpen, menuOf } from "./menu";
 import { Cluster, MemberSettings } from "./pages/Cluster";
 import { History } from "./pages/History";
+import { Home } from "./pages/Home";
 import { ImageDetail, Images } from "./pages/Images";
 import { Instance } from "./pages/Instance";
 import { Instances } from "./pages/Instances";
 import { Launch } from "./pages/Launch";
-import { Operations, isRunning } from "./pages/Operations";
+import { Operations, OperationsDrawer } from "./pages/Operations";
 import { Risks } from "./pages/Risks";
+import { Settings } from "./pages/Settings";
 import { Trash } from "./pages/Trash";
-import { AccessPage, accessTabs } from "./pages/access";
+import { AccessPage } from "./pages/access";
 import { BackupTargetDetail, BackupTargets } from "./pages/backupTargets";
 import { BackupFiles, Backups } from "./pages/backups";
 import { CertificateDetail, Certificates } from "./pages/certificates";
@@ -30,7 +36,6 @@ import {
   Profiles,
   ProjectDetail,
   Projects,
-  Settings,
 } from "./pages/configuration";
 import { GroupDetail } from "./pages/groups";
 import { IdentityDetail } from "./pages/identities";
@@ -39,9 +44,12 @@ import { AclDetail, Acls, Addresses, NetworkDetail, Networks } from "./pages/net
 import { NotificationChannelDetail, NotificationChannels } from "./pages/notifications";
 import { nameOf } from "./pages/roles";
 import { PoolDetail, Pools, VolumeDetail, Volumes } from "./pages/storage";
-import { type Rights, rightsOf } from "./rights";
+import { rightsOf } from "./rights";
+
+const Manual = lazy(() => import("./pages/Manual"));
 
 const ROUTES: Record<string, ReactNode> = {
+  home: <Home />,
   cluster: <Cluster />,
   "cluster/:name": <MemberSettings />,
   risks: <Risks />,
@@ -81,68 +89,20 @@ const ROUTES: Record<string, ReactNode> = {
   history: <History />,
   notifications: <NotificationChannels />,
   "notifications/:name/*": <NotificationChannelDetail />,
-  settings: <Settings />,
+  "settings/*": <Settings />,
+  "manual/*": (
+    <Suspense>
+      <Manual />
+    </Suspense>
+  ),
   "*": (
     <Page title="Not found">
       <Empty title="There is no such page" />
     </Page>
   ),
 };
-const OF_PROJECT = [
-  "Instances",
-  "Images",
-  "Profiles",
-  "Volumes",
-  "Networks",
-  "ACLs",
-  "Addresses",
-  "Placement groups",
-  "Trash",
-  "Backups",
-  "Operations",
-];
-const OF_SERVER = [
-  "Cluster",
-  "Risks",
-  "Pools",
-  "Backup targets",
-  "Projects",
-  "Access",
-  "Certificates",
-  "Notifications",
-  "History",
-  "Settings",
-];
-const forAdmins = ({ isAdmin }: Rights) => isAdmin;
-const seesProject = ({ onProject }: Rights) => onProject("can_view");
-const seesData = ({ may }: Rights) => may("view", "instances") || may("view", "storage_volumes");
-/** Who may open the pages, by the first segment of their paths. */
-const AUDIENCE: Record<string, (rights: Rights) => boolean> = {
-  cluster: ({ onServer }) => onServer("can_view_resources") || onServer("can_view_warnings"),
-  risks: ({ onServer }) => onServer("can_view_warnings"),
-  instances: seesProject,
-  launch: ({ may }) => may("create", "instances"),
-  images: ({ may }) => may("view", "images"),
-  profiles: ({ may }) => may("view", "profiles"),
-  volumes: ({ may }) => may("view", "storage_volumes"),
-  networks: ({ may }) => may("view", "networks"),
-  acls: ({ may }) => may("view", "network_acls"),
-  addresses: ({ may }) => may("view", "networks"),
-  "placement-groups": ({ may }) => may("view", "placement_groups"),
-  trash: seesData,
-  backups: seesData,
-  operations: seesProject,
-  pools: seesData,
-  projects: (rights) => seesProject(rights) || rights.onServer("can_create_projects"),
-  access: (rights) => accessTabs(rights).length > 0,
-  identities: ({ onServer }) => onServer("can_view_identities"),
-  groups: ({ onServer }) => onServer("can_view_groups"),
-  "*": () => true,
-};
-const mayOpen = (rights: Rights, path: string) => (AUDIENCE[path.split("/")[0]] ?? forAdmins)(rights);
 /** The first of these that the user may open is the start page. */
-const HOMES = ["cluster", "instances", "access", "projects"];
-const sectionOf = (title: string) => title.toLowerCase().replace(" ", "-");
+const HOMES = ["home", "cluster", "access", "projects"];
 const FORBIDDEN = (
   <Page title="Not allowed">
     <Empty title="Your roles do not include this page">Choose another project, or ask an administrator.</Empty>
@@ -167,22 +127,25 @@ export function Layout({ server }: { server: Server }) {
 
 function Frame({ server, user, projects }: { server: Server; user: CurrentIdentity; projects: Named[] }) {
   useEventStream(user.access);
+  useEffect(() => closeShells, []);
   const [chosen] = useParameter("project");
   const { pathname, search } = useLocation();
   useEffect(() => void scrollTo(0, 0), [pathname]);
   const names = projects.map((project) => project.name);
   const project = chosen || (names.includes("default") ? "default" : (names[0] ?? "default"));
   const isClustered = server.environment?.server_clustered ?? false;
-  const rights = rightsOf(user.access, projects, project);
+  const rightsIn = (name: string) => rightsOf(user.access, projects, name);
+  const rights = rightsIn(project);
   const home = HOMES.find((path) => mayOpen(rights, path));
   const refusal = home || names.length ? FORBIDDEN : <NoAccess user={user} />;
   return (
-    <ScopeContext value={{ ...rights, isClustered, project }}>
+    <ScopeContext value={{ ...rights, rightsIn, isClustered, project }}>
       <a className="skip" href="#main">
         Skip to content
       </a>
       <div className="layout">
         <Sidebar projects={names} author={nameOf(user)} member={server.environment?.server_name ?? ""} />
+        <TopBar />
         {/* The address changes before the page does. Browser tests wait for data-path. */}
         <main id="main" tabIndex={-1} data-path={pathname}>
           <Connection />
@@ -223,20 +186,9 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
   const { link, project, isClustered } = scope;
   const { pathname } = useLocation();
   const navigate = useNavigate();
-  const running = useOperations(project).filter((one) => isRunning(one) && one.class === "task").length;
   const [isOpen, setOpen] = useState(false);
   useEffect(() => setOpen(false), [pathname]);
   const section = pathname.split("/")[1];
-  const links = (titles: string[]) =>
-    titles
-      .filter((title) => mayOpen(scope, sectionOf(title)))
-      .filter((title) => isClustered || title !== "Placement groups")
-      .map((title) => (
-        <NavLink key={title} to={link(`/${sectionOf(title)}`)}>
-          {title === "Cluster" && !isClustered ? "Server" : title}
-          {title === "Operations" && running > 0 && <span className="badge">{running}</span>}
-        </NavLink>
-      ));
   const logOut = async () => {
     // Without quorum the login cannot be revoked, but this browser still forgets it.
     await call("DELETE", urls.logins.current).catch(() => undefined);
@@ -268,8 +220,22 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
             }
           />
         )}
-        <nav aria-label="Project">{links(OF_PROJECT)}</nav>
-        <nav aria-label="Server">{links(OF_SERVER)}</nav>
+        <nav aria-label="Main">
+          {menuOf(scope, isClustered).map((group) => {
+            const current = group.find((one) => one.section === entryOf(section));
+            return (current ? group : group.slice(0, 1)).map((entry, index) => (
+              <Link
+                key={entry.section}
+                to={link(`/${entry.section}`)}
+                className={index ? "child" : undefined}
+                aria-current={entry === current ? "page" : undefined}
+              >
+                {entry.title}
+              </Link>
+            ));
+          })}
+        </nav>
+        <OpenShells />
         <div className="stack account">
           <Select
             label="Theme"
@@ -288,6 +254,45 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
         </div>
       </div>
     </aside>
+  );
+}
+
+function TopBar() {
+  const { link } = useScope();
+  const section = useLocation().pathname.split("/")[1];
+  return (
+    <header className="top-bar">
+      <Search />
+      <OperationsDrawer />
+      <Link className="button" to={link(manualLink(helpFor(entryOf(section))))}>
+        Help
+      </Link>
+    </header>
+  );
+}
+
+/** The terminals that stay connected while other pages are shown. */
+function OpenShells() {
+  const shells = useShells();
+  if (!shells.length) return null;
+  return (
+    <nav aria-label="Terminals" className="shells">
+      <small>Terminals</small>
+      {shells.map((shell) => {
+        const { name, project } = shell;
+        const title = project === "default" ? name : `${project}/${name}`;
+        return (
+          <div key={title}>
+            <Link to={query(path`/instances/${name}/terminal`, { project })} aria-label={`Terminal of ${title}`}>
+              {title}
+            </Link>
+            <button aria-label={`Close the terminal of ${title}`} onClick={() => closeShell(shell)}>
+              ×
+            </button>
+          </div>
+        );
+      })}
+    </nav>
   );
 }
 

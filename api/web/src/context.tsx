@@ -1,6 +1,6 @@
 /** What every page needs to know: the user, the server and the selected project. */
 
-import { createContext, useContext } from "react";
+import { type ReactNode, createContext, useContext } from "react";
 import { useLocation, useSearchParams } from "react-router-dom";
 import { query } from "./api/client";
 import { useApi } from "./api/live";
@@ -11,10 +11,14 @@ import { type Rights, rightsOf } from "./rights";
 export interface Scope extends Rights {
   isClustered: boolean;
   project: string;
+  rightsIn: (project: string) => Rights;
 }
 
+const NO_RIGHTS = rightsOf({ admin: false, server: [], projects: {}, instances: {} }, [], "default");
+
 export const ScopeContext = createContext<Scope>({
-  ...rightsOf({ admin: false, server: [], projects: {}, instances: {} }, [], "default"),
+  ...NO_RIGHTS,
+  rightsIn: () => NO_RIGHTS,
   isClustered: false,
   project: "default",
 });
@@ -26,7 +30,10 @@ export function useScope() {
     ...scope,
     api: (url: string, more: Record<string, string | number | undefined> = {}) =>
       query(url, { project: scope.project, ...more }),
-    link: (url: string) => query(url, { project: scope.project === "default" ? undefined : scope.project }),
+    link: (url: string) =>
+      url.replace(/^[^#]*/, (page) =>
+        query(page, { project: scope.project === "default" ? undefined : scope.project }),
+      ),
   };
 }
 
@@ -63,4 +70,10 @@ export function useRetention(): string | undefined {
   const server = useApi<Server>(urls.server.root).data?.config;
   const value = own?.["trash.retention"] ?? server?.["trash.retention"] ?? (isAdmin ? "" : undefined);
   return value && (/[1-9]/.test(value) ? value : "");
+}
+
+/** Renders its children as if another project were selected. */
+export function InProject({ project, children }: { project: string; children: ReactNode }) {
+  const scope = useContext(ScopeContext);
+  return <ScopeContext value={{ ...scope, ...scope.rightsIn(project), project }}>{children}</ScopeContext>;
 }

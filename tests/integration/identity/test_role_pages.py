@@ -15,19 +15,8 @@ pytestmark = pytest.mark.release
 
 SEEMS_OFFLINE = r"status of 503.*/(state|usage-history)"
 """On an overloaded host, a member may seem offline."""
-OF_PROJECT = [
-    "Instances",
-    "Images",
-    "Profiles",
-    "Volumes",
-    "Networks",
-    "Addresses",
-    "Placement groups",
-    "Trash",
-    "Backups",
-    "Operations",
-]
-OF_INSTANCE = ["Instances", "Operations", "Projects"]
+OF_PROJECT = ["Home", "Instances", "Storage", "Networks", "Backups"]
+OF_INSTANCE = ["Home", "Instances", "Operations", "Projects"]
 READING = {"Reload", "Follow", "Reconnect", "Go", "Upload"}
 
 
@@ -75,7 +64,7 @@ def ui(browser: Browser, member: Daemon) -> Iterator[Ui]:
 
 
 def expect_menu(ui: Ui, titles: list[str]) -> None:
-    links = ui.page.locator("aside nav a")
+    links = ui.page.locator("aside nav[aria-label=Main] a:not(.child)")
     expect(links).to_have_count(len(titles))
     for link, title in zip(links.all(), titles, strict=True):
         expect(link).to_contain_text(title)
@@ -105,11 +94,12 @@ def test_one_form_grants_a_terminal_until_it_is_revoked(member: Daemon, alice: C
     ("role", "menu", "buttons"),
     [
         pytest.param({}, [], {"Check again"}, id="nobody"),
+        pytest.param({"role": "viewer"}, [*OF_PROJECT, "Cluster", "Access"], set(), id="viewer"),
         pytest.param(
-            {"role": "viewer"}, [*OF_PROJECT, "Cluster", "Risks", "Pools", "Projects", "Access"], set(), id="viewer"
-        ),
-        pytest.param(
-            {"role": "viewer", "project": "default"}, [*OF_PROJECT, "Pools", "Projects"], set(), id="project-viewer"
+            {"role": "viewer", "project": "default"},
+            [*OF_PROJECT, "Operations", "Projects"],
+            set(),
+            id="project-viewer",
         ),
         pytest.param({"role": "user", "instance": "web"}, OF_INSTANCE, READING | {"Cancel"}, id="user"),
         pytest.param(
@@ -134,6 +124,8 @@ def test_no_page_offers_or_requests_what_is_forbidden(
         if path.endswith("/files") and "Upload" in buttons:
             offered = {name for name in offered if not name.startswith("Download ")}
         assert offered - {"Explain access", "Check now"} <= buttons, path
+    ui.button("Search everything").click()
+    expect(ui.page.get_by_role("dialog").get_by_role("status")).to_be_empty()
     assert [error for error in ui.take_errors() if "status of 403" in error or "uncaught" in error] == []
 
 

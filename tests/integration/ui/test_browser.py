@@ -59,6 +59,7 @@ def add_key(ui: Ui, key: str, value: str) -> None:
 
 def test_launch_terminal_snapshot_and_restore(ui: Ui, cluster: Cluster) -> None:
     assert "login" not in ui.page.url
+    ui.go("/cluster")
     ui.see("3 of 3")
     ui.follow(ui.page.get_by_role("link", name="Instances"))
     ui.follow("Launch instance")
@@ -132,7 +133,7 @@ def test_rename_instance(ui: Ui, cluster: Cluster) -> None:
 
 @pytest.mark.release
 def test_editing_the_settings_as_yaml_keeps_the_password(ui: Ui, cluster: Cluster, tmp_path: Path) -> None:
-    ui.go("/settings")
+    ui.go("/settings/keys")
     expect(ui.field("core.trust_password")).to_have_attribute("placeholder", "(unchanged)")
     ui.button("YAML").click()
     ui.fill({"YAML": ui.field("YAML").input_value() + "  images.remote_cache_expiry: 3\n"})
@@ -444,6 +445,7 @@ def test_target_is_added_with_its_credentials(ui: Ui, cluster: Cluster, tmp_path
 @pytest.mark.release
 def test_evacuate_and_restore(ui: Ui, cluster: Cluster, cluster_fingerprint: str) -> None:
     create(cluster[1], "default", "web", cluster_fingerprint, "m2", config={"cluster.evacuate": "migrate"})
+    ui.go("/cluster")
     ui.button("Evacuate m2").click()
     expect(ui.page.get_by_role("dialog").get_by_role("row", name="web")).to_contain_text("Moves to m")
     ui.fill({"Running instances": "stop"})

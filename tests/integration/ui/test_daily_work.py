@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.sync_api import expect
+from playwright.sync_api import Route, expect
 
 from tests.harness.browser import Ui, chromium
 from tests.harness.daemons import Cluster, Daemon, within
@@ -225,6 +225,112 @@ def test_console_is_taken_over(ui: Ui, member: Daemon, cluster_fingerprint: str)
     other.button("Take over").click()
     expect(ui.button("Reconnect")).to_be_visible()
     within(60, "the second tab has the console", lambda: is_connected(other, "second-mark"))
+
+
+def search(ui: Ui, words: str, kind: str) -> None:
+    """Open the first result of the search over everything, which is of this kind."""
+    ui.button("Search everything").click()
+    ui.page.keyboard.type(words)
+    expect(ui.page.get_by_role("listbox", name="Results").get_by_role("option").first).to_contain_text(kind)
+    assert ui.accessibility_violations() == []
+    ui.page.keyboard.press("Enter")
+
+
+def test_terminal_survives_navigation_until_it_is_closed(ui: Ui, member: Daemon, cluster_fingerprint: str) -> None:
+    create(member, "default", "web", cluster_fingerprint, "m2", start=True)
+    ui.go("/instances/web/terminal")
+    ui.see("~ #")
+    ui.page.keyboard.type("kept=$((6 * 7)); echo before-$kept\n")
+    ui.see("before-42")
+    ui.go("/profiles")
+    ui.follow(ui.page.get_by_role("link", name="Terminal of web"))
+    ui.see("before-42")
+    expect(ui.field("Terminal input")).to_be_focused()
+    ui.page.keyboard.type("echo after-$kept\n")
+    ui.see("after-42")
+    ui.go("/home")
+    ui.button("Close the terminal of web").click()
+    within(60, "the shell ends", lambda: "Executing command" not in str(running_operations(member)))
+
+
+def running_operations(member: Daemon) -> Any:
+    return member.get("/1.0/operations?recursion=1").get("running", [])
+
+
+def test_finished_operation_leaves_the_page_alone(ui: Ui, member: Daemon) -> None:
+    held: list[Route] = []
+    ui.page.route("**/wait*", lambda route: held.append(route))
+    create(member, "default", "doomed")
+    ui.go("/instances/doomed")
+    ui.button("Delete").click()
+    with ui.page.expect_request("**/wait*"):
+        ui.page.get_by_role("dialog").get_by_role("button").last.click()
+    ui.go("/settings")
+    within(60, "the response is held back", lambda: ui.page.evaluate("true") and held)
+    held[0].continue_()
+    ui.see("Deleted instance doomed")
+    assert ui.page.url.endswith("/ui/settings")
+    assert ui.take_errors("status of 404") == []
+
+
+def test_drawer_follows_an_operation(ui: Ui, member: Daemon, cluster_fingerprint: str) -> None:
+    create(member, "default", "web", cluster_fingerprint, "m2", start=True)
+    member.request("POST", "/1.0/instances/web/exec", {"command": ["sleep", "600"]})
+    ui.page.get_by_role("button", name="Operations 1").click()
+    task = ui.page.get_by_role("dialog").get_by_role("article").filter(has_text="Executing command web")
+    expect(task).to_contain_text("Running")
+    assert ui.accessibility_violations() == []
+    member.put("/1.0/instances/web/state", {"action": "stop", "force": True})
+    expect(task).not_to_contain_text("Running")
+    ui.see("Nothing is running")
+
+
+def test_home_shows_all_projects_and_remedies_a_finding(ui: Ui, member: Daemon, cluster_fingerprint: str) -> None:
+    step = ui.page.get_by_role("list", name="Set up").get_by_role("listitem").filter(has_text="Your team")
+    step.get_by_role("button").click()
+    ui.fill({"Name": "ann"}, ui.page.get_by_role("dialog"))
+    ui.button("Invite").click()
+    expect(step.locator(".mark")).to_have_attribute("aria-label", "Done")
+    expect(ui.field("Send this to ann")).to_be_visible()
+    ui.button("Close").click()
+    member.delete("/1.0/auth/identities/password/ann")
+
+    with temporary_project(member, "shop", {"features.profiles": "false", "features.images": "false"}):
+        config = {"healthcheck.command": "false", "healthcheck.interval": "1", "healthcheck.start_period": "0"}
+        create(member, "shop", "till", cluster_fingerprint, "m2", config=config, start=True)
+        expect(ui.page.get_by_role("row", name="till")).to_contain_text(re.compile("shopRunningunhealthyOffNever"))
+        expect(ui.page.get_by_role("row", name="m2")).to_contain_text("1 of 1 running")
+        expect(ui.link("Instance is unhealthy")).to_have_attribute("href", "/ui/instances/till?project=shop")
+        assert ui.accessibility_violations() == []
+        ui.confirm("Restart till")
+        assert "PUT /1.0/instances/till/state?project=shop" in ui.requests
+        search(ui, "till", "Instance")
+        expect(ui.page.get_by_role("heading", name="till", exact=True)).to_be_visible()
+        ui.go("/home")
+
+
+def test_setting_is_found_changed_and_reset(ui: Ui, member: Daemon) -> None:
+    key = "images.remote_cache_expiry"
+    search(ui, "unused cached image", "Setting")
+    ui.see("Default: 10")
+    field = ui.page.get_by_label("Days after which an unused cached image is deleted")
+    field.fill("soon")
+    ui.button("Save").click()
+    expect(ui.page.get_by_role("alert")).to_contain_text(key)
+    field.fill("3")
+    member.patch("/1.0", {"config": {"user.theirs": "1"}})
+    ui.save()
+    assert member.get("/1.0")["config"].items() >= {key: "3", "user.theirs": "1"}.items()
+    ui.button(f"Reset {key}").click()
+    ui.save()
+    assert key not in member.get("/1.0")["config"]
+    assert ui.take_errors("status of 400") == []
+
+    ui.follow("Manual on: Images")
+    expect(ui.page.get_by_role("heading", name="Server", exact=True)).to_be_in_viewport()
+    search(ui, "manual web ui", "Manual")
+    expect(ui.page.get_by_role("main").get_by_role("img")).not_to_have_js_property("naturalWidth", 0)
+    assert all(request.split()[1].startswith("/1.0") for request in ui.requests)
 
 
 def test_project_is_deleted_with_its_contents(ui: Ui, member: Daemon) -> None:

@@ -1,6 +1,6 @@
 /** Cached API reads, and the event stream that keeps them current. Nothing here polls. */
 
-import { type Query, QueryCache, QueryClient, useQuery } from "@tanstack/react-query";
+import { type Query, QueryCache, QueryClient, useQueries, useQuery } from "@tanstack/react-query";
 import { useEffect, useState, useSyncExternalStore } from "react";
 import { ApiError, get, query, socket } from "./client";
 import type { Access, Health, Operation } from "./types";
@@ -27,6 +27,16 @@ export function useApi<T>(url: string | null, every?: number) {
   });
   const at = result.dataUpdatedAt / 1000;
   return { data: result.data?.data, at, etag: result.data?.etag, error: result.error, reload: result.refetch };
+}
+
+/** Read several URLs like `useApi`, and return the data of each. */
+export function useApis<T>(all: string[], every?: number) {
+  const queries = all.map((url) => ({
+    queryKey: [url],
+    queryFn: ({ signal }: { signal: AbortSignal }) => get<T>(url, signal),
+    refetchInterval: every && every * 1000,
+  }));
+  return useQueries({ queries }).map((result) => ({ data: result.data?.data, error: result.error }));
 }
 
 /** The result of a read, and its Unix time in seconds. */
@@ -80,7 +90,7 @@ const AFFECTED: Record<string, string[]> = {
   "trash-": [urls.trash.all],
   "backup-": urls.OF_OFFSITE_BACKUPS,
   "offsite-": urls.OF_OFFSITE_BACKUPS,
-  "warning-": [urls.warnings.all],
+  "warning-": [urls.warnings.all, urls.server.healthChecks],
 };
 /** Events that change nothing. Some are caused by reading, which would otherwise never end. */
 const READS = /-(retrieved|exec|console)$/;
@@ -130,11 +140,6 @@ function update(change: Partial<Live>): void {
 function subscribe(listener: () => void): () => void {
   listeners.add(listener);
   return () => listeners.delete(listener);
-}
-
-/** Return the operations of a project that were seen in events, oldest first. */
-export function useOperations(project: string): Operation[] {
-  return [...useLive((live) => live.operations).values()].filter((one) => one.project === project);
 }
 
 export function useLive<T>(select: (live: Live) => T): T {

@@ -75,7 +75,7 @@ export function Editor(props: Props) {
 }
 
 /** Ask before the user leaves the page, for as long as this is rendered. */
-function AskBeforeLeaving() {
+export function AskBeforeLeaving() {
   useBlocker(() => !confirm("Discard your unsaved changes?"));
   useEffect(() => {
     const ask = (event: Event) => event.preventDefault();

@@ -1,4 +1,4 @@
-import { type ReactNode, useState } from "react";
+import { Fragment, type ReactNode, useState } from "react";
 import { useParameter } from "../context";
 import { Empty } from "./basics";
 
@@ -25,13 +25,15 @@ interface Props<T> {
   actions?: (row: T) => ReactNode;
   /** Makes rows selectable, and renders the buttons for the selected ones. */
   bulk?: (rows: T[]) => ReactNode;
+  /** Keeps the rows with the same name together, below a heading. */
+  group?: { name: (row: T) => string; heading: (name: string) => ReactNode };
 }
 
 const PAGE = 100;
 const collator = new Intl.Collator(undefined, { numeric: true });
 
 /** A table with search, sorting, pages and selection. */
-export function Table<T>({ label, rows, columns, id, empty, searchable, keywords, actions, bulk }: Props<T>) {
+export function Table<T>({ label, rows, columns, id, empty, searchable, keywords, actions, bulk, group }: Props<T>) {
   const [linked, setLinked] = useParameter("search");
   // The URL changes later than the input must.
   const [search, setSearch] = useState(searchable ? linked : "");
@@ -49,6 +51,7 @@ export function Table<T>({ label, rows, columns, id, empty, searchable, keywords
   if (key) shown.sort((a, b) => order.sign * collator.compare(key(a), key(b)));
   const number = columns[order.column]?.number;
   if (number) shown.sort((a, b) => order.sign * ((number(a) ?? -1) - (number(b) ?? -1)));
+  if (group) shown.sort((a, b) => collator.compare(group.name(a), group.name(b)));
   const pages = Math.ceil(shown.length / PAGE);
   const page = Math.min(wantedPage, Math.max(pages - 1, 0));
   const selected = shown.filter((row) => selection.has(id(row)));
@@ -121,29 +124,38 @@ export function Table<T>({ label, rows, columns, id, empty, searchable, keywords
               </tr>
             </thead>
             <tbody>
-              {shown.slice(page * PAGE, (page + 1) * PAGE).map((row) => (
-                <tr key={id(row)}>
-                  {bulk && (
-                    <td className="select">
-                      <input
-                        type="checkbox"
-                        aria-label={`Select ${id(row)}`}
-                        checked={selection.has(id(row))}
-                        onChange={(event) => select([row], event.target.checked)}
-                      />
-                    </td>
+              {shown.slice(page * PAGE, (page + 1) * PAGE).map((row, index, all) => (
+                <Fragment key={id(row)}>
+                  {group && (!index || group.name(all[index - 1]) !== group.name(row)) && (
+                    <tr className="group">
+                      <th scope="rowgroup" colSpan={columns.length + Number(!!bulk) + Number(!!actions)}>
+                        {group.heading(group.name(row))}
+                      </th>
+                    </tr>
                   )}
-                  {columns.map((column) => (
-                    <td key={column.title} className={column.minor ? "minor" : ""}>
-                      {(column.render ?? column.text)?.(row)}
-                    </td>
-                  ))}
-                  {actions && (
-                    <td>
-                      <div className="row actions">{actions(row)}</div>
-                    </td>
-                  )}
-                </tr>
+                  <tr>
+                    {bulk && (
+                      <td className="select">
+                        <input
+                          type="checkbox"
+                          aria-label={`Select ${id(row)}`}
+                          checked={selection.has(id(row))}
+                          onChange={(event) => select([row], event.target.checked)}
+                        />
+                      </td>
+                    )}
+                    {columns.map((column) => (
+                      <td key={column.title} className={column.minor ? "minor" : ""}>
+                        {(column.render ?? column.text)?.(row)}
+                      </td>
+                    ))}
+                    {actions && (
+                      <td>
+                        <div className="row actions">{actions(row)}</div>
+                      </td>
+                    )}
+                  </tr>
+                </Fragment>
               ))}
             </tbody>
           </table>

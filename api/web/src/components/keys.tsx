@@ -30,6 +30,12 @@ export function helpText(help: KeyHelp = {}): string {
   return parts.filter(Boolean).join(". ").replaceAll("`", "");
 }
 
+/** Return the values that a key can have, or none if it takes any text. */
+export function choicesOf({ type, longdesc }: KeyHelp): string[] {
+  if (type === "bool") return ["true", "false"];
+  return longdesc?.startsWith("Possible values") ? [...longdesc.matchAll(/`([^`]*)`/g)].map((match) => match[1]) : [];
+}
+
 function Value({
   name,
   value,
@@ -61,10 +67,7 @@ function Value({
     );
   }
   if (SECRET.test(name)) return <Input {...props} type="password" autoComplete="new-password" />;
-  const listed = help.longdesc?.startsWith("Possible values")
-    ? [...help.longdesc.matchAll(/`([^`]*)`/g)].map((match) => match[1])
-    : [];
-  const choices = help.type === "bool" ? ["true", "false"] : listed;
+  const choices = choicesOf(help);
   if (choices.length)
     return <Select {...props} options={[["", "(not set)"], ...new Set([...choices, value].filter(Boolean))]} />;
   return value.includes("\n") || /^(raw\.|cloud-init\.)|-data$|certificate$/.test(name) ? (

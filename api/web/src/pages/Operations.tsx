@@ -1,9 +1,11 @@
+import { useEffect, useState } from "react";
+import { Link } from "react-router-dom";
 import { call, errorText, query } from "../api/client";
-import { useApi, useLive } from "../api/live";
+import { refresh, useApi, useLive } from "../api/live";
 import type { Operation } from "../api/types";
 import * as urls from "../api/urls";
 import { Table } from "../components/Table";
-import { Action, DialogAction } from "../components/actions";
+import { Action, DialogAction, Overlay } from "../components/actions";
 import { Badge, Empty, Load, Page } from "../components/basics";
 import { useScope } from "../context";
 import * as format from "../format";
@@ -69,6 +71,12 @@ export function useKnownOperations(project: string | null, hasHistory = false) {
   const seen = [...useLive((live) => live.operations).values()].filter(
     (one) => project === null || one.project === project,
   );
+  // The events of old operations are forgotten, after which an old list would show them as running again.
+  const ended = new Set(seen.filter((one) => !isRunning(one)).map((one) => one.id));
+  const isOutdated = Object.values(listed.data ?? {})
+    .flat()
+    .some((one) => isRunning(one) && ended.has(one.id));
+  useEffect(() => void (isOutdated && refresh(`${urls.operations.all}?`)), [isOutdated]);
   const all = new Map([...Object.values(listed.data ?? {}).flat(), ...seen].map((one) => [one.id, one]));
   return { ...listed, data: listed.data === undefined ? undefined : [...all.values()] };
 }
@@ -84,7 +92,7 @@ export function Operations() {
 }
 
 export function OperationTable({ operations }: { operations: Operation[] }) {
-  const { api, isClustered } = useScope();
+  const { isClustered } = useScope();
   return (
     <Table
       label="operations"
@@ -115,20 +123,80 @@ export function OperationTable({ operations }: { operations: Operation[] }) {
           minor: true,
         },
       ]}
-      actions={(row) =>
-        row.may_cancel &&
-        isRunning(row) && (
-          <DialogAction
-            label="Cancel"
-            submit="Cancel operation"
-            kind="danger"
-            title={`Cancel "${`${row.description} ${subjectOf(row)}`.trim()}"?`}
-            run={() => call("DELETE", api(urls.operations.one(row.id)))}
-          >
-            <p>{row.class === "token" ? "Its token can then no longer be used." : "It stops before it is complete."}</p>
-          </DialogAction>
-        )
-      }
+      actions={(row) => <Cancel row={row} />}
     />
+  );
+}
+
+function Cancel({ row }: { row: Operation }) {
+  const { api } = useScope();
+  return (
+    row.may_cancel &&
+    isRunning(row) && (
+      <DialogAction
+        label="Cancel"
+        submit="Cancel operation"
+        kind="danger"
+        title={`Cancel "${`${row.description} ${subjectOf(row)}`.trim()}"?`}
+        run={() => call("DELETE", api(urls.operations.one(row.id)))}
+      >
+        <p>{row.class === "token" ? "Its token can then no longer be used." : "It stops before it is complete."}</p>
+      </DialogAction>
+    )
+  );
+}
+
+const MAX_ENDED = 10;
+
+/** A button with the number of running tasks in all projects, which opens their list beside the page. */
+export function OperationsDrawer() {
+  const { link, onProject } = useScope();
+  const [isOpen, setOpen] = useState(false);
+  const loaded = useKnownOperations(null);
+  const tasks = (loaded.data ?? [])
+    .filter((one) => one.class === "task")
+    .sort((a, b) => b.created_at.localeCompare(a.created_at));
+  const running = tasks.filter(isRunning);
+  const ended = tasks.filter((one) => !isRunning(one)).slice(0, MAX_ENDED);
+  const close = () => setOpen(false);
+  return (
+    <>
+      <button aria-haspopup="dialog" onClick={() => setOpen(true)}>
+        Operations {running.length > 0 && <span className="badge count">{running.length}</span>}
+      </button>
+      {isOpen && (
+        <Overlay label="Operations" className="drawer" onClose={close}>
+          <div className="section-header">
+            <h2>Operations</h2>
+            <button onClick={(event) => event.currentTarget.closest("dialog")!.close()}>Close</button>
+          </div>
+          <Load from={loaded}>
+            {() => (
+              <>
+                {!running.length && <Empty title="Nothing is running" />}
+                {[...running, ...ended].map((one) => (
+                  <article key={one.id} className="task">
+                    <div className="section-header">
+                      <strong>{`${one.description} ${subjectOf(one)}`}</strong>
+                      <Badge>{one.status}</Badge>
+                    </div>
+                    {isRunning(one) ? <Progress operation={one} /> : <p>{errorText(one)}</p>}
+                    <div className="section-header">
+                      <small>{format.time(one.created_at)}</small>
+                      <Cancel row={one} />
+                    </div>
+                  </article>
+                ))}
+              </>
+            )}
+          </Load>
+          {onProject("can_view") && (
+            <Link to={link("/operations")} onClick={close}>
+              This project's operations of the last week
+            </Link>
+          )}
+        </Overlay>
+      )}
+    </>
   );
 }

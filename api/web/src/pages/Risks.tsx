@@ -6,9 +6,10 @@ import type { ClusterStatus, Finding } from "../api/types";
 import * as urls from "../api/urls";
 import { Badge, Load, Notice, Page } from "../components/basics";
 import { useScope } from "../context";
-import * as format from "../format";
+import { keyOf, summaryOf } from "../findings";
+import { Problem } from "./Problem";
 
-const CHECK_SECONDS = 60;
+export const CHECK_SECONDS = 60;
 const OTHER = "Everything else";
 const AREAS: Record<string, { checks: string[]; page?: string; passed?: string }> = {
   Quorum: { checks: ["members", "clocks"], page: "/cluster" },
@@ -40,31 +41,21 @@ function Results({ status, checkedAt }: { status: ClusterStatus; checkedAt: numb
   const { isAdmin } = useScope();
   const { findings, protection } = status;
   const outages = findings.filter((one) => one.impact === "down");
-  const unchecked = Object.values(status.unchecked).map((reason) => `${reason}.`);
-  const gaps = Object.entries(protection)
-    .filter(([, one]) => one.status !== "OK")
-    .map(([name, one]) => `${name}: ${one.status.toLowerCase()}.`);
-  const found = findings.length;
-  const summary = [
-    found ? `The checks found ${format.count(found, "problem")}.` : "The checks found no problem.",
-    ...unchecked,
-    ...gaps,
-  ];
-  const isBad = outages.length > 0 || findings[0]?.severity === "high";
+  const summary = summaryOf(status);
   return (
     <div className="stack">
-      <Notice kind={isBad ? "bad" : found || summary.length > 1 ? "warn" : "info"}>{summary.join(" ")}</Notice>
+      <Notice kind={summary.kind}>{summary.text}</Notice>
       {outages.length > 0 && (
         <article className="card stack member" aria-label="Down">
           <h2>Down</h2>
-          {outages.map((problem, index) => (
-            <ProblemText key={index} problem={problem} />
+          {outages.map((problem) => (
+            <Problem key={keyOf(problem)} finding={problem} />
           ))}
         </article>
       )}
       {Object.entries(AREAS).map(([name, { page, passed }]) => {
         const own = findings.filter((one) => areaOf(one.check) === name);
-        const badge = badgeOf(own, protection[name]?.status ?? "OK", unchecked.length > 0);
+        const badge = badgeOf(own, protection[name]?.status ?? "OK", Object.keys(status.unchecked).length > 0);
         const text = protection[name]?.message ?? (badge === "OK" && passed);
         return (
           <article key={name} className="card stack member" aria-label={name}>
@@ -77,8 +68,8 @@ function Results({ status, checkedAt }: { status: ClusterStatus; checkedAt: numb
             </div>
             {own
               .filter((one) => one.impact !== "down")
-              .map((problem, index) => (
-                <ProblemText key={index} problem={problem} />
+              .map((problem) => (
+                <Problem key={keyOf(problem)} finding={problem} />
               ))}
           </article>
         );
@@ -93,15 +84,4 @@ function badgeOf(findings: Finding[], protection: string, hasUnchecked: boolean)
   if (findings[0]?.impact === "down") return "Down";
   if (findings.length) return findings[0].severity === "high" ? "At risk" : "Needs attention";
   return protection === "OK" && hasUnchecked ? "Unknown" : protection;
-}
-
-function ProblemText({ problem }: { problem: Finding }) {
-  return (
-    <div className="problem">
-      <Badge>{problem.severity}</Badge> <strong>{problem.type}</strong>
-      {problem.members.length > 0 && ` on ${problem.members.join(", ")}`}
-      <p>{problem.message}</p>
-      <p className="muted">{problem.remedy}</p>
-    </div>
-  );
 }

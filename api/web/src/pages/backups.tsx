@@ -163,7 +163,7 @@ export function Activity({ isAll = false, project, name }: { isAll?: boolean; pr
 }
 
 /** Start the backups without waiting for them: a browser has only a few connections. */
-async function backUp(subjects: BackupSubject[]): Promise<void> {
+export async function backUp(subjects: BackupSubject[]): Promise<void> {
   const failures: string[] = [];
   for (const row of subjects) {
     const target = row.kind === "volume" && row.location !== "none" ? row.location : undefined;

@@ -1,13 +1,12 @@
-/** The pages of profiles, placement groups, projects and the server's settings. */
+/** The pages of profiles, placement groups and projects. */
 
 import { useNavigate } from "react-router-dom";
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
 import type { Named, Network, Pool, ProjectState } from "../api/types";
 import * as urls from "../api/urls";
-import { Editor } from "../components/Editor";
 import { DialogAction, type Values } from "../components/actions";
-import { Input, Load, Meter, Page, Select } from "../components/basics";
+import { Input, Load, Meter, Select } from "../components/basics";
 import { useNames, useParameter, useScope, useTargets } from "../context";
 import * as format from "../format";
 import { Create, DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
@@ -242,17 +241,5 @@ function ProjectUsage({ name }: { name: string }) {
         </div>
       )}
     </Load>
-  );
-}
-
-export function Settings() {
-  const [target, control] = useMemberChoice();
-  return (
-    <Page title="Settings">
-      <div className="stack">
-        {control}
-        <Editor url={query(urls.server.root, { target })} entity="server" fields={["config"]} />
-      </div>
-    </Page>
   );
 }

@@ -15,7 +15,7 @@ import { Create, DetailPage, ListPage } from "./resource";
 const SAMPLE = 10;
 const TYPED_KEYS = /^(webhook|smtp|email)\./;
 
-function Test({ name }: { name: string }) {
+export function TestChannel({ name }: { name: string }) {
   return (
     <Action
       label="Send test"
@@ -40,22 +40,26 @@ export function NotificationChannels() {
         { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
         { title: "Last message", text: (row) => format.time(row.last_sent_at), minor: true },
         { title: "Error", text: (row) => row.error, minor: true },
-        { title: "Actions", render: (row) => <Test name={row.name} /> },
+        { title: "Actions", render: (row) => <TestChannel name={row.name} /> },
       ]}
       purpose="A channel sends warnings, failovers and the loss of quorum to a webhook or by email."
-      actions={
-        <Create
-          noun="channel"
-          run={(body, { form, text }) => {
-            const keys = [...form.keys()].filter((key) => TYPED_KEYS.test(key) || key === "severity");
-            const config = Object.fromEntries(keys.map((key) => [key, text(key)]));
-            return call("POST", urls.notificationChannels.all, { ...body, type: text("type"), config });
-          }}
-        >
-          <ChannelFields />
-        </Create>
-      }
+      actions={<CreateChannel />}
     />
+  );
+}
+
+export function CreateChannel() {
+  return (
+    <Create
+      noun="channel"
+      run={(body, { form, text }) => {
+        const keys = [...form.keys()].filter((key) => TYPED_KEYS.test(key) || key === "severity");
+        const config = Object.fromEntries(keys.map((key) => [key, text(key)]));
+        return call("POST", urls.notificationChannels.all, { ...body, type: text("type"), config });
+      }}
+    >
+      <ChannelFields />
+    </Create>
   );
 }
 
@@ -110,7 +114,7 @@ export function NotificationChannelDetail() {
       url={url}
       entity={`notification-${channel?.type}`}
       fields={["description", "config"]}
-      actions={<Test name={name} />}
+      actions={<TestChannel name={name} />}
       above={
         channel && (
           <>

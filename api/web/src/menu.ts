@@ -1,0 +1,71 @@
+/** The menu, and who may open which page. */
+
+import { accessTabs } from "./pages/access";
+import type { Rights } from "./rights";
+
+const forAdmins = ({ isAdmin }: Rights) => isAdmin;
+const seesProject = ({ onProject }: Rights) => onProject("can_view");
+const seesData = ({ may }: Rights) => may("view", "instances") || may("view", "storage_volumes");
+/** Who may open the pages, by the first segment of their paths. */
+const AUDIENCE: Record<string, (rights: Rights) => boolean> = {
+  home: (rights) => seesProject(rights) || rights.onServer("can_view_warnings"),
+  cluster: ({ onServer }) => onServer("can_view_resources") || onServer("can_view_warnings"),
+  risks: ({ onServer }) => onServer("can_view_warnings"),
+  instances: seesProject,
+  launch: ({ may }) => may("create", "instances"),
+  images: ({ may }) => may("view", "images"),
+  profiles: ({ may }) => may("view", "profiles"),
+  volumes: ({ may }) => may("view", "storage_volumes"),
+  networks: ({ may }) => may("view", "networks"),
+  acls: ({ may }) => may("view", "network_acls"),
+  addresses: ({ may }) => may("view", "networks"),
+  "placement-groups": ({ may }) => may("view", "placement_groups"),
+  trash: seesData,
+  backups: seesData,
+  operations: seesProject,
+  pools: seesData,
+  projects: (rights) => seesProject(rights) || rights.onServer("can_create_projects"),
+  access: (rights) => accessTabs(rights).length > 0,
+  identities: ({ onServer }) => onServer("can_view_identities"),
+  groups: ({ onServer }) => onServer("can_view_groups"),
+  manual: () => true,
+  "*": () => true,
+};
+export const mayOpen = (rights: Rights, path: string) => (AUDIENCE[path.split("/")[0]] ?? forAdmins)(rights);
+
+export interface Entry {
+  title: string;
+  /** The first segment of the page's path. */
+  section: string;
+}
+
+/** The titles of the pages by their sections. The first page of a group stands for it. */
+const GROUPS: Record<string, string>[] = [
+  { home: "Home" },
+  {
+    instances: "Instances",
+    images: "Images",
+    profiles: "Profiles",
+    "placement-groups": "Placement groups",
+    trash: "Trash",
+  },
+  { pools: "Storage", volumes: "Volumes" },
+  { networks: "Networks", acls: "ACLs", addresses: "Addresses" },
+  { backups: "Backups", "backup-targets": "Backup targets" },
+  { cluster: "Cluster", risks: "Risks", operations: "Operations", history: "History" },
+  { access: "Access", projects: "Projects", certificates: "Certificates" },
+  { settings: "Settings", notifications: "Notifications" },
+];
+/** The entries for the pages that have none of their own. */
+const PARENTS = new Map(Object.entries({ launch: "instances", identities: "access", groups: "access" }));
+
+export const entryOf = (section: string) => PARENTS.get(section) ?? section;
+
+/** Return the groups of the pages that the user may open. None is empty. */
+export function menuOf(rights: Rights, isClustered: boolean): Entry[][] {
+  return GROUPS.map((group) =>
+    Object.entries(group)
+      .filter(([section]) => mayOpen(rights, section) && (isClustered || section !== "placement-groups"))
+      .map(([section, title]) => ({ section, title: section === "cluster" && !isClustered ? "Server" : title })),
+  ).filter((group) => group.length);
+}

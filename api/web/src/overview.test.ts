@@ -1,0 +1,18 @@
+import { expect, test } from "vitest";
+import type { BackupSubject } from "./api/types";
+import { backupOf } from "./overview";
+
+const on = (target: string, status: BackupSubject["status"], hour?: string) => ({
+  target,
+  status,
+  last_backup_at: hour ? `2030-01-01T${hour}:00:00Z` : null,
+});
+
+test.each([
+  [[on("", "Unscheduled")], "", "Never"],
+  [[on("a", "Pending")], "Pending", "Never"],
+  [[on("a", "OK", "09")], "OK", "3 h ago"],
+  [[on("a", "OK", "09"), on("b", "Failed", "01")], "Failed", "3 h ago"],
+])("%j is %s, %s", (subjects, status, text) => {
+  expect(backupOf(subjects, Date.parse("2030-01-01T12:00:00Z"))).toMatchObject({ status, text });
+});
