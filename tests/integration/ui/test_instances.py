@@ -296,3 +296,34 @@ def test_tenant_is_offered_only_what_its_project_permits(browser: Browser, api: 
         ui.button("Save").click()
         fact(ui, "Failover", "Protected")
         assert ui.take_errors(r"status of 503.*/(state|usage-history)") == []
+
+
+def test_instances_that_share_a_volume_are_protected_together(ui: Ui, api: Daemon) -> None:
+    def keys(key: str) -> list[str | None]:
+        return [one["config"].get(key) for one in api.get("/1.0/instances?recursion=1")]
+
+    api.post(f"{VOLUMES}?target=m2", {"name": "shared"})
+    disk = {"type": "disk", "pool": "default", "source": "shared", "path": "/shared"}
+    for name in ("a", "b"):
+        create(api, "default", name, target="m2", devices={"shared": disk})
+    ui.go("/instances/a")
+    ui.button("Protect a").click()
+    ui.see("It shares volumes with b")
+    assert ui.accessibility_violations() == []
+    ui.button("Save").click()
+    fact(ui, "Failover", "Protected")
+    assert (keys("cluster.failover"), keys("backups.schedule")) == (["true"] * 2, ["@daily"] * 2)
+    ui.button("Protect a").click()
+    ui.field("Fail over if its member fails").uncheck()
+    ui.button("Save").click()
+    fact(ui, "Failover", "Off")
+    ui.see("Saved the protection")
+    within(30, "both are unprotected", lambda: keys("cluster.failover") == ["false"] * 2)
+
+    begin(ui, "System image", {"Name": "c"})
+    ui.button("Add volume").click()
+    ui.fill({"Path": "/shared", "Volume name": "shared"})
+    ui.field("Fail over if its member fails").check()
+    ui.see("It shares volumes with a, b")
+    launch(ui, "c")
+    assert keys("cluster.failover") == ["true"] * 3
