@@ -57,7 +57,7 @@ class Throttle:
         """Raise OverBudget if any of the counters demands a wait."""
         wait = max(self._wait(counter, now) for counter in counters)
         if wait > 0:
-            raise OverBudget(f"Too many failed logins. Try again in {math.ceil(wait)} seconds")
+            raise OverBudget(f"Too many failed logins. Try again in {math.ceil(wait)} s")
 
     def _wait(self, counter: Counter, now: float) -> float:
         rule = counter[0]

@@ -41,7 +41,7 @@ ROUTES = [route for route in routes.declarations() if route.method != ANY and "/
 UNTRUSTED = re.compile(
     r"GET /(1\.0|healthz|readyz|1\.0/images(/<fingerprint>(/export)?|/aliases/.*)?|1\.0/operations/<id>/websocket)"
     r"|GET /internal/cluster/standing|POST /1\.0/certificates|POST /internal/cluster/(accept|refetch|root-pool)"
-    r"|GET /ui.*|POST /1\.0/logins/redeem|(GET|POST) /oidc/.*"
+    r"|GET /ui.*|POST /1\.0/(logins/(redeem|password)|auth/invitations/(show|accept))|(GET|POST) /oidc/.*"
     r"|GET /\.well-known/acme-challenge/<token>|GET /1\.0/downloads/<id>"
     r"|POST /1\.0/auth/identities/tls"
 )
@@ -50,7 +50,7 @@ WITHOUT_PROJECT = re.compile(
     r"GET /(1\.0|healthz|readyz|internal/transaction|1\.0/(metadata|cluster|certificates).*(?<!/state)(?<!/failover)"
     r"(?<!/addresses)(?<!/evacuation)(?<!/usage-history)(?<!/removal))"
     r"|(PUT|PATCH) /1\.0/certificates/.*|\w+ /1\.0/(operations/|downloads).*"
-    r"|GET /(ui.*|1\.0/(logins|projects))|POST /1\.0/logins|DELETE /1\.0/logins/.*"
+    r"|GET /(ui.*|1\.0/(logins|projects))|POST /1\.0/logins(/password)?|DELETE /1\.0/logins/.*"
     r"|GET /1\.0/auth/(explain|roles|identities(/<method>|/current)?)|\w+ /oidc/.*"
 )
 IN_PROJECT = re.compile(
@@ -114,6 +114,8 @@ def send(client: Client, member: Daemon, route: Route, project: str, name: str, 
         values["<name>"] = "default"
     path = re.sub("<[^>]+>", lambda match: values.get(match[0], name), route.path)
     body: object = {} if route.method in ("POST", "PUT", "PATCH") else None
+    if route.path == "/1.0/logins/password":
+        body = []  # A well-formed request would count as a failed login, and delay the next one.
     url = f"{path}?project={project}&target=m1&{query}"
     return client.request(
         member, route.method, url, body, WEBSOCKET if route.websocket else {}, reuse=not route.websocket
