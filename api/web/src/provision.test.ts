@@ -8,6 +8,7 @@ import {
   creationSteps,
   memberAddresses,
   poolConfig,
+  preallocation,
   usableInterfaces,
 } from "./provision";
 
@@ -34,6 +35,16 @@ test.each([
   [EXISTING, "tank/lxd", { source: "tank/lxd" }],
   ["/dev/sdb", "20", disk],
 ])("a pool at %s with %j", (place, detail, config) => expect(poolConfig(place, detail)).toEqual(config));
+
+test.each([
+  ["btrfs", [OWN, EXISTING], "true"],
+  ["zfs", ["/dev/sdb"], "true"],
+  ["zfs", [EXISTING], undefined],
+  ["lvm", [OWN], undefined],
+  ["dir", [OWN], undefined],
+])("the preallocation for %s at %j", (driver, places, value) =>
+  expect(preallocation(driver, places)["source.preallocate"]).toBe(value),
+);
 
 test.each([
   ["macvlan", ["eth0", "eth1", "br0"]],

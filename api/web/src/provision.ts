@@ -31,6 +31,15 @@ export function poolConfig(place: string, detail: string): Config {
   return { source: isDisk(place) ? place : detail };
 }
 
+/** The drivers whose loop files get all their space at once, as after `lxd-node init`. */
+export const PREALLOCATED = ["btrfs", "zfs"];
+
+/** Return the key that keeps a host's disk from filling up under a loop file. Beside disks, it is for later members. */
+export function preallocation(driver: string, places: string[]): Config {
+  const isNew = places.some((place) => place !== EXISTING);
+  return isNew && PREALLOCATED.includes(driver) ? { "source.preallocate": "true" } : {};
+}
+
 /** Return the interfaces for a type of network. A bridge or an instance would take the host's addresses away. */
 export function usableInterfaces(type: string, all: FreeInterface[]): FreeInterface[] {
   return type === "macvlan" ? all : all.filter((one) => !one.addresses.length && one.type !== "bridge");

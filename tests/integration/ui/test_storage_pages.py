@@ -176,6 +176,16 @@ def test_dead_member_is_removed_by_force_after_its_losses_are_shown(tmp_path: Pa
         cluster.stop()
 
 
+def test_files_of_a_new_pool_are_preallocated(ui: Ui, cluster: Cluster) -> None:
+    ui.go("/pools")
+    ui.confirm("Create pool", {"Name": "kept", "Driver": "btrfs", "Size in GiB on m1": "1", "Size in GiB on m2": "1"})
+    for one in cluster.members:
+        assert (one.directory / "disks/kept.img").stat().st_blocks * 512 >= 0.9 * 2**30
+    ui.go("/volumes")
+    cluster[1].delete("/1.0/storage-pools/kept")
+    assert ui.take_errors("status of 404.*/kept", SEEMS_OFFLINE) == []
+
+
 def test_volume_is_copied_and_moved(ui: Ui, member: Daemon) -> None:
     member.post("/1.0/storage-pools", {"name": "slow", "driver": "dir"})
     ui.go("/volumes")

@@ -11,7 +11,7 @@ import { DialogAction, type Values } from "../components/actions";
 import { Badge, Check, Facts, Input, Meter, Notice, Select } from "../components/basics";
 import { useNames, useScope, useTargets } from "../context";
 import * as format from "../format";
-import { EXISTING, OWN, creationSteps, filled, isDisk, poolConfig } from "../provision";
+import { EXISTING, OWN, PREALLOCATED, creationSteps, filled, isDisk, poolConfig, preallocation } from "../provision";
 import { Snapshots } from "./Snapshots";
 import { BackupsOf } from "./backups";
 import { useMemberChoice } from "./configuration";
@@ -121,9 +121,10 @@ export function CreatePool() {
     const driver = text("driver");
     const members = driver === SHARED ? [] : membersOf(values);
     const ceph = filled({ "ceph.cluster_name": text("ceph"), "ceph.osd.pool_name": text("osd") });
+    const places = members.map((member) => text(`place/${member}`));
     const steps = creationSteps(
-      { ...ceph, ...advancedOf(values) },
-      members.map((member) => [member, poolConfig(text(`place/${member}`), text(`detail/${member}`))]),
+      { ...ceph, ...preallocation(driver, places), ...advancedOf(values) },
+      members.map((member, at) => [member, poolConfig(places[at], text(`detail/${member}`))]),
     );
     const body = { name, driver, description: text("description") };
     await createOnMembers(urls.pools.all, urls.pools.one(name), body, steps);
@@ -212,6 +213,10 @@ function PlaceChoice({
   // Otherwise the field would show another choice than the one to which the user has consented.
   if (isDisk(place) && !disks.some(([disk]) => disk === place)) disks.push([place, place]);
   const name = `detail/${member}`;
+  // The server's automatic size is meant for sparse files. Reserving it could fill the host's disk.
+  const size = PREALLOCATED.includes(driver)
+    ? { required: true, defaultValue: 10, help: "Reserved at once. It can grow later" }
+    : { placeholder: "Automatic" };
   return (
     <>
       <Select
@@ -228,12 +233,13 @@ function PlaceChoice({
       />
       {place === OWN && !isDirectory && (
         <Input
+          key={driver}
           label="Size in GiB"
           aria-label={`Size in GiB${suffix}`}
           name={name}
           type="number"
           min={1}
-          placeholder="Automatic"
+          {...size}
         />
       )}
       {place === EXISTING && (
@@ -441,14 +447,13 @@ function MoveVolume({ pool, volume }: VolumeProps) {
   const navigate = useNavigate();
   const source = memberOf(volume);
   const move = async ({ text }: Values) => {
-    const page = location.pathname;
     await call("POST", api(urls.volumes.one(pool, volume.name), { target: text("target") || source }), {
       name: text("name"),
       pool: text("pool"),
       project: text("project"),
       source: { location: source },
     });
-    if (location.pathname === page) navigate(query("/volumes", { project: text("project") }), { replace: true });
+    navigate(query("/volumes", { project: text("project") }), { replace: true });
   };
   return (
     <DialogAction label="Move" title={`Move or rename volume ${volume.name}`} done="Moved the volume" run={move}>
