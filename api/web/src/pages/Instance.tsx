@@ -1,6 +1,6 @@
 import { useQuery } from "@tanstack/react-query";
 import { Suspense, lazy, useState } from "react";
-import { Link, Route, Routes } from "react-router-dom";
+import { Link, Route, Routes, useNavigate } from "react-router-dom";
 import { call, download, path, send } from "../api/client";
 import { useApi, useReadings } from "../api/live";
 import type { Instance as InstanceType, InstanceState } from "../api/types";
@@ -23,7 +23,6 @@ import { BackupsOf } from "./backups";
 import { InstanceFiles } from "./files";
 import { Health, UpdateImage } from "./health";
 import { ChangeProject, Copy, Publish } from "./instanceCopies";
-import { useOnward } from "./instanceFields";
 import { InstanceSettings, LastFailure, ProtectionSection } from "./instanceSettings";
 
 const Terminal = lazy(() => import("../components/Terminal"));
@@ -39,7 +38,7 @@ interface Props {
 export function Instance() {
   const [name] = useNames();
   const { api, link, isAdmin, may, onInstance } = useScope();
-  const onward = useOnward();
+  const navigate = useNavigate();
   const url = urls.instances.one(name);
   const loaded = useApi<InstanceType>(api(url));
   const can = (entitlement: string) => onInstance(entitlement, name);
@@ -71,7 +70,7 @@ export function Instance() {
             <Copy instance={loaded.data} />
             <Publish instance={loaded.data} />
             {can("can_manage_backups") && <Export instance={loaded.data} url={url} />}
-            <PowerActions instances={[loaded.data]} onDeleted={() => onward(link("/instances"))} />
+            <PowerActions instances={[loaded.data]} onDeleted={() => navigate(link("/instances"))} />
           </>
         )
       }
@@ -302,10 +301,10 @@ function Move({ instance, url }: Props) {
 
 function Rename({ instance, url }: Props) {
   const { api, link } = useScope();
-  const onward = useOnward();
+  const navigate = useNavigate();
   const rename = async (name: string) => {
     await call("POST", api(url), { name });
-    onward(link(path`/instances/${name}`), true);
+    navigate(link(path`/instances/${name}`), { replace: true });
   };
   return (
     <DialogAction

@@ -2,13 +2,13 @@
 
 import { useQuery } from "@tanstack/react-query";
 import { type FormEvent, type ReactNode, useEffect, useRef, useState } from "react";
-import { Link } from "react-router-dom";
+import { Link, useNavigate } from "react-router-dom";
 import { path } from "../api/client";
 import { messageOf, useApi } from "../api/live";
 import { launch } from "../api/steps";
 import type { Devices, Image, OffsiteBackup, RestoreChange, Volume } from "../api/types";
 import * as urls from "../api/urls";
-import { notify, useRequest } from "../components/actions";
+import { useRequest } from "../components/actions";
 import { Check, Input, Load, Notice, Page, Select, TextArea } from "../components/basics";
 import { useScope, useTargets } from "../context";
 import * as format from "../format";
@@ -174,7 +174,7 @@ const surprises = (changes: RestoreChange[]) =>
 function Form({ images }: { images: Image[] }) {
   const scope = useScope();
   const { api, link, isClustered, may, onInstance, project } = scope;
-  const onward = fields.useOnward();
+  const navigate = useNavigate();
   const request = useRequest();
   const targets = useTargets();
   const choices = fields.useChoices();
@@ -182,7 +182,6 @@ function Form({ images }: { images: Image[] }) {
   const [typed, setDraft] = useState(BLANK);
   const [step, setStep] = useState<[text: string, fraction?: number]>([""]);
   const [isImported, setImported] = useState(false);
-  const form = useRef<HTMLFormElement>(null);
   const shownSurprises = useRef("");
   const change = (changed: Partial<Draft>) => setDraft((old) => ({ ...old, ...changed }));
 
@@ -248,20 +247,16 @@ function Form({ images }: { images: Image[] }) {
         else setImported(true);
       },
     });
-    onward(link(path`/instances/${plan.name}`));
+    navigate(link(path`/instances/${plan.name}`));
   };
   const onSubmit = (event: FormEvent) => {
     event.preventDefault();
-    const report = (error: unknown) => {
-      if (!form.current) notify("bad", messageOf(error));
-      throw error;
-    };
-    void request.run(() => run().catch(report), `Created instance ${draft.name}`);
+    void request.run(run, `Created instance ${draft.name}`);
   };
 
   const fromProfiles = isComplete(source) ? "As it was" : `${root.pool ?? "None"} (from profiles)`;
   return (
-    <form ref={form} className="launch stack" onSubmit={onSubmit}>
+    <form className="launch stack" onSubmit={onSubmit}>
       <fieldset className="plain stack" disabled={request.isBusy}>
         <fieldset className="card stack" disabled={isImported}>
           <legend>What and where</legend>

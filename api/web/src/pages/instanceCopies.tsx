@@ -1,5 +1,6 @@
 /** The dialogs that copy an instance, publish it as an image, and move it to another pool or project. */
 
+import { useNavigate } from "react-router-dom";
 import { call, path, query } from "../api/client";
 import { messageOf, useApi } from "../api/live";
 import { setPower, urlOf, withUndo } from "../api/steps";
@@ -11,7 +12,7 @@ import { useScope, useTargets } from "../context";
 import { mainDevices, separateDevices } from "../instanceConfig";
 import { isActive } from "./Instances";
 import { LatestProgress } from "./Operations";
-import { useChoices, useOnward } from "./instanceFields";
+import { useChoices } from "./instanceFields";
 
 interface Props {
   instance: Instance;
@@ -29,7 +30,7 @@ function useProjects(): string[] {
 
 export function Copy({ instance }: Props) {
   const { onInstance } = useScope();
-  const onward = useOnward();
+  const navigate = useNavigate();
   const projects = useProjects();
   const { name, project, expanded_devices: devices } = instance;
   if (!projects.length || !onInstance("can_access_files", name)) return null;
@@ -45,7 +46,7 @@ export function Copy({ instance }: Props) {
         ...(text("pool") && { [rootName]: { ...root, pool: text("pool") } }),
       },
     });
-    onward(pageOf(text("name"), text("project")));
+    navigate(pageOf(text("name"), text("project")));
   };
   return (
     <DialogAction label="Copy" title={`Copy instance ${name}`} done={`Copied ${name}`} run={copy}>
@@ -152,14 +153,14 @@ export function ChangePool({ instance, pools }: Props & { pools: string[] }) {
 
 export function ChangeProject({ instance }: Props) {
   const { onInstance } = useScope();
-  const onward = useOnward();
+  const navigate = useNavigate();
   const projects = useProjects().filter((name) => name !== instance.project);
   const { name } = instance;
   if (!projects.length || !["can_edit", "can_access_files", "can_delete"].every((one) => onInstance(one, name)))
     return null;
   const move = async (project: string) => {
     await relocate(instance, { project });
-    onward(pageOf(name, project), true);
+    navigate(pageOf(name, project), { replace: true });
   };
   return (
     <DialogAction

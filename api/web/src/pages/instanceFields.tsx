@@ -1,7 +1,6 @@
 /** The fields that the launch form and an instance's page share. */
 
-import { type ReactNode, useEffect, useId, useRef, useState } from "react";
-import { useLocation, useNavigate } from "react-router-dom";
+import { type ReactNode, useId, useState } from "react";
 import { type Loaded, useApi } from "../api/live";
 import type { Named, Network, Pool, Volume } from "../api/types";
 import * as urls from "../api/urls";
@@ -9,19 +8,6 @@ import { Input, Select } from "../components/basics";
 import { useScope } from "../context";
 import * as settings from "../instanceConfig";
 import "./instance.css";
-
-/** Return a function that navigates, unless the user has left the page since this rendering. */
-export function useOnward(): (to: string, replace?: boolean) => void {
-  const navigate = useNavigate();
-  const { pathname } = useLocation();
-  const page = `${useScope().project} ${pathname}`;
-  const current = useRef("");
-  useEffect(() => {
-    current.current = page;
-    return () => void (current.current = "");
-  }, [page]);
-  return (to, replace) => void (current.current === page && navigate(to, { replace }));
-}
 
 /** Return the objects that an instance of the selected project can use, as far as the user may see them. */
 export function useChoices() {
