@@ -156,14 +156,13 @@ def _ask_pool_source(name: str, driver: str, client: Client) -> _Config:
     if not click.confirm(f"Create a new {driver} pool?", default=True):
         kind = {"btrfs": "btrfs directory", "lvm": "volume group", "zfs": "ZFS pool or dataset"}[driver]
         return {"source": click.prompt(f"Name of the existing {kind}")}
-    directory = client.socket.parent
     if sys.stdin.isatty():
         is_preallocated = driver in PREFERRED_DRIVERS
-        config = pool_source.ask(name, directory, is_preallocated=is_preallocated)
+        config = pool_source.ask(client, name, is_preallocated=is_preallocated)
         return config | (PREALLOCATED if is_preallocated else {})  # Beside a disk, it is for members that join.
     if click.confirm("Would you like to use an existing empty block device (a disk or partition)?", default=False):
         return {"source": click.prompt("Path to the existing block device", value_proc=pool_source.block_device)}
-    return {"size": pool_source.ask_size(directory)}
+    return {"size": pool_source.ask_size(client.socket.parent)}
 
 
 def _ask_ceph() -> _Config:

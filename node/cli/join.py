@@ -76,11 +76,10 @@ def choose_disk(client: Client, text: str, given: list[dict[str, str]]) -> list[
     is_given = any(entry.items() <= one.items() and one["key"] in ("source", "size") for one in given)
     if is_given or client.exists(f"/1.0/storage-pools/{quote(pool['name'], safe='')}"):
         return []
-    directory = client.socket.parent
     if sys.stdin.isatty():
-        config = pool_source.ask(pool["name"], directory, is_preallocated=pool["preallocate"])
+        config = pool_source.ask(client, pool["name"], is_preallocated=pool["preallocate"])
     else:
-        config = {"size": pool_source.suggested_size(directory)} if pool["preallocate"] else {}
+        config = {"size": pool_source.suggested_size(client.socket.parent)} if pool["preallocate"] else {}
     return [entry | {"key": key, "value": value} for key, value in config.items()]
 
 

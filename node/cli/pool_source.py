@@ -1,15 +1,14 @@
 """Choose where a new storage pool is on this host: on a free disk, or in a loop file. For `init` and `cluster join`."""
 
-import json
 import shutil
-import subprocess
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import click
 
 from lxdnode.drivers.config import format_size
+from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.cli.output import escape_unprintable
 
 DRIVERS = ("btrfs", "lvm", "zfs")
@@ -17,7 +16,6 @@ DRIVERS = ("btrfs", "lvm", "zfs")
 _FILE = "file"
 _MIN_GIB = 5
 _MAX_GIB = 30
-_COLUMNS = "NAME,TYPE,SIZE,RO,FSTYPE,PTTYPE,MOUNTPOINT,MODEL"
 
 
 def suggested_size(directory: Path) -> str:
@@ -26,38 +24,25 @@ def suggested_size(directory: Path) -> str:
     return f"{min(max(free_gib // 5, _MIN_GIB), _MAX_GIB)}GiB"
 
 
-def free_disks(devices: Iterable[Mapping[str, Any]]) -> Iterator[Mapping[str, Any]]:
-    """Yield the blank disks and partitions that are large enough for a pool, from the tree that `lsblk --json` prints.
-
-    This only selects what to offer. The daemon refuses to format any device that has a signature.
-    """
-    for device in devices:
-        yield from free_disks(device.get("children", ()))
-        is_disk = device["type"] == "disk" and not device["pttype"]  # A partition shows the table of its disk.
-        is_used = device.get("children") or device["fstype"] or device["mountpoint"]
-        is_unfit = device["ro"] or device["size"] < _MIN_GIB << 30 or device["name"].startswith("/dev/zram")
-        if (is_disk or device["type"] == "part") and not is_used and not is_unfit:
-            yield device
-
-
-def _block_devices() -> list[Mapping[str, Any]]:
-    """Return the host's tree of block devices, which is empty if `lsblk` fails. The user can still name one."""
-    argv = ["lsblk", "--json", "--bytes", "--paths", "--output", _COLUMNS]
+def _free_disks(client: Client) -> list[Mapping[str, Any]]:
+    """Return the blank disks that are large enough for a pool. Without a list, the user can still name one."""
     try:
-        return list(json.loads(subprocess.run(argv, capture_output=True, check=True).stdout)["blockdevices"])
-    except (OSError, subprocess.CalledProcessError, ValueError):
+        disks = client.request("GET", "/1.0/resources/free")["disks"]
+    except ApiError:
         return []
+    return [disk for disk in disks if disk["size"] >= _MIN_GIB << 30]
 
 
-def ask(pool: str, directory: Path, *, is_preallocated: bool) -> dict[str, str]:
+def ask(client: Client, pool: str, *, is_preallocated: bool) -> dict[str, str]:
     """Ask where a pool is to be, and return its `source` or the `size` of its loop file.
 
     The default is always the file, because a disk without a signature can still hold someone's data.
     """
-    disks = list(free_disks(_block_devices()))
+    directory = client.socket.parent
+    disks = _free_disks(client)
     click.echo("These disks look unused:" if disks else "No unused disk was found.")
     for disk in disks:
-        click.echo(escape_unprintable(f"  {disk['name']}  {format_size(disk['size'])}  {disk['model'] or ''}".rstrip()))
+        click.echo(escape_unprintable(f"  {disk['path']}  {format_size(disk['size'])}  {disk['model']}".rstrip()))
     kind = "preallocated" if is_preallocated else "sparse"
     question = escape_unprintable(f'Disk for the storage pool "{pool}", or "{_FILE}" for a {kind} file in {directory}')
     while True:

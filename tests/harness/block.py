@@ -10,10 +10,10 @@ import pytest
 
 
 @contextmanager
-def loop_device(directory: Path) -> Iterator[str]:
-    """Provide an empty 512 MiB loop device."""
+def loop_device(directory: Path, size: int = 512 << 20) -> Iterator[str]:
+    """Provide an empty loop device of `size` bytes, on a sparse file."""
     (directory / "disk").touch()
-    os.truncate(directory / "disk", 512 << 20)
+    os.truncate(directory / "disk", size)
     device = subprocess.check_output(["losetup", "--find", "--show", directory / "disk"], text=True).strip()
     try:
         yield device

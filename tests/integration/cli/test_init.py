@@ -176,12 +176,14 @@ def test_defaults_make_a_server_that_can_be_protected(fresh: Daemon, way: str) -
 @pytest.mark.release
 def test_disk_is_formatted_only_with_consent_and_only_if_blank(fresh: Daemon, tmp_path: Path) -> None:
     storage = ("", "", "", "btrfs", "")
-    with loop_device(tmp_path) as device:
-        assert _type(fresh, ["init"], *storage, device, "", "file", "1").returncode == 0
+    with loop_device(tmp_path, 5 << 30) as device:
+        done = _type(fresh, ["init"], *storage, device, "", "file", "1")
+        assert done.returncode == 0 and f"\n  {device}  " in done.stdout
         assert run("blkid", "--probe", device, check=False) == ""
         _reset(fresh)
         run("mkfs.ext4", "-q", device)
-        assert "already contains data" in _type(fresh, ["init"], *storage, device, "yes").stderr
+        done = _type(fresh, ["init"], *storage, device, "yes")
+        assert "already contains data" in done.stderr and f"\n  {device}  " not in done.stdout
         refused = fresh.command("init", "--recommended", f"--storage-create-device={device}", check=False)
         assert b"already contains data" in refused.stderr and "ext4" in run("blkid", "--probe", device)
         assert fresh.get("/1.0")["config"] == {}

@@ -6,36 +6,7 @@ import pytest
 
 from lxdnode.node.cli import protection
 from lxdnode.node.cli.init import limitations
-from lxdnode.node.cli.pool_source import free_disks
 from lxdnode.node.cli.protect import costs, group_of
-
-
-def device(name: str = "/dev/sdb", **fields: object) -> dict[str, Any]:
-    blank = dict.fromkeys(("fstype", "pttype", "mountpoint"))
-    return {"name": name, "type": "disk", "size": 100 << 30, "ro": False, **blank, **fields}
-
-
-def partition(name: str, **fields: object) -> dict[str, Any]:
-    return device(name, type="part", pttype="gpt", **fields)
-
-
-@pytest.mark.parametrize(
-    ("tree", "offered"),
-    [
-        (device(), ["/dev/sdb"]),
-        (device(fstype="ext4"), []),
-        (device(pttype="gpt"), []),
-        (device(mountpoint="/"), []),
-        (device(ro=True), []),
-        (device(size=1 << 20), []),
-        (device("/dev/zram0"), []),
-        (device("/dev/loop0", type="loop"), []),
-        (device(children=[device("/dev/mapper/plain", type="crypt")]), []),
-        (device(pttype="gpt", children=[partition("/dev/sdb1", fstype="swap"), partition("/dev/sdb2")]), ["/dev/sdb2"]),
-    ],
-)
-def test_only_blank_disks_are_offered(tree: dict[str, Any], offered: list[str]) -> None:
-    assert [disk["name"] for disk in free_disks([tree])] == offered
 
 
 @pytest.mark.parametrize(
