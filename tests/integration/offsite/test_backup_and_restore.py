@@ -143,7 +143,6 @@ def test_deleted_instance_returns_with_its_volume_and_privileged_devices(cluster
     server.lxc("storage", "volume", "delete", "default", "db-data")
 
 
-@pytest.mark.release
 def launch_group(server: Daemon, name: str, pool: str) -> tuple[str, str]:
     """Start NAME-a and NAME-b, which has the higher priority, on m1 with the volume NAME at /data."""
     server.lxc("storage", "volume", "create", pool, name, "--target", "m1")
@@ -173,6 +172,21 @@ def test_deleted_group_returns_with_one_command(cluster: Cluster, directory: Pat
 
     check_group(server, {first: first, second: second})
     remove(server, f"{first} {second}", "pair")
+
+
+@pytest.mark.release
+def test_each_instance_of_a_group_shows_its_own_files(cluster: Cluster) -> None:
+    server = cluster[2]
+    first, second = launch_group(server, "look", "fast")
+    for name in (first, second):
+        shell(server, name, f"mkdir /only && dd if=/own of=/only/{name} bs=1M seek=3")  # Sparse files are kept apart.
+    backup(server, "run", first)
+    for name in (first, second):
+        url = f"{BACKUPS}/{backups_of(server, name)[0]['id']}"
+        assert [entry["name"] for entry in server.get(f"{url}/directory?path=/only")["entries"]] == [name]
+        for path, words in (("/own", [name]), (f"/only/{name}", [name]), ("/data/all", [first, second])):
+            assert server.request("GET", f"{url}/files?path={path}")[2].lstrip(b"\0").decode().split() == words
+    remove(server, f"{first} {second}", "look")
 
 
 @pytest.mark.release
@@ -286,6 +300,7 @@ def test_group_is_captured_at_one_moment_and_counts_towards_limits_as_a_whole(cl
     server.lxc("storage", "volume", "delete", "fast", "race", "--project", "tight")
 
 
+@pytest.mark.release
 def test_backups_follow_renamed_objects_and_tell_equal_names_apart(cluster: Cluster) -> None:
     server = cluster[1]
     for member in ("m1", "m2"):
