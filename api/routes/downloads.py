@@ -44,7 +44,8 @@ async def create_download(request: ApiRequest) -> Response:
     if "origin" in request.headers:  # Its use would not be limited as a cross-site request is.
         raise Invalid("Only this server's own pages can create a download link. Request the URL itself")
     authorization = request.headers.get("authorization", "")
-    link = request.node.trust.downloads.create(request.caller.author, authorization, body.url, body.name)
+    caller = request.caller
+    link = request.node.trust.downloads.create(caller.author, caller.peer, authorization, body.url, body.name)
     return sync(DownloadLink(link.id, f"/1.0/downloads/{link.id}?secret={link.secret}"))
 
 

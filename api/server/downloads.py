@@ -9,6 +9,7 @@ import h11
 
 from lxdnode.api.responses import BINARY
 from lxdnode.node.auth.downloads import Download, Downloads
+from lxdnode.node.auth.identity import Peer
 
 Send = Callable[[Mapping[str, Any]], Awaitable[None]]
 _LINK = re.compile(rb"/1\.0/downloads/(\w+)\?secret=([\w-]+)")
@@ -17,10 +18,10 @@ _KEPT = (b"host", b"origin", b"sec-fetch-", b"content-length", b"transfer-encodi
 _REPLACED = (b"content-type", b"content-disposition", b"cache-control")
 
 
-def resolve(downloads: Downloads, request: h11.Request) -> tuple[h11.Request, Download | None]:
+def resolve(downloads: Downloads, request: h11.Request, peer: Peer) -> tuple[h11.Request, Download | None]:
     """Use up a valid link, and return the request that it stands for with the link. Other requests are unchanged."""
     match = _LINK.fullmatch(request.target) if request.method == b"GET" else None
-    link = downloads.use(match[1].decode(), match[2].decode()) if match else None
+    link = downloads.use(match[1].decode(), match[2].decode(), peer) if match else None
     if link is None:
         return request, None
     headers = [header for header in request.headers if header[0].startswith(_KEPT)]

@@ -134,7 +134,7 @@ class Protocol:
             await self._send_error_response(400)
             self._client.end()
             return
-        request, link = downloads.resolve(self._app.node.trust.downloads, request)
+        request, link = downloads.resolve(self._app.node.trust.downloads, request, self._client.peer)
         try:
             await self._dispatch(request, link)
         finally:

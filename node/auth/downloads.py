@@ -10,11 +10,12 @@ from dataclasses import dataclass, field
 
 import trio
 
+from lxdnode.node.auth.identity import Peer
 from lxdnode.node.errors import NotFound, OverBudget
 
 LIFETIME = 60.0
 """Seconds for which a link can be used."""
-EXPIRED = "This download link has expired or has been used, or is from another member. Start the download again"
+EXPIRED = "This download link has expired, was used, or is from another member or client. Start the download again"
 _MAX_PER_AUTHOR = 100
 
 
@@ -23,12 +24,14 @@ class Download:
     """A link to the response for `url`, which is saved as the file `name`.
 
     Attributes:
+        peer: The creator's connection.
         authorization: The value of the creator's header, or "" if its connection has authenticated it.
         deadline: The time on trio's clock at which the link expires.
         has_responded: Set once `status` is known, and for an error also its response `body`.
     """
 
     author: str
+    peer: Peer
     authorization: str = field(repr=False)
     url: str
     name: str
@@ -47,22 +50,25 @@ class Downloads:
     def __init__(self) -> None:
         self._links: dict[str, Download] = {}
 
-    def create(self, author: str, authorization: str, url: str, name: str) -> Download:
+    def create(self, author: str, peer: Peer, authorization: str, url: str, name: str) -> Download:
         """Create a link, or raise OverBudget if its author has too many."""
         now = trio.current_time()
         self._links = {id: link for id, link in self._links.items() if link.deadline > now}
         if sum(link.author == author for link in self._links.values()) >= _MAX_PER_AUTHOR:
             raise OverBudget(f"You have started {_MAX_PER_AUTHOR} downloads within a minute. Try again in a minute")
-        link = Download(author, authorization, url, name, now + LIFETIME)
+        link = Download(author, peer, authorization, url, name, now + LIFETIME)
         self._links[link.id] = link
         return link
 
-    def use(self, id: str, secret: str) -> Download | None:
-        """Return a link and invalidate it, or return None if it is not valid."""
+    def use(self, id: str, secret: str, peer: Peer) -> Download | None:
+        """Return a link and invalidate it, or return None if it is not valid on the connection of `peer`."""
         link = self._links.get(id)
         if link is None or link.is_used or link.deadline <= trio.current_time():
             return None
         if not hmac.compare_digest(link.secret.encode(), secret.encode()):
+            return None
+        # Another client's connection would lend its rights to the creator, who learns the outcome through `wait`.
+        if peer.kind != link.peer.kind or peer.fingerprint not in ("", link.peer.fingerprint):
             return None
         link.is_used = True
         return link

@@ -326,7 +326,7 @@ def test_download_link_works_once_and_adds_no_rights(cluster: Cluster, member: D
     assert [status(one) for one in (path + "x", path, path, "/1.0/profiles")] == [404, 200, 404, 403]
     assert status(link("/1.0/resources/free")) == 403
     assert status(link(), {"Origin": "https://example.com"}) == 403
-    assert status(owner.call(member, "POST", "/1.0/downloads", {"url": "/1.0/profiles", "name": "a"})["path"]) == 403
+    assert status(owner.call(member, "POST", "/1.0/downloads", {"url": "/1.0/profiles", "name": "a"})["path"]) == 404
     for url in ("/internal/cluster/backup", "/1.0/a b", "/1.0/%", "https://example.com/1.0/"):
         assert owner.request(member, "POST", "/1.0/downloads", {"url": url, "name": "a"})[0] == 400
     path = member.post("/1.0/downloads", {"url": "/1.0/profiles", "name": 'a";\r\n.html'})["path"]
