@@ -30,6 +30,8 @@ _TYPES = {stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink", stat.S_IFREG: "fil
 _BLOCK = 32 << 10
 _MAX_PACKET = 256 << 10
 _MAX_LISTING_BYTES = 32 << 20
+_MAX_LINK = 4096
+"""Linux's PATH_MAX. A listing holds thousands of targets, so a whole packet for each would exhaust the memory."""
 _MAX_TEXT = 500
 _TIMEOUT = 60.0
 _MALFORMED = "The SFTP server sent a malformed response"
@@ -114,7 +116,10 @@ class Client:
         """Return the target of a symlink."""
         reply = await self._call(_READLINK, _string(path), _NAME)
         reply.number()
-        return reply.string()
+        target = reply.string()
+        if len(target) > _MAX_LINK:
+            raise DriverError(_MALFORMED)
+        return target
 
     async def open(self, path: str, mode: str = "read") -> bytes:
         """Return a handle of a file. The modes "append" and "overwrite" create it, and the latter truncates it."""

@@ -105,6 +105,13 @@ async def test_listing_cannot_lead_a_client_out_of_its_directory() -> None:
     assert await Client(ours).names("/") == ["a"]
 
 
+async def test_symlink_target_is_limited() -> None:
+    ours, theirs = trio.testing.memory_stream_pair()
+    await theirs.send_all(string(struct.pack(">BII", 104, 0, 1) + string(b"x" * 4097)))
+    with pytest.raises(DriverError, match="malformed"):
+        await Client(ours).read_link("/link")
+
+
 def test_imported_keys_cannot_be_a_file_of_the_host(tmp_path: Path) -> None:
     credentials.create(tmp_path)
     (tmp_path / "volume").mkdir()
