@@ -107,3 +107,7 @@ export function protectionKeys(group: Configured[], { failover, schedule, keep }
     return keys;
   });
 }
+
+/** Return the message of a backup's status, except for a missing schedule: that names a command, and the UI has forms. */
+export const explanationOf = ({ status, target, message }: { status: string; target: string; message: string }) =>
+  status === "Unscheduled" && target ? "" : message;

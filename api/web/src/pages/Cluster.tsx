@@ -318,7 +318,7 @@ function Warnings() {
             label="warnings"
             rows={warnings.filter((warning) => warning.status !== "resolved")}
             id={(row) => row.uuid}
-            empty={<Empty title="No warnings">All health checks pass.</Empty>}
+            empty={<Empty title="No warnings">A problem that lasts appears here.</Empty>}
             columns={[
               {
                 title: "Severity",
@@ -430,12 +430,7 @@ function Failover() {
             label="protected instances"
             rows={statuses}
             id={(row) => `${row.project}/${row.name}`}
-            empty={
-              <Empty title="No instance is protected">
-                Set <code>cluster.healing_threshold</code> in the settings, and <code>cluster.failover</code> on an
-                instance.
-              </Empty>
-            }
+            empty={<Empty title="No instance is protected">Press Protect on Home or on an instance's page.</Empty>}
             columns={[
               {
                 title: "Instance",
@@ -450,7 +445,7 @@ function Failover() {
                     <Badge>{row.status}</Badge> <span className="muted">{row.message}</span>
                     {row.bound_addresses?.map((text) => (
                       <div key={text} className="muted">
-                        {text}
+                        Would not follow it: {text}
                       </div>
                     ))}
                   </>

@@ -19,7 +19,10 @@ const TABS = [
           <div>
             <Grants />
           </div>
-          <p className="muted">Groups can hold further permissions, and certificates can have access of their own.</p>
+          <p className="muted">
+            New people are invited under Identities. Groups can hold further permissions, and certificates can have
+            access of their own.
+          </p>
         </div>
       </Section>
     ),

@@ -20,12 +20,14 @@ import { Action, Delete, DialogAction, type Values, notify } from "../components
 import { Badge, Check, Empty, Input, Load, Notice, Page, Section, Select, Tabs } from "../components/basics";
 import { useNames, useParameter, useScope, useTargets } from "../context";
 import * as format from "../format";
+import { explanationOf } from "../protection";
 import { OperationTable, isRunning, subjectOf, useKnownOperations } from "./Operations";
 import { FileBrowser } from "./files";
 
 /** Seconds between readings of the status. A backup becomes overdue without an event. */
 const SAMPLE = 30;
 const SCHEDULE = "backups.schedule";
+const GROUP: Column<OffsiteBackup> = { title: "Together with", text: (row) => row.group.join(", "), minor: true };
 const URGENCY = ["Failed", "Suspect", "Overdue", "Unscheduled", "Pending", "OK", "Excluded"];
 const NEEDS_ATTENTION = URGENCY.slice(0, 4);
 const DESCRIPTIONS = /^Backing up |backup target$|off-site backup$|^Testing backup$/;
@@ -233,7 +235,7 @@ function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject
                   title: "Status",
                   render: (row) => (
                     <>
-                      <Badge>{row.status}</Badge> {row.message}
+                      <Badge>{row.status}</Badge> {row.target && explanationOf(row)}
                       {row.group.length > 0 && <div>Backed up with {row.group.join(", ")}</div>}
                       {row.uncovered.length > 0 && <div>Not in any backup: {row.uncovered.join("; ")}</div>}
                     </>
@@ -292,15 +294,21 @@ function Stored({
             ...(isAll ? [PROJECT] : []),
             { title: "Taken", render: (row) => format.time(row.created_at) },
             { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
-            { title: "Together with", text: (row) => row.group.join(", "), minor: true },
+            ...(backups.some((row) => row.group.length) ? [GROUP] : []),
             { title: "Target", text: (row) => row.target, minor: true },
-            { title: "Size", render: (row) => format.bytes(row.size), minor: true },
-            { title: "ID", text: (row) => row.id, minor: true },
+            { title: "Size", render: (row) => <span className="figure">{format.bytes(row.size)}</span>, minor: true },
+            {
+              title: "ID",
+              text: (row) => row.id,
+              render: (row) => <code className="figure">{row.id}</code>,
+              minor: true,
+            },
           ]}
           actions={(row) => (
             <>
               {row.status !== "Missing" && mayBrowse(row) && (
                 <Link
+                  className="button"
                   aria-label={`Browse backup ${titleOf(row)}`}
                   to={query(path`/backups/files/${row.id}`, { project: projectOf(row) })}
                 >

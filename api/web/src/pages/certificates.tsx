@@ -136,11 +136,6 @@ export function CertificateDetail() {
             value={String(value.name ?? "")}
             onChange={(event) => change({ name: event.target.value })}
           />
-          <Input
-            label="Description"
-            value={String(value.description ?? "")}
-            onChange={(event) => change({ description: event.target.value })}
-          />
           <Check
             label="Restrict it to some projects"
             checked={!!value.restricted}

@@ -234,7 +234,7 @@ function ProjectUsage({ name }: { name: string }) {
                   Limit < 0
                     ? { text: `${show(Usage)}, no limit` }
                     : { text: `${show(Usage)} of ${show(Limit)}`, fraction: Usage / Limit };
-                return <Meter key={resource} label={`Use of ${resource}`} {...share} />;
+                return <Meter key={resource} label={`Use of ${resource === "cpu" ? "CPUs" : resource}`} {...share} />;
               })}
           </div>
           <small>CPU, memory and disk are the sums of the limits of instances and volumes, not their load.</small>

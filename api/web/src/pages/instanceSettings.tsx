@@ -11,7 +11,7 @@ import { DialogAction, type Values } from "../components/actions";
 import { Badge, Facts, Input, Notice, Section, Select } from "../components/basics";
 import { useScope } from "../context";
 import * as format from "../format";
-import { FAILOVER, KEEP, SCHEDULE, SCHEDULES } from "../protection";
+import { FAILOVER, KEEP, SCHEDULE, SCHEDULES, explanationOf } from "../protection";
 import { isTrue } from "../rights";
 import * as settings from "../instanceConfig";
 import { ChangePool } from "./instanceCopies";
@@ -107,7 +107,7 @@ export function ProtectionSection({
               <>
                 <Badge>{one.status}</Badge> {format.time(one.last_backup_at) || "Never"}
               </>,
-              one.message,
+              explanationOf(one),
             ),
           ]),
           ["Not in any backup", backups[0]?.uncovered.join("; ")],
@@ -448,7 +448,7 @@ function Ports(props: Props) {
         label="published ports"
         rows={devicesOf(instance, "proxy")}
         id={([name]) => name}
-        empty={<p className="muted">{isPermitted ? "None." : "This project may not publish ports."}</p>}
+        empty={<p className="muted">{isPermitted ? "No port is published." : "This project may not publish ports."}</p>}
         columns={[
           { title: "On the host", render: (row) => withOrigin(outside(row), originText(props, row[0])) },
           { title: "Inside", render: ([, device]) => settings.portRow(device)?.port ?? device.connect },
