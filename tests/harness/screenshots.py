@@ -58,10 +58,9 @@ def main() -> None:
             ui = Ui(browser, cluster[1])
             ui.log_in(cluster[1].post("/1.0/logins", {})["path"])
             if sys.argv[1] == "--readme":
-                ui.go("/cluster")
-                expect(ui.page.get_by_text("Pool default")).to_have_count(3)
-                ui.see("Protected")
-                ui.resize((LAPTOP[0], 870))
+                ui.go("/home")
+                ui.button("Hide").click()
+                expect(ui.page.get_by_text("Protected", exact=True)).to_have_count(len(_PROTECTED))
                 ui.page.screenshot(path=_README_IMAGE)
             else:
                 take_all(ui, page_paths(cluster[1], "web", "uploads"), Path(sys.argv[1]))
