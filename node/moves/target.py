@@ -158,15 +158,16 @@ class MoveTarget:
         if request.waits:
             self._recovery.finalize_in_background(id)  # Cleans up if the commit never comes.
         else:
-            await self._conclude(id, request)
+            await self._conclude(expand(self._node.store.view(), id), request)
 
     def _locked(self, id: str, request: HandoverRequest) -> AbstractAsyncContextManager[None]:
         return self._node.locks.hold_together([id, *request.companions], (), Action.MOVE)
 
-    async def _conclude(self, id: str, request: HandoverRequest) -> None:
-        for one in (id, *request.companions):
-            await self._recovery.clear_intent(one)
-            self._maas.schedule_sync(expand(self._node.store.view(), one))
+    async def _conclude(self, moved: Expanded, request: HandoverRequest) -> None:
+        """Finish a committed move. `moved` has the name from before it, which MAAS still knows the instance by."""
+        for one in (moved, *(expand(self._node.store.view(), id) for id in request.companions)):
+            await self._recovery.clear_intent(one.id)
+            self._maas.schedule_sync(one)
 
     async def _write_intent(
         self, id: str, side: Literal["receive", "take"], name: str, request: HandoverRequest
@@ -235,7 +236,7 @@ class MoveTarget:
                 self._recovery.finalize_in_background(id)  # Cleans up if the remaining passes never arrive.
                 return
             await self._commit_and_resume(instance, request)
-        await self._conclude(id, request)
+        await self._conclude(instance, request)
         if request.machine and self._instances.runner.live(id) is None:  # QEMU has exited during the commit.
             await self._instances.runner.reattacher.report_stopped()
 
