@@ -438,7 +438,7 @@ def test_killed_daemon_or_failed_rename_loses_nothing(pair: Cluster) -> None:
     with at(api, "fail"):
         with pytest.raises(ApiError, match="to the trash: the volume is busy") as failure:
             api.delete("/1.0/instances/web")
-        api.command(*str(failure.value).split('"')[-2].split()[1:])
+        api.command(*str(failure.value).split('"')[-2].split()[1:], "--yes")
         api.delete("/1.0/instances/web")
     wait_freed(api)
     assert names(api) == stored(api) == api.get("/internal/unknown") == []
