@@ -11,7 +11,7 @@ from playwright.sync_api import expect
 
 from tests.harness.block import loop_device
 from tests.harness.browser import Ui, chromium
-from tests.harness.daemons import Cluster, Daemon
+from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.namespaces import run
 from tests.harness.offsite import add_target, backup, backups_of, remove_everything
 from tests.harness.projects import create, delete_containers, read_note, temporary_project, write_note
@@ -151,7 +151,7 @@ def test_empty_server_becomes_a_cluster_with_a_pool_on_disks_and_networks(
         expect(dialog).not_to_contain_text("cannot be removed yet")
         ui.button("Remove").click()
         ui.see("1 of 1")
-        assert not second.get("/1.0/cluster")["enabled"]
+        within(30, "m2 has reset itself", lambda: not second.get("/1.0/cluster")["enabled"])
         assert ui.take_errors(SEEMS_OFFLINE, "status of [45].*/(storage-pools|members/(m2|none))") == []
 
 
