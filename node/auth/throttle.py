@@ -1,7 +1,7 @@
-"""Delay the guessing of passwords and codes, without letting a stranger lock anybody out.
+"""Delay the guessing of passwords and codes, without letting an untrusted client lock anybody out.
 
 An attempt that comes too early is refused, so nothing sleeps. Each member counts by itself and in memory. Rejected:
-counting in the database, which would let strangers write to the log.
+counting in the database, which would let untrusted clients write to the log.
 """
 
 import math
@@ -35,7 +35,7 @@ def counters_of(account: str, source: str, known_sources: Collection[str]) -> li
     """Return the counters of an attempt to log in to an account, which need not exist.
 
     Failures from elsewhere or with other names do not count at a source from which the account has logged in. Such a
-    source can be a browser, because a stranger may share the person's address, as behind NAT or a proxy.
+    source can be a browser, because an attacker may share the person's address, as behind NAT or a proxy.
     """
     own = [(_PAIR, f"{source} {account}")]
     return own if source in known_sources else [*own, (_SOURCE, source), (_ACCOUNT, account)]

@@ -127,7 +127,7 @@ def _accept_bare_prefix(group: click.Group) -> None:
         is_prefix = bool(args) and args[0].endswith(":") and not args[0].startswith("-")
         return parse(ctx, ["--remote", *args] if is_prefix else args)
 
-    group.parse_args = parse_args  # type: ignore[method-assign]
+    group.parse_args = parse_args  # type: ignore[method-assign]  # click has no hook for this.
 
 
 def _prefixed_argument(command: click.Command) -> click.Argument | None:

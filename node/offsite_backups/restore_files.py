@@ -216,7 +216,7 @@ class FileRestores:
                 f'{path} is on disk "{device}", which is read-only. Use --file-to, or restore into the volume '
                 f"{disk.pool}/{disk.name}"
             )
-        # The instances of the same backup are no strangers to the files of a volume that they share.
+        # The instances of the same backup already have access to the files of a volume that they share.
         peers = (view.find(INSTANCES.kind, name, options.project) or "" for name in options.other_names.values())
         existing = describe(view, member, options.project, disk.volume, [instance.id, *peers], is_same=False)
         return self._in_volume(existing, options, disk.subpath, relative, path)
