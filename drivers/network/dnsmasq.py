@@ -273,7 +273,7 @@ def dhcp_options(directory: Path) -> tuple[str, ...]:
         "--dhcp-no-override",
         "--dhcp-authoritative",
         f"--dhcp-leasefile={directory / 'dnsmasq.leases'}",
-        f"--dhcp-hostsfile={directory / 'dnsmasq.hosts'}",
+        f"--dhcp-hostsdir={directory / 'dnsmasq.hosts'}",
     )
 
 
@@ -329,10 +329,12 @@ def _users() -> dict[str, int]:
 def write_hosts(
     directory: Path, config: Mapping[str, str], hosts: Iterable[StaticLease], before: Iterable[StaticLease] | None
 ) -> None:
-    """Replace a network's static leases with `hosts`, and make a running dnsmasq reload them.
+    """Replace some or all of a network's static leases with `hosts`. Blocks.
+
+    A running dnsmasq adds the new leases by itself, but keeps the replaced ones until `reload`, which reads all files.
 
     Args:
-        before: The leases last written with this configuration, if known. This saves reading one file per container.
+        before: The leases to replace, with all those of the same names. None replaces everything.
     """
     subdirectory = directory / "dnsmasq.hosts"
     wanted = host_files(config, hosts)
@@ -340,15 +342,11 @@ def write_hosts(
         present = {path.name: path.read_text() for path in subdirectory.iterdir()}
     else:
         present = host_files(config, before)
-    if wanted == present:
-        return
     for name in present.keys() - wanted.keys():
         (subdirectory / name).unlink(missing_ok=True)
-    for name, line in wanted.items():
-        if present.get(name) != line:
-            (subdirectory / name).write_text(line)
-            (subdirectory / name).chmod(0o644)
-    reload(directory)
+    for name, lines in wanted.items():
+        if present.get(name) != lines:
+            replace_lines(subdirectory / name, set(lines.splitlines()))
 
 
 def dns_label(name: str) -> str:

@@ -14,6 +14,7 @@ from lxdnode.drivers.network import bridge, dnsmasq, fan, firewall, firewall_com
 from lxdnode.drivers.network.allocation import DhcpServer
 from lxdnode.drivers.network.dnsmasq import StaticLease
 from lxdnode.drivers.network.firewall import Ruleset
+from lxdnode.drivers.network.keys import tunnels
 
 NETWORKS = "networks"
 """Subdirectory of the state directory that contains one directory per network."""
@@ -64,6 +65,7 @@ class Network:
         if dnsmasq.is_needed(self.effective_config):
             await dnsmasq.ensure(self.name, self.directory, self.effective_config)
             await trio.to_thread.run_sync(self.write_hosts, hosts)
+            dnsmasq.reload(self.directory)
         else:
             await dnsmasq.stop(self.directory)
 
@@ -134,6 +136,11 @@ class Network:
         """Whether the network has external interfaces configured."""
         return bool(bridge.external_interfaces(self.effective_config))
 
+    @property
+    def serves_other_hosts(self) -> bool:
+        """Whether DHCP requests can arrive from other hosts."""
+        return bool(bridge.external_interfaces(self.config) or tunnels(self.config))
+
     async def attach_external_interfaces(self) -> None:
         """Attach the external interfaces that have appeared since the network was started."""
         await trio.to_thread.run_sync(bridge.ensure_ports, self.name, self.effective_config)
@@ -157,7 +164,7 @@ class Network:
             raise DriverError(f"interface '{self.name}' already exists on this host and is not a managed network")
 
     def write_hosts(self, hosts: Iterable[StaticLease], before: Iterable[StaticLease] | None = None) -> None:
-        """Replace the static leases, `before` if they are known, with `hosts`, if the network has a dnsmasq. Blocks."""
+        """Replace static leases as `dnsmasq.write_hosts` does, if the network has a dnsmasq. Blocks."""
         if dnsmasq.is_needed(self.effective_config):
             dnsmasq.write_hosts(self.directory, self.effective_config, hosts, before)
 

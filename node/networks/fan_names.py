@@ -12,7 +12,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.inotify import DirectoryWatch
-from lxdnode.drivers.network.dnsmasq import StaticLease, dns_label
+from lxdnode.drivers.network.dnsmasq import dns_label
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import NETWORK
 from lxdnode.drivers.network.network import Network as Bridge
@@ -21,6 +21,7 @@ from lxdnode.node.instances.records import INSTANCES, find_qualified
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.records import FAN_LEASES, FanLease, FanLeases
+from lxdnode.node.networks.static_leases import NetworkLeases
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import run_until
@@ -42,7 +43,7 @@ class FanNames:
     """
 
     def __init__(
-        self, node: Node, running: Mapping[str, Bridge], hosts: Mapping[str, list[StaticLease]], dnsmasq_lock: trio.Lock
+        self, node: Node, running: Mapping[str, Bridge], hosts: Mapping[str, NetworkLeases], dnsmasq_lock: trio.Lock
     ) -> None:
         self._node = node
         self._running = running
@@ -103,10 +104,10 @@ class FanNames:
 
     def _classify_leases(self, view: View, fan: Bridge) -> tuple[FanLeases, set[str]]:
         """Return the leases of this member's instances, and the MAC addresses of those that are elsewhere by now."""
-        names = {host.hwaddr: host.name for host in self._hosts.get(fan.name, ())}
+        known = self._hosts[fan.name].by_hwaddr
         own, departed = {}, set()
         for lease in fan.dhcp_server().leases:
-            id = find_qualified(view, names[lease.hwaddr]) if lease.hwaddr in names else None
+            id = find_qualified(view, known[lease.hwaddr].name) if lease.hwaddr in known else None
             if id is None or (instance := view.get(INSTANCES, id)) is None:
                 continue
             if instance.member == self._node.member:

@@ -3,7 +3,6 @@
 Also chooses free subnets for new networks, and renames networks.
 """
 
-import random
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -18,7 +17,7 @@ from lxdnode.drivers.devices.proxy import conntrack
 from lxdnode.drivers.errors import DriverError, InvalidSetting, with_remedy
 from lxdnode.drivers.network import addresses, interfaces, leases, underlay
 from lxdnode.drivers.network.allocation import DhcpServer
-from lxdnode.drivers.network.dnsmasq import StaticLease, dns_label
+from lxdnode.drivers.network.dnsmasq import dns_label
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.firewall import Policy
 from lxdnode.drivers.network.forwards import translations
@@ -28,7 +27,7 @@ from lxdnode.drivers.network.port_ranges import parse_port_ranges
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
-from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, expand, pause_between_scans
+from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import acls, db, forwards, nic_acls, used_by
 from lxdnode.node.networks.external import db as external_db
@@ -37,9 +36,9 @@ from lxdnode.node.networks.nic_aliases import BridgeAliases
 from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.networks.records import ENDPOINTS, FAN_LEASES, FORWARDS, NETWORKS, NOUN, OVERLAY, Network, find_bridge
 from lxdnode.node.networks.repairs import NetworkRepairer
+from lxdnode.node.networks.static_leases import LeaseWriter, StaticLeases
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import PROJECTS, qualify, split_qualified, with_project
-from lxdnode.node.projects.restrictions import is_restricted
+from lxdnode.node.projects.records import qualify, split_qualified, with_project
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.node.trio_util import Sliced
@@ -48,7 +47,7 @@ from lxdnode.raft.node import RaftNode
 logger = structlog.get_logger(__name__)
 
 _MIN_LEASE_WRITE_INTERVAL = 0.25
-"""Minimum seconds between rewrites of the static leases, so that creating many instances causes only a few."""
+"""Minimum seconds between updates of the static leases, so that creating many instances causes only a few."""
 _TRIGGERS = frozenset({INSTANCES.name, STATUS.name, PROFILES.name})
 
 
@@ -62,17 +61,16 @@ class Networks(ResourceReconciler[Network]):
         self.interfaces = interfaces.InterfaceCache()
         self._running: dict[str, Bridge] = {}
         """The bridges that this process has started, by name, with their applied configuration."""
-        self._hosts: dict[str, list[StaticLease]] = {}
-        """The static leases last written for each network."""
+        self._lease_writers: dict[str, LeaseWriter] = {}
         self._nic_acls = nic_acls.NicAcls()
-        self._static_leases = used_by.StaticLeases()
+        self._static_leases = StaticLeases()
         self.held_addresses: Callable[[], used_by.HeldAddresses] = dict
         """Returns the addresses in use by running instances. Set by the instance runner, which is created later."""
         self._dnsmasq_lock = trio.Lock()
         self.repairs = NetworkRepairer(node, self._running, self._dnsmasq_lock, self._repair)
         self.overlays = Overlays(node)
-        self.fan_names = FanNames(node, self._running, self._hosts, self._dnsmasq_lock)
-        self.aliases = BridgeAliases(node, self._running, self._hosts, self._dnsmasq_lock)
+        self.fan_names = FanNames(node, self._running, self._static_leases.networks, self._dnsmasq_lock)
+        self.aliases = BridgeAliases(node, self._running, self._static_leases.networks, self._dnsmasq_lock)
 
     # Host state
 
@@ -88,12 +86,12 @@ class Networks(ResourceReconciler[Network]):
         # Otherwise the repair task would re-add an interface that is being removed.
         before = self._running.pop(record.name, None)
         async with self._dnsmasq_lock:  # Otherwise the static lease writer could also start its dnsmasq.
-            hosts = (await self._static_leases.by_network(self._node.log, self.held_addresses())).get(record.name, [])
-            hosts = await self._without_foreign_leases(bridge, hosts)
+            await self._static_leases.update(self._node.log, self.held_addresses())
             nics = await self._nic_acls.by_network(self._node.log, self.held_addresses())
             bridge = replace(bridge, policy=replace(bridge.policy, nics=nics.get(record.name, ())))
-            await bridge.start(hosts)
-            self._running[record.name], self._hosts[record.name] = bridge, hosts
+            self._lease_writers[record.name] = LeaseWriter(self._static_leases.networks[record.name])
+            await self._lease_writers[record.name].start(self._node.store.view(), bridge)
+            self._running[record.name] = bridge
         with suppress(DriverError):  # The repair task detects and logs a firewall that is still closed.
             await bridge.open_firewalls()
         if before is not None and before.policy.forwarded:
@@ -139,8 +137,8 @@ class Networks(ResourceReconciler[Network]):
             await self.overlays.remove(record.number)
             return
         self._running.pop(record.name, None)  # Otherwise its dnsmasq would be restarted when it exits.
-        self._hosts.pop(record.name, None)
         async with self._dnsmasq_lock:
+            self._lease_writers.pop(record.name, None)
             await self._bridge(record).delete()
 
     def _bridge(self, record: Network) -> Bridge:
@@ -158,15 +156,13 @@ class Networks(ResourceReconciler[Network]):
                 logger.warning("failed to stop network", network=name, error=str(error))
 
     async def _repair(self, name: str) -> None:
-        await self._running[name].start(self._hosts.get(name, []))
+        await self._lease_writers[name].start(self._node.store.view(), self._running[name])
         await self._running[name].open_firewalls()
 
     async def sync_static_leases(self, raft: RaftNode) -> None:
         """Update the static DHCP leases, aliases and NIC ACLs whenever instances or profiles change."""
         async with raft.watch(*_TRIGGERS) as changes:
             async for _ in changes:
-                # A pass costs 0.5 s of CPU with 10,000 leases. Without jitter, all members would be busy at once.
-                await trio.sleep(random.uniform(0, pause_between_scans(sum(map(len, self._hosts.values())), 0)))
                 changes.discard_pending()  # One pass covers them all.
                 await self._write_hosts()
                 self.aliases.request_update()
@@ -182,11 +178,8 @@ class Networks(ResourceReconciler[Network]):
 
     async def write_static_leases(self, instance: Expanded) -> None:
         """Ensure that a local instance's static DHCP leases are written, before it requests an address."""
-        for nic in used_by.nics_of(instance):
-            host, known = used_by.host_of(nic), self._hosts.get(nic.parent)
-            if host is not None and known is not None and host not in known:
-                await self._write_hosts()
-                return
+        if any(nic.parent in self._lease_writers for nic in used_by.nics_of(instance)):
+            await self._write_hosts()
 
     async def enforce_nic_acls(self, instance: Expanded) -> None:
         """Put the ACLs of a local instance's bridged NICs into effect, or raise NodeError or DriverError."""
@@ -211,72 +204,23 @@ class Networks(ResourceReconciler[Network]):
                     self.fan_names.request_update()
 
     async def _write_hosts(self) -> None:
-        """Rewrite the static leases under a lock, so that an older state cannot overwrite a newer one."""
+        """Update the static leases under a lock, so that an older state cannot overwrite a newer one."""
         async with self._dnsmasq_lock:
-            await self._write_hosts_of(await self._static_leases.by_network(self._node.log, self.held_addresses()))
-
-    async def _write_hosts_of(self, by_network: Mapping[str, list[StaticLease]]) -> None:
-        for name, bridge in list(self._running.items()):
-            hosts, before = by_network.get(name, []), self._hosts.get(name, [])
-            if hosts == before:
-                continue
-            try:
-                hosts = await self._without_foreign_leases(bridge, hosts)
-                await trio.to_thread.run_sync(bridge.write_hosts, hosts, before)
-                removed = {host.hwaddr for host in before} - {host.hwaddr for host in hosts}
-                if stale := removed | self._displaced(bridge, hosts):
-                    await bridge.release_leases(stale)
-            except (OSError, DriverError) as error:
-                logger.warning("failed to write static DHCP leases", network=name, error=str(error))
-            else:
-                self._hosts[name] = hosts
-                self.fan_names.request_update()
-
-    async def _without_foreign_leases(self, bridge: Bridge, hosts: list[StaticLease]) -> list[StaticLease]:
-        """Drop the static addresses with which a restricted project would take a lease from another project."""
-        view = self._node.store.view()
-        restricted = {project.name for _id, project in view.all(PROJECTS) if is_restricted(project)}
-        if not restricted or not any(host.ipv4 or host.ipv6 for host in hosts):
-            return hosts
-        projects = {host.hwaddr: split_qualified(host.name)[0] for host in hosts}
-        server = await trio.to_thread.run_sync(bridge.dhcp_server)
-        holders = {lease.address: projects[lease.hwaddr] for lease in server.leases if lease.hwaddr in projects}
-
-        def allowed(host: StaticLease) -> StaticLease:
-            own = projects[host.hwaddr]
-            ipv4, ipv6 = (address if holders.get(address, own) == own else "" for address in (host.ipv4, host.ipv6))
-            return replace(host, ipv4=ipv4, ipv6=ipv6)
-
-        return [allowed(host) if projects[host.hwaddr] in restricted else host async for host in Sliced(hosts)]
+            held = self.held_addresses()
+            await self._static_leases.update(self._node.log, held)
+            for name, bridge in list(self._running.items()):
+                try:
+                    await self._lease_writers[name].write_changes(self._node.store.view(), bridge, held)
+                except (OSError, DriverError) as error:
+                    logger.warning("failed to write static DHCP leases", network=name, error=str(error))
+            self._static_leases.forget_changes(self._lease_writers)
+        self.fan_names.request_update()
 
     async def check_not_leased(self, instance: Expanded) -> None:
         """Raise DriverError if a restricted project's instance has a static address that another project leases."""
         for nic in used_by.nics_of(instance):
-            host = used_by.host_of(nic)
-            if host and (host.ipv4 or host.ipv6) and (bridge := self._running.get(nic.parent)):
-                *_, allowed = await self._without_foreign_leases(bridge, [*self._hosts.get(nic.parent, []), host])
-                if allowed != host:
-                    address = host.ipv4 if allowed.ipv4 != host.ipv4 else host.ipv6
-                    raise DriverError(
-                        f'Failed start validation for device "{nic.device}": IP address "{address}" is leased to an '
-                        "instance in another project. Choose another address"
-                    )
-
-    def _displaced(self, bridge: Bridge, hosts: list[StaticLease]) -> set[str]:
-        """Return the MAC addresses of stopped instances whose lease is for another instance's static address.
-
-        dnsmasq would give the new owner a dynamic address until that lease expires."""
-        owners = {address: host.hwaddr for host in hosts for address in (host.ipv4, host.ipv6) if address}
-        if not owners:
-            return set()
-        held = self.held_addresses()
-        stopped = {host.hwaddr for host in hosts if (bridge.name, host.hwaddr) not in held}
-        leases = bridge.dhcp_server().leases
-        return {
-            stat_result.hwaddr
-            for stat_result in leases
-            if owners.get(stat_result.address, stat_result.hwaddr) != stat_result.hwaddr
-        } & stopped
+            if bridge := self._running.get(nic.parent):
+                await self._lease_writers[nic.parent].check_not_leased(self._node.store.view(), bridge, nic)
 
     async def dhcp_server(self, name: str) -> DhcpServer | None:
         """Return the state of a network's DHCP server on this member, or None for an unmanaged bridge."""
@@ -351,6 +295,9 @@ class Networks(ResourceReconciler[Network]):
                 undo=undo,
             )
             self._running.pop(name, None)
+        async with self._dnsmasq_lock:
+            if name not in self._running:
+                self._lease_writers.pop(name, None)
         await self.await_changed(id)
 
     async def leases(self, name: str, project: str) -> list[dict[str, str]]:
@@ -404,8 +351,8 @@ class Networks(ResourceReconciler[Network]):
             dynamic = leases.read(self._bridge(_bridge_record(view, name)).directory)
         except DriverError as error:
             raise Invalid(str(error)) from None
-        by_network = await self._static_leases.by_network(self._node.log, self.held_addresses())
-        hosts = {host.hwaddr: host for host in by_network.get(name, [])}
+        await self._write_hosts()
+        hosts = self._static_leases.networks[name].by_hwaddr
 
         def is_listed(lease: Lease) -> bool:
             if (host := hosts.get(lease.hwaddr)) is None:

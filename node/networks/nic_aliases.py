@@ -11,7 +11,7 @@ from lxdnode.drivers.linux.inotify import DirectoryWatch
 from lxdnode.drivers.network import dns_aliases, dnsmasq
 from lxdnode.drivers.network.allocation import NONE, DhcpServer
 from lxdnode.drivers.network.dns_aliases import KEY
-from lxdnode.drivers.network.dnsmasq import StaticLease, dns_label
+from lxdnode.drivers.network.dnsmasq import dns_label
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.network.network import Network as Bridge
@@ -26,6 +26,7 @@ from lxdnode.node.networks.records import (
     alias_error,
     find_nic_network,
 )
+from lxdnode.node.networks.static_leases import NetworkLeases
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 from lxdnode.node.tasks import Task, Wakeup
@@ -110,7 +111,7 @@ class BridgeAliases:
     """
 
     def __init__(
-        self, node: Node, running: Mapping[str, Bridge], hosts: Mapping[str, list[StaticLease]], dnsmasq_lock: trio.Lock
+        self, node: Node, running: Mapping[str, Bridge], hosts: Mapping[str, NetworkLeases], dnsmasq_lock: trio.Lock
     ) -> None:
         self._node = node
         self._running = running
@@ -125,8 +126,6 @@ class BridgeAliases:
         """The NICs on this member and on the fan, by instance ID."""
         self._leases: dict[str, dict[str, str]] = {}
         """The MAC address that last leased each IP address, for the bridges that have or just had aliases."""
-        self._labels: dict[str, tuple[list[StaticLease], set[str]]] = {}
-        """The names of each bridge's instances, with the entry of `hosts` that they were taken from."""
         self._cleared: set[str] = set()
         """The bridges whose files are known to be empty."""
         self._lock = trio.Lock()
@@ -175,7 +174,6 @@ class BridgeAliases:
                     by_bridge.setdefault(nic.bridge, {}).setdefault(id, []).append(nic)
             for name in self._leases.keys() - by_bridge.keys():
                 del self._leases[name]
-                self._labels.pop(name, None)
                 self._rewatch.set()
             for name in list(self._running):
                 if name in by_bridge or name not in self._cleared:
@@ -235,7 +233,7 @@ class BridgeAliases:
         """Write the files of a bridge. Blocks."""
         domain = dns_aliases.domain_of(bridge.config)
         leased = self._read_leases(bridge) if nics else {}
-        taken = self._instance_names(bridge.name) if nics else set()
+        taken = self._hosts[bridge.name].by_label
         lines = set()
         aliases = set()
         for id, own in nics.items():
@@ -266,9 +264,3 @@ class BridgeAliases:
             else:
                 own.append(address)
         return result
-
-    def _instance_names(self, bridge: str) -> set[str]:
-        hosts = self._hosts.get(bridge, [])
-        if bridge not in self._labels or self._labels[bridge][0] is not hosts:
-            self._labels[bridge] = hosts, {dns_label(host.name).lower() for host in hosts}
-        return self._labels[bridge][1]

@@ -20,7 +20,7 @@ def test_default_ipv4_dhcp_range_starts_at_second_host() -> None:
         "dnsmasq --strict-order --bind-interfaces --pid-file=/d/networks/br0/private/dnsmasq.pid --except-interface=lo "
         "--no-ping --interface=br0 --quiet-dhcp --quiet-dhcp6 --quiet-ra --listen-address=10.0.0.1 --dhcp-no-override "
         "--dhcp-authoritative --dhcp-leasefile=/d/networks/br0/dnsmasq.leases "
-        "--dhcp-hostsfile=/d/networks/br0/dnsmasq.hosts --dhcp-range 10.0.0.2,10.0.0.254,1h "
+        "--dhcp-hostsdir=/d/networks/br0/dnsmasq.hosts --dhcp-range 10.0.0.2,10.0.0.254,1h "
         "-s lxd -S /lxd/ --addn-hosts=/d/networks/br0/dnsmasq.aliases/hosts "
         "--servers-file=/d/networks/br0/dnsmasq.aliases/servers "
         "--interface-name=_gateway.lxd,br0 --conf-file=/d/networks/br0/dnsmasq.raw -u "
