@@ -3,9 +3,12 @@
 An instance's configuration and its runtime status are separate records. `expand` combines them with its profiles.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Generic, Literal, TypeVar
+
+from immutables import Map
 
 from lxdnode.drivers.config import is_true, parse_integer
 from lxdnode.drivers.devices.nic import guest_addresses
@@ -18,8 +21,11 @@ from lxdnode.node.networks.records import find_network, network_project
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects.records import qualify, split_qualified
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table, View
+from lxdnode.raft.fsm.state import Key, State
 from lxdnode.raft.node import RaftNode
 
+K = TypeVar("K", bound=Hashable)
+V = TypeVar("V", bound=Hashable)
 Phase = Literal["pending", "created", "moving", "deleting"]
 """Lifecycle phase of an instance, snapshot or backup.
 
@@ -255,6 +261,8 @@ INSTANCES = Table("containers", Instance, KIND)
 STATUS = Table("status", Status)
 SNAPSHOTS = Table("snapshots", Snapshot)
 BACKUPS = Table("backups", Backup)
+OWN_TABLES = (INSTANCES.name, STATUS.name, SNAPSHOTS.name, BACKUPS.name)
+"""The tables that hold an instance's own records."""
 
 Config = dict[str, str]
 Devices = dict[str, dict[str, str]]
@@ -414,12 +422,55 @@ def profile_users(view: View, profile_id: str) -> Iterator[str]:
     return (id for kind, _, id in users if kind == KIND)
 
 
-def pause_between_scans(count: int, minimum: float) -> float:
-    """Return the seconds that a background task pauses between two scans of `count` instances.
+def owners(keys: Iterable[Key]) -> set[str]:
+    """Return the IDs of the instances whose own records are among some keys."""
+    return {group or name for table, group, name in keys if table in OWN_TABLES}
 
-    The pause grows by a millisecond per instance, so that the task's share of the CPU stays the same.
+
+class InstanceIndex(Generic[K, V]):
+    """An in-memory index over all instances, for queries and transactions that must not scan them.
+
+    A lookup reads only the instances that differ from the view of the previous lookup. It may run in any thread. It
+    does not make a transaction conflict with changes of other instances. Rejected: totals in the database, which every
+    writer would have to keep correct, and on which concurrent transactions would conflict.
+
+    Args:
+        entries: Returns (key, value, amount) for each entry of the instance with an ID and a record. It may read only
+            that instance's records in `OWN_TABLES`.
     """
-    return max(minimum, count / 1000)
+
+    def __init__(self, entries: Callable[[View, str, Instance], Iterable[tuple[K, V, int]]]) -> None:
+        self._entries = entries
+        self._latest: tuple[State, Map[K, Map[V, int]]] = (State(), Map())
+        """A state and its index. They are one attribute, so that threads see them together."""
+
+    def get(self, view: View, key: K) -> Mapping[V, int]:
+        """Return the sum of the amounts of each value that has a key, without the sums of zero."""
+        state, index = self._latest
+        committed = view.at(view.state)
+        index = self._updated(index, view.at(state), committed, view.state.changed_keys(state, OWN_TABLES))
+        self._latest = (view.state.without_results(), index)
+        return self._updated(index, committed, view, view.written_keys).get(key) or {}
+
+    def _updated(self, index: Map[K, Map[V, int]], old: View, new: View, keys: Iterable[Key]) -> Map[K, Map[V, int]]:
+        changes = defaultdict[K, Counter[V]](Counter)
+        for id in owners(keys):
+            for view, sign in ((old, -1), (new, 1)):
+                instance = view.get(INSTANCES, id)
+                for key, value, amount in self._entries(view, id, instance) if instance else ():
+                    changes[key][value] += sign * amount
+        for key, amounts in changes.items():
+            sums = index.get(key, Map())
+            for value, amount in amounts.items():
+                sums = _set_unless_empty(sums, value, sums.get(value, 0) + amount)
+            index = _set_unless_empty(index, key, sums)
+        return index
+
+
+def _set_unless_empty(mapping: Map[K, V], key: K, value: V) -> Map[K, V]:
+    if value:
+        return mapping.set(key, value)
+    return mapping.delete(key) if key in mapping else mapping
 
 
 class ChangedInstances:
@@ -436,10 +487,8 @@ class ChangedInstances:
     def __init__(self, *shared_tables: str, profile_settings: Callable[[Profile], object] | None = None) -> None:
         self._shared_tables = shared_tables
         self._profile_settings = profile_settings
-        self._profiles: dict[str, Profile] = {}
-        """The profiles as of the previous call of `take`, by ID."""
         self._log: RaftNode | None = None
-        self._index = 0
+        self._state = State()
         self._pending: set[str] = set()
 
     def take(self, log: RaftNode, known: Iterable[str]) -> Iterator[str]:
@@ -448,26 +497,24 @@ class ChangedInstances:
         An ID counts as handled when the next one is requested, so an interrupted loop loses nothing.
 
         Args:
-            known: The IDs for which the reader has data. If changes were missed, these and all others are returned.
+            known: The IDs for which the reader has data. A change that concerns all instances returns these too.
         """
-        view, changes = View(log.state), log.changes_since(self._index) if log is self._log else None
-        keys = {key for change in changes or () for key in change.keys}
-        if changes is None or any(table in self._shared_tables for table, _group, _name in keys):
+        view = View(log.state)
+        keys = view.state.changed_keys(self._state, (*OWN_TABLES, PROFILES.name, *self._shared_tables))
+        if log is not self._log or any(table in self._shared_tables for table, _group, _name in keys):
             self._pending.update(known, view.raw_records(INSTANCES.name, ""))
-            self._profiles = dict(view.all(PROFILES))
-        for table, group, name in keys:
-            if table in (INSTANCES.name, STATUS.name, SNAPSHOTS.name, BACKUPS.name):
-                self._pending.add(group or name)
-            elif table == PROFILES.name and self._update_profile(name, view.get(PROFILES, name)):
+        self._pending.update(owners(keys))
+        for table, _group, name in keys:
+            if table == PROFILES.name and self._concerns_reader(view, name):
                 self._pending.update(profile_users(view, name))
-        self._log, self._index = log, view.state.index
+        self._log = log
+        self._state = view.state.without_results()
         return self._drain()
 
-    def _update_profile(self, id: str, new: Profile | None) -> bool:
-        """Remember the new version of a profile, and return whether the change concerns the reader."""
-        old, settings = self._profiles.pop(id, None), self._profile_settings
-        if new is not None:
-            self._profiles[id] = new
+    def _concerns_reader(self, view: View, profile_id: str) -> bool:
+        old = View(self._state).get(PROFILES, profile_id)
+        new = view.get(PROFILES, profile_id)
+        settings = self._profile_settings
         return settings is None or old is None or new is None or settings(old) != settings(new)
 
     def _drain(self) -> Iterator[str]:

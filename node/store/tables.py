@@ -11,9 +11,10 @@ from functools import cache
 from typing import Any, ClassVar, Generic, TypeVar, cast, get_args, get_origin
 
 import msgspec
+from immutables import Map
 
 from lxdnode.node.errors import AlreadyExists, Invalid, not_found
-from lxdnode.raft.fsm.state import RawRecord, State
+from lxdnode.raft.fsm.state import Key, RawRecord, State
 from lxdnode.raft.fsm.transaction import Delete, Event, Expect, ExpectGroup, Put, Transaction, creation_index, new_id
 
 DEFAULT_PROJECT = "default"
@@ -182,6 +183,15 @@ class View:
             self._results[key] = compute()
         return cast(T, self._results[key])
 
+    @property
+    def written_keys(self) -> Collection[Key]:
+        """The (table, group, name) of each uncommitted write or deletion that this view includes."""
+        return ()
+
+    def at(self, state: State) -> "View":
+        """Return a view of exactly `state`, whose reads can be aborted like those of this view."""
+        return View(state, self._on_read)
+
     def raw_record(self, table: str, group: str, name: str) -> RawRecord | None:
         """Return the undecoded record stored under a key, or None."""
         return self.state.get(table, group, name)
@@ -252,6 +262,10 @@ class _Preview(View):
         self._writes = writes
         self._results = results
 
+    @property
+    def written_keys(self) -> Collection[Key]:
+        return [(*group, name) for group, names in self._writes.items() for name in names]
+
     def raw_record(self, table: str, group: str, name: str) -> RawRecord | None:
         if name not in self._writes.get((table, group), ()):
             return super().raw_record(table, group, name)
@@ -259,14 +273,18 @@ class _Preview(View):
         return None if value is None else RawRecord(value, 0)
 
     def raw_records(self, table: str, group: str) -> Mapping[str, RawRecord]:
-        own = self._writes.get((table, group))
-        return _with_writes(super().raw_records(table, group), own) if own else super().raw_records(table, group)
+        return _with_writes(self.state.group(table, group), self._writes.get((table, group), {}))
 
 
-def _with_writes(stored: Mapping[str, RawRecord], writes: Mapping[str, bytes | None]) -> dict[str, RawRecord]:
+def _with_writes(stored: Map[str, RawRecord], writes: Mapping[str, bytes | None]) -> Mapping[str, RawRecord]:
     """Return the records of a group with uncommitted writes and deletions applied."""
-    kept = {name: document for name, document in stored.items() if name not in writes}
-    return kept | {name: RawRecord(value, 0) for name, value in writes.items() if value is not None}
+    records = stored.mutate()
+    for name, value in writes.items():
+        if value is not None:
+            records[name] = RawRecord(value, 0)
+        elif name in records:
+            del records[name]
+    return records.finish()
 
 
 class Tx(View):
@@ -376,7 +394,7 @@ class Tx(View):
         self._events.append(Event(action, source, context))
 
     @property
-    def written_keys(self) -> Collection[tuple[str, str, str]]:
+    def written_keys(self) -> Collection[Key]:
         """The (table, group, name) of each record that was written or deleted, in order."""
         return self._writes.keys()
 

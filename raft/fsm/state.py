@@ -5,8 +5,8 @@ decoded entry, so the same log yields the same state on every member.
 """
 
 import hashlib
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Self
 
 import msgspec
@@ -33,6 +33,8 @@ Replaced = tuple[int, tuple[bytes | None, ...]]
 # Number of log indexes for which transaction results are kept. A later retry gets Expired (raft/DESIGN.md,
 # "Transactions").
 RESULTS_KEPT = 65_536
+TRAIL_LIMIT = 8192
+"""Number of writes after which a state begins a new `_Trail`."""
 
 
 class RawRecord(msgspec.Struct, frozen=True, gc=False):
@@ -52,6 +54,24 @@ class Group(msgspec.Struct, frozen=True):
 _EMPTY_GROUP: Map[str, RawRecord] = Map()
 
 
+@dataclass(frozen=True, slots=True)
+class _Trail:
+    """The keys of the last writes that led to a state. This is a local cache, and no part of the state's value.
+
+    Successive states share one list, of which each has the first `length` items.
+    """
+
+    keys: list[Key] = field(default_factory=list, compare=False, repr=False)
+    length: int = field(default=0, compare=False)
+
+    def extended(self, key: Key) -> "_Trail":
+        has_other_successor = len(self.keys) != self.length
+        if has_other_successor or self.length >= TRAIL_LIMIT:
+            return _Trail()
+        self.keys.append(key)
+        return _Trail(self.keys, self.length + 1)
+
+
 class State(msgspec.Struct, frozen=True):
     """Immutable snapshot of the database at log index `index`.
 
@@ -63,6 +83,7 @@ class State(msgspec.Struct, frozen=True):
     level: int = 1
     tables: Map[str, Map[str, Group]] = msgspec.field(default_factory=Map)
     answers: ResultTable = msgspec.field(default_factory=ResultTable)
+    trail: _Trail = msgspec.field(default_factory=_Trail)
 
     def get(self, table: str, group: str, name: str) -> RawRecord | None:
         documents = self._group(table, group)
@@ -88,15 +109,38 @@ class State(msgspec.Struct, frozen=True):
 
     def put(self, index: int, table: str, group: str, name: str, value: bytes) -> Self:
         documents = self.group(table, group)
-        return self._with(table, group, Group(documents.set(name, RawRecord(value, index)), index))
+        return self._with((table, group, name), Group(documents.set(name, RawRecord(value, index)), index))
 
     def delete(self, index: int, table: str, group: str, name: str) -> Self:
         documents = self.group(table, group)
-        return self._with(table, group, Group(documents.delete(name) if name in documents else documents, index))
+        return self._with(
+            (table, group, name), Group(documents.delete(name) if name in documents else documents, index)
+        )
 
-    def _with(self, table: str, name: str, group: Group) -> Self:
+    def _with(self, key: Key, group: Group) -> Self:
+        table, name, _record = key
         groups: Map[str, Group] = self.tables.get(table, Map())
-        return replace(self, tables=self.tables.set(table, groups.set(name, group)))
+        return replace(self, tables=self.tables.set(table, groups.set(name, group)), trail=self.trail.extended(key))
+
+    def changed_keys(self, other: "State", tables: Collection[str]) -> set[Key]:
+        """Return the keys in some tables whose records may differ in any other state, older or newer.
+
+        For states that are a few writes apart, the cost is that of those writes. Otherwise the tables are compared.
+        """
+        if self.trail.keys is other.trail.keys:
+            first, last = sorted((self.trail.length, other.trail.length))
+            return {key for key in self.trail.keys[first:last] if key[0] in tables}
+        return {key for table in tables for key in (*self._not_in(other, table), *other._not_in(self, table))}
+
+    def _not_in(self, other: "State", table: str) -> Iterator[Key]:
+        for group, own in self.tables.get(table, Map()).items():
+            others = other.group(table, group)
+            if others is not own.documents:
+                yield from ((table, group, name) for name, one in own.documents.items() if others.get(name) != one)
+
+    def without_results(self) -> Self:
+        """Return the state without its transaction results, for a reader that keeps it for `changed_keys`."""
+        return replace(self, answers=ResultTable())
 
     @property
     def oldest_result_index(self) -> int:

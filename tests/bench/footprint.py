@@ -7,6 +7,13 @@ from pathlib import Path
 _TICK = os.sysconf("SC_CLK_TCK")
 
 
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process, with that of its children that have exited."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
+    # That file counts only whole ticks of 10 ms. This is the clock that clock_getcpuclockid(3) returns.
+    return time.clock_gettime(~pid << 3 | 2) + (int(fields[13]) + int(fields[14])) / _TICK
+
+
 class Footprint:
     """The memory and CPU time of a process and its direct children since this object was created."""
 

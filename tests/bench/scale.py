@@ -19,9 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lxdnode.node.instances.records import pause_between_scans
 from tests.bench.api.measure import Results, log
-from tests.bench.footprint import Footprint
+from tests.bench.footprint import Footprint, cpu_seconds
 from tests.harness.daemons import Cluster, Daemon, UnixConnection, within
 from tests.harness.membership import voters
 from tests.harness.servers import POOL, PROFILE
@@ -59,11 +58,6 @@ def _in_parallel(steps: Iterable[Callable[[], object]], clients: int) -> None:
 def _pid(member: Daemon) -> int:
     assert member.process is not None
     return member.process.pid
-
-
-def _cpu_seconds(member: Daemon) -> float:
-    """Return the CPU time of a daemon with all its threads. /proc/PID/stat counts only whole ticks of 10 ms."""
-    return time.clock_gettime(~_pid(member) << 3 | 2)  # The clock that clock_getcpuclockid(3) returns.
 
 
 def _traffic_bytes(member: Daemon) -> int:
@@ -162,18 +156,19 @@ class _GrowingCluster:
 
     def _rates(self, seconds: float) -> dict[Daemon, tuple[float, float]]:
         """Return each member's share of a core and its bytes per second, over the next `seconds`."""
-        before = {member: (_cpu_seconds(member), _traffic_bytes(member), time.monotonic()) for member in self.members}
+        before = {
+            member: (cpu_seconds(_pid(member)), _traffic_bytes(member), time.monotonic()) for member in self.members
+        }
         time.sleep(seconds)
         return {
             member: (
-                (_cpu_seconds(member) - cpu) / (time.monotonic() - started),
+                (cpu_seconds(_pid(member)) - cpu) / (time.monotonic() - started),
                 (_traffic_bytes(member) - traffic) / (time.monotonic() - started),
             )
             for member, (cpu, traffic, started) in before.items()
         }
 
     def _wait_until_quiet(self) -> None:
-        time.sleep(pause_between_scans(len(self._containers), 0))  # The last DHCP leases are written that late.
         within(_TIMEOUT, "the members are idle", lambda: all(cpu < _QUIET for cpu, _ in self._rates(1).values()))
 
     def _idle_cost(self, leader: Daemon, seconds: float) -> Row:

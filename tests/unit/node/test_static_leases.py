@@ -1,5 +1,6 @@
 """Static DHCP leases follow the database and are updated incrementally."""
 
+import random
 from pathlib import Path
 
 import pytest
@@ -7,12 +8,14 @@ import trio
 from msgspec.structs import replace
 
 from lxdnode.drivers.network.dnsmasq import StaticLease
+from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, Instance, Status, expand
-from lxdnode.node.networks import used_by
+from lxdnode.node.networks import static_leases
+from lxdnode.node.networks.static_leases import LeaseWriter, NetworkLeases, StaticLeases, needs_reload
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import REFS, Marker, R, Table, View
-from lxdnode.raft.fsm import watch
+from lxdnode.raft.fsm import state
 from lxdnode.raft.node import RaftNode
 from tests.harness.raft.cluster import change
 from tests.harness.raft.transactions import member_put
@@ -43,40 +46,42 @@ async def put(store: Store, table: Table[R], id: str, record: R, group: str = ""
     await store.transact(lambda draft: draft.put(table, id, record, group), requestor="test", request="put")
 
 
-async def ends(hosts: used_by.StaticLeases, store: Store) -> dict[str, list[str]]:
+async def ends(hosts: StaticLeases, store: Store) -> dict[str, list[str]]:
     """Map each network to the last digit of each of its MAC addresses."""
-    return {name: [host.hwaddr[-1] for host in result] for name, result in (await hosts.by_network(store.log)).items()}
+    await hosts.update(store.log, {})
+    hosts.forget_changes(())
+    return {name: sorted(hwaddr[-1] for hwaddr in leases.by_hwaddr) for name, leases in hosts.networks.items()}
 
 
 async def test_only_changed_containers_are_read(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, hosts, read = await store_with("abc", tmp_path / "raft", nursery), used_by.StaticLeases(), list[str]()
+    store, hosts, read = await store_with("abc", tmp_path / "raft", nursery), StaticLeases(), list[str]()
     assert await ends(hosts, store) == {"br0": ["a", "b", "c"]}
 
     def counted(view: View, id: str) -> Expanded:
         read.append(id)
         return expand(view, id)
 
-    monkeypatch.setattr(used_by, "expand", counted)
+    monkeypatch.setattr(static_leases, "expand", counted)
     await put(store, STATUS, "a", with_address("00:16:3e:00:00:0f"))
     await store.transact(lambda draft: draft.delete(INSTANCES, "b"), requestor="test", request="delete")
-    assert await ends(hosts, store) == {"br0": ["f", "c"]}
+    assert await ends(hosts, store) == {"br0": ["c", "f"]}
     assert read == ["a"]
 
 
 async def test_profile_change_updates_all_its_containers(tmp_path: Path, nursery: trio.Nursery) -> None:
-    store, hosts = await store_with("ab", tmp_path / "raft", nursery), used_by.StaticLeases()
+    store, hosts = await store_with("ab", tmp_path / "raft", nursery), StaticLeases()
     assert await ends(hosts, store) == {"br0": ["a", "b"]}
     await put(store, PROFILES, "p", on("br1"))
     assert await ends(hosts, store) == {"br1": ["a", "b"]}
 
 
-async def test_full_rescan_after_missed_changes(
+async def test_changes_are_found_after_many_other_writes(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch, "RECENT_LIMIT", 1)
-    store, hosts = await store_with("ab", tmp_path / "raft", nursery), used_by.StaticLeases()
+    monkeypatch.setattr(state, "TRAIL_LIMIT", 1)
+    store, hosts = await store_with("ab", tmp_path / "raft", nursery), StaticLeases()
     assert await ends(hosts, store) == {"br0": ["a", "b"]}
     await store.transact(lambda draft: draft.delete(INSTANCES, "a"), requestor="test", request="delete")
     await put(store, STATUS, "b", with_address("00:16:3e:00:00:0f"))
@@ -85,22 +90,85 @@ async def test_full_rescan_after_missed_changes(
 
 async def test_full_rescan_after_joining_cluster(tmp_path: Path, nursery: trio.Nursery) -> None:
     own, joined = await store_with("ab", tmp_path / "own", nursery), await store_with("cd", tmp_path / "new", nursery)
-    hosts = used_by.StaticLeases()
+    hosts = StaticLeases()
     assert await ends(hosts, own) == {"br0": ["a", "b"]}
     assert await ends(hosts, joined) == {"br0": ["c", "d"]}
 
 
-async def test_start_rebuilds_leases_only_if_an_address_is_contested(tmp_path: Path, nursery: trio.Nursery) -> None:
-    store, hosts = await store_with("ab", tmp_path, nursery), used_by.StaticLeases()
-
-    async def change_status(id: str, hwaddr: str, state: str) -> dict[str, list[StaticLease]]:
-        await put(store, STATUS, id, replace(with_address(hwaddr), state=state))
-        return await hosts.by_network(store.log)
-
-    leases = await change_status("a", "01", "Stopped")
-    assert await change_status("a", "01", "Running") is leases
-    await change_status("b", "01", "Stopped")
+async def test_contested_address_goes_to_the_running_instance(tmp_path: Path, nursery: trio.Nursery) -> None:
+    store = await store_with("ab", tmp_path, nursery)
+    hosts = StaticLeases()
     for winner, loser in ("ba", "ab"):
-        await change_status(loser, "01", "Stopped")
-        [listed] = (await change_status(winner, "01", "Running")).values()
-        assert [host.name for host in listed] == [winner]
+        await put(store, STATUS, loser, with_address("01"))
+        await put(store, STATUS, winner, replace(with_address("01"), state="Running"))
+        await hosts.update(store.log, {})
+        assert list(hosts.networks["br0"].by_label) == [winner]
+    await hosts.update(store.log, {("br0", "01"): "b"})
+    assert list(hosts.networks["br0"].by_label) == ["b"]
+
+
+def bridge_in(directory: Path, **config: str) -> Bridge:
+    bridge = Bridge(directory, "br0", {"ipv4.address": "10.0.0.1/24", **config})
+    (bridge.directory / "dnsmasq.hosts").mkdir(parents=True)
+    return bridge
+
+
+def files_of(bridge: Bridge) -> dict[str, str]:
+    return {path.name: path.read_text() for path in (bridge.directory / "dnsmasq.hosts").iterdir()}
+
+
+async def test_random_changes_give_the_files_of_a_fresh_start(tmp_path: Path, nursery: trio.Nursery) -> None:
+    store = await store_with("abcde", tmp_path / "raft", nursery)
+    choose = random.Random(1).choice
+    hosts = StaticLeases()
+    bridge = bridge_in(tmp_path)
+    writer = LeaseWriter(hosts.networks["br0"])
+    addresses = ["10.0.0.2", "10.0.0.3"]
+    for step in range(150):
+        id = choose("abcde")
+        nic = on(choose(["br0", "br0", "br1"])).devices["eth0"]
+        nic |= {"hwaddr": choose("1234"), "ipv4.address": choose(["", *addresses])}
+        name = choose([id, id.upper(), id * 2])
+        await put(store, INSTANCES, id, Instance(name=name, member=choose([1, 2]), devices={"eth0": nic}))
+        held = choose([{}, {("br0", choose([*"1234", *addresses])): choose("abcde")}])
+        await hosts.update(store.log, held)
+        await writer.write_changes(store.view(), bridge, held)
+
+        fresh = StaticLeases()
+        expected = bridge_in(tmp_path / str(step))
+        await fresh.update(store.log, held)
+        await LeaseWriter(fresh.networks["br0"]).write_changes(store.view(), expected, held)
+        assert files_of(bridge) == files_of(expected)
+
+
+@pytest.mark.parametrize(
+    ("config", "names"),
+    [({}, {"local", "static"}), ({"bridge.external_interfaces": "eth1"}, {"local", "static", "remote"})],
+)
+async def test_dnsmasq_gets_only_the_leases_that_it_needs(
+    tmp_path: Path, config: dict[str, str], names: set[str]
+) -> None:
+    leases = NetworkLeases()
+    leases.put(StaticLease("local", "01"), is_local=True)
+    leases.put(StaticLease("remote", "02"), is_local=False)
+    leases.put(StaticLease("static", "03", "10.0.0.3"), is_local=False)
+    bridge = bridge_in(tmp_path, **config)
+    await LeaseWriter(leases).write_changes(View(state.State()), bridge, {})
+    assert files_of(bridge).keys() == names
+
+
+@pytest.mark.parametrize(
+    ("obsolete", "total", "is_starting", "expected"),
+    [
+        ([], 0, True, False),
+        ([StaticLease("a", "stopped")], 9, True, False),
+        ([StaticLease("a", "stopped")], 0, False, True),
+        ([StaticLease("a", "running")], 9, False, True),
+        ([StaticLease("a", "stopped", "10.0.0.2")], 9, False, False),
+        ([StaticLease("a", "stopped", "10.0.0.2")], 9, True, True),
+    ],
+)
+def test_dnsmasq_reloads_only_if_an_obsolete_lease_matters(
+    obsolete: list[StaticLease], total: int, is_starting: bool, expected: bool
+) -> None:
+    assert needs_reload(obsolete, total, {"running"}, is_starting=is_starting) == expected
