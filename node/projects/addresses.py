@@ -16,7 +16,16 @@ from lxdnode.drivers.instance_type import label
 from lxdnode.drivers.network import fan
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.http.destinations import DestinationFilter, Subnet
-from lxdnode.node.instances.records import INSTANCES, STATUS, Devices, Instance, Status, devices_of, profile_users
+from lxdnode.node.instances.records import (
+    INSTANCES,
+    STATUS,
+    Devices,
+    Instance,
+    InstanceIndex,
+    Status,
+    devices_of,
+    profile_users,
+)
 from lxdnode.node.members.db import members
 from lxdnode.node.networks.external.records import LOAD_BALANCERS
 from lxdnode.node.networks.records import FORWARDS, NETWORKS, OVERLAY, is_on_overlay
@@ -26,6 +35,8 @@ from lxdnode.node.projects.restrictions import is_restricted
 from lxdnode.node.store.tables import Marker, Tx, View
 
 _IP_KEYS = ("ipv4.address", "ipv6.address", "ipv4.routes", "ipv6.routes")
+_ANY_RANGE = "range"
+"""The key under which all ranges of addresses are indexed."""
 _LOCK = "addresses"
 """The record in `ALLOCATION_LOCKS` that makes concurrent choices of addresses conflict."""
 
@@ -72,7 +83,7 @@ def check_transaction(tx: Tx) -> None:
     by_value = defaultdict(list)
     for gain in gains:
         by_value[gain[1].value].append(gain)
-    for other_id, other in tx.peek.all(INSTANCES):
+    for other_id, other in tx.peek.all(INSTANCES) if ranges else _possible_holders(tx.peek, by_value):
         for held in _of_instance(tx.peek, other_id, other):
             for project, address in gains if held.is_range else (*by_value.get(held.value, ()), *ranges):
                 id, instance, nic = gains[project, address]
@@ -82,6 +93,30 @@ def check_transaction(tx: Tx) -> None:
                         f"{address} already defined on another NIC, of an instance in another project. "
                         "Choose another address"
                     )
+
+
+def _index_entries(view: View, id: str, instance: Instance) -> Iterator[tuple[str | Subnet, str, int]]:
+    status = view.get(STATUS, id) or Status()
+    generated = ({"hwaddr": value} for key, value in status.volatile.items() if key.endswith(".hwaddr"))
+    allocated = (allocation.addresses for allocation in status.allocations.values())
+    return ((key, id, 1) for key in _index_keys([*instance.devices.values(), *generated, *allocated]))
+
+
+def _index_keys(devices: Iterable[Mapping[str, str]]) -> set[str | Subnet]:
+    return {_ANY_RANGE if one.is_range else one.value for device in devices for one in _of_nic(device, "")}
+
+
+_by_address = InstanceIndex(_index_entries)
+
+
+def _possible_holders(view: View, addresses: Iterable[str | Subnet]) -> Iterator[tuple[str, Instance]]:
+    """Yield (ID, record) for each instance that may have one of some single addresses."""
+    keys = {*addresses, _ANY_RANGE}
+    ids = {id for key in keys for id in _by_address.get(view, key)}
+    for profile_id, profile in view.all(PROFILES):
+        if keys & _index_keys(profile.devices.values()):
+            ids.update(profile_users(view, profile_id))
+    return ((id, instance) for id in sorted(ids) if (instance := view.get(INSTANCES, id)))
 
 
 def _changed_instances(tx: Tx) -> set[str]:

@@ -4,7 +4,7 @@ Limits apply to configured values, not to consumption. Objects count while they 
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -13,7 +13,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE, label
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.images.records import IMAGES, image_group
-from lxdnode.node.instances.records import INSTANCES, Config, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Config, Expanded, Instance, InstanceIndex, expand
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.projects.records import HELD_ALLOCATIONS, Project, find_project
 from lxdnode.node.storage.records import POOLS, VOLUMES, Volume, custom_volume_ids
@@ -157,6 +157,18 @@ def _of_other_objects(view: View, project: str, without: Collection[str] = ()) -
     yield from (of_network(network.name) for _id, network in view.in_project(NETWORKS, project))
 
 
+def _shape(instance: Instance) -> Hashable:
+    """Return a value that instances have in common only if they are in one project and allocate the same."""
+    own = tuple(instance.config.get(key) for key in (*_SUMS, _ENFORCE))
+    # Another device matters only by its name, with which it may replace the root disk of a profile.
+    devices = tuple((name, is_root(device) and repr(device)) for name, device in instance.devices.items())
+    return instance.project, instance.type, instance.pool, own, devices, *instance.profiles
+
+
+_shapes_by_project = InstanceIndex[str, Hashable](lambda _view, _id, one: [(one.project, _shape(one), 1)])
+_ids_by_shape = InstanceIndex[Hashable, str](lambda _view, id, one: [(_shape(one), id, 1)])
+
+
 def usage(view: View, project: str, without: Collection[str] = ()) -> dict[str, int]:
     """Return the allocated amount of every limit. Objects without a fixed amount are left out.
 
@@ -164,20 +176,21 @@ def usage(view: View, project: str, without: Collection[str] = ()) -> dict[str, 
         without: IDs of instances and custom volumes to leave out too.
     """
     totals = Counter[str]()
+
+    def add(allocations: Iterable[Allocation], times: int = 1) -> None:
+        for allocation in allocations:
+            totals[allocation.limit] += times * (allocation.amount or 0)
+
+    for shape, count in _shapes_by_project.get(view, project).items():
+        example = next(iter(_ids_by_shape.get(view, shape)))
+        add(of_instance(expand(view, example)), count)
     held = {id: record.amounts for id, record in view.all(HELD_ALLOCATIONS)}
-    alike: dict[object, list[str]] = {}
-    for id, instance in view.in_project(INSTANCES, project):
-        if id in without:
-            continue
-        own = tuple(instance.config.get(key) for key in (*_SUMS, _ENFORCE))
-        alike.setdefault(
-            (instance.type, own, repr(instance.devices), id in held and id, *instance.profiles), []
-        ).append(id)
-    for ids in alike.values():  # Each creation in a project with limits comes here, and expanding is the costly part.
-        for allocation in with_held(of_instance(expand(view, ids[0])), held.get(ids[0], {})):
-            totals[allocation.limit] += len(ids) * (allocation.amount or 0)
-    for allocation in _of_other_objects(view, project, without):
-        totals[allocation.limit] += allocation.amount or 0
+    for id in {*held, *without}:
+        if (instance := view.get(INSTANCES, id)) and instance.project == project:
+            counted = of_instance(expand(view, id))
+            add(counted, -1)
+            add([] if id in without else with_held(counted, held[id]))
+    add(_of_other_objects(view, project, without))
     return {limit: totals[limit] for limit in _limits_of(find_project(view, project))}
 
 

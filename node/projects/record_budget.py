@@ -8,7 +8,7 @@ from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.node.budgets import RECORDS, Budget
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.images.records import ALIASES, IMAGES, REGISTRIES, image_group
-from lxdnode.node.instances.records import BACKUPS, INSTANCES, PLACEMENT_GROUPS, SNAPSHOTS, STATUS
+from lxdnode.node.instances.records import BACKUPS, INSTANCES, PLACEMENT_GROUPS, SNAPSHOTS, STATUS, InstanceIndex
 from lxdnode.node.networks.external.records import LOAD_BALANCERS
 from lxdnode.node.networks.records import ACLS, FORWARDS, NETWORKS
 from lxdnode.node.profiles.records import PROFILES
@@ -46,8 +46,10 @@ def exceeded(name: str, budget: Budget, limit: int, needed: int) -> Forbidden:
 
 
 def usage(view: View, project: str, without: Collection[str] = ()) -> int:
-    """Return the bytes that a project's records count, apart from the objects with the IDs in `without`."""
-    return sum(map(cost, _records(view, project, without)))
+    """Return the bytes that a project's records count, apart from the instances and volumes with IDs in `without`."""
+    left_out = (id for id in without if (one := view.get(INSTANCES, id)) and one.project == project)
+    instances = sum(_instance_costs.get(view, project).values()) - sum(_instance_cost(view, id) for id in left_out)
+    return instances + sum(map(cost, _other_records(view, project, without)))
 
 
 def cost(record: RawRecord | None) -> int:
@@ -55,17 +57,20 @@ def cost(record: RawRecord | None) -> int:
     return 0 if record is None else (len(record.value) // RECORDS.overhead + 1) * RECORDS.overhead
 
 
-def _records(view: View, project: str, without: Collection[str]) -> Iterator[RawRecord | None]:
+def _instance_cost(view: View, id: str) -> int:
+    records = (view.raw_record(table.name, "", id) for table in (INSTANCES, STATUS))
+    return sum(map(cost, (*records, *_children(view, id, SNAPSHOTS, BACKUPS))))
+
+
+_instance_costs = InstanceIndex[str, None](lambda view, id, one: [(one.project, None, _instance_cost(view, id))])
+
+
+def _other_records(view: View, project: str, without: Collection[str]) -> Iterator[RawRecord | None]:
     yield from view.raw_records(IMAGES.name, image_group(project)).values()
-    for table in (NETWORKS, ACLS, PROFILES, ALIASES, REGISTRIES, PLACEMENT_GROUPS, INSTANCES):
+    for table in (NETWORKS, ACLS, PROFILES, ALIASES, REGISTRIES, PLACEMENT_GROUPS):
         for _name, entry in view.all(NAMES, names_group(table.kind, project)):
-            if entry.id in without:
-                continue
             yield view.raw_record(table.name, "", entry.id)
-            if table is INSTANCES:
-                yield view.raw_record(STATUS.name, "", entry.id)
-                yield from _children(view, entry.id, SNAPSHOTS, BACKUPS)
-            elif table is NETWORKS:
+            if table is NETWORKS:
                 yield from _children(view, entry.id, FORWARDS, LOAD_BALANCERS)
     for pool_id in view.raw_records(POOLS.name, ""):
         for id in custom_volume_ids(view, pool_id, project):

@@ -21,7 +21,7 @@ from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.node.budgets import RECORDS
 from lxdnode.node.errors import Invalid, NotFound
-from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, Instance, Status
+from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, Instance, InstanceIndex, Status
 from lxdnode.node.projects import limits, record_budget
 from lxdnode.node.projects.records import (
     PROJECTS,
@@ -409,15 +409,19 @@ def _excess(view: View, name: str) -> Iterator[str]:
             room = {key: left - needs.get(key, 0) for key, left in room.items()}
 
 
+_transient_instances = InstanceIndex[str, str](
+    lambda _view, id, one: [(one.project, id, 1)] if one.is_temporary or one.phase in ("pending", "deleting") else []
+)
+
+
 def _transient_objects(view: View, project: str) -> set[str]:
     """Return the IDs of the instances and custom volumes that other work in progress may still remove."""
-    records: dict[str, Instance | Volume | None] = dict(view.in_project(INSTANCES, project))
-    copies = {id: one.name for id, one in view.in_project(INSTANCES, project) if one.is_temporary}
-    prefixes = tuple(f"{name}-" for name in copies.values())  # A restore test names its volumes after its instance.
+    ids = set(_transient_instances.get(view, project))
+    copies = (one for id in ids if (one := view.get(INSTANCES, id)) and one.is_temporary)
+    prefixes = tuple(f"{one.name}-" for one in copies)  # A restore test names its volumes after its instance.
     for pool in view.raw_records(POOLS.name, ""):
-        records |= {id: view.get(VOLUMES, id, pool) for id in custom_volume_ids(view, pool, project)}
-    return copies.keys() | {
-        id
-        for id, one in records.items()
-        if one and (one.phase in ("pending", "deleting") or one.name.startswith(prefixes))
-    }
+        for id in custom_volume_ids(view, pool, project):
+            volume = view.get(VOLUMES, id, pool)
+            if volume and (volume.phase in ("pending", "deleting") or volume.name.startswith(prefixes)):
+                ids.add(id)
+    return ids

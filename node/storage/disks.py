@@ -4,7 +4,6 @@ A disk device names a volume, but a name is unique only within a pool, a project
 deletion. Features therefore resolve a disk here, and compare volume IDs.
 """
 
-import operator
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -13,7 +12,7 @@ from lxdnode.drivers.devices.disk import attaches_volume, renamed_source, subpat
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid, NodeError, NotFound
-from lxdnode.node.instances.records import INSTANCES, Expanded, expand
+from lxdnode.node.instances.records import INSTANCES, Expanded, InstanceIndex, expand, profile_users
 from lxdnode.node.locks import Action, Locks
 from lxdnode.node.members.db import name_of
 from lxdnode.node.profiles.records import PROFILES
@@ -102,42 +101,30 @@ def users(view: View, volume: str) -> Sequence[Expanded]:
 
 def _find_users(view: View, volume: str) -> Iterator[Expanded]:
     pool, record = volumes_db.locate(view, volume)
-    named = view.cached(_NameIndex, lambda: _name_index.of(view)).get((pool, record.name), ())
+    view.raw_records(INSTANCES.name, "")  # A transaction must conflict with a concurrent attachment.
+    named = set(_by_volume_name.get(view, (pool, record.name)))
+    profiles = view.cached(_profiles_by_volume_name, lambda: _profiles_by_volume_name(view))
+    for profile in profiles.get((pool, record.name), ()):
+        named.update(profile_users(view, profile))
     # Other members and projects may have thousands of instances with a volume of this name.
-    for id, _record in volumes_db.potential_users(view, pool, record, named):
+    for id, _record in volumes_db.potential_users(view, pool, record, sorted(named)):
         instance = expand(view, id)
         if volume in volume_ids(view, instance):
             yield instance
 
 
-class _NameIndex:
-    """The IDs of the instances whose own or inherited devices name a volume, by (pool name, volume name).
-
-    It is kept until an instance or a profile changes. Each replication would otherwise read all instances.
-    """
-
-    def __init__(self) -> None:
-        self._cached: tuple[tuple[object, object], dict[tuple[str, str], list[str]]] = ((None, None), {})
-
-    def of(self, view: View) -> Mapping[tuple[str, str], list[str]]:
-        sources = (view.raw_records(INSTANCES.name, ""), view.raw_records(PROFILES.name, ""))
-        known, index = self._cached  # One attribute, because slow transactions run in threads.
-        if not all(map(operator.is_, sources, known)):
-            index = self._build(view)
-            self._cached = (sources, index)
-        return index
-
-    @staticmethod
-    def _build(view: View) -> dict[tuple[str, str], list[str]]:
-        inherited = {id: _volume_names(profile.devices) for id, profile in view.all(PROFILES)}
-        index = dict[tuple[str, str], list[str]]()
-        for id, instance in view.all(INSTANCES):
-            for name in _volume_names(instance.devices).union(*(inherited.get(one, ()) for one in instance.profiles)):
-                index.setdefault(name, []).append(id)
-        return index
+_by_volume_name = InstanceIndex[tuple[str, str], str](
+    lambda _view, id, instance: [(name, id, 1) for name in _volume_names(instance.devices)]
+)
+"""The IDs of the instances whose own devices name a volume, by (pool name, volume name)."""
 
 
-_name_index = _NameIndex()
+def _profiles_by_volume_name(view: View) -> dict[tuple[str, str], list[str]]:
+    ids = dict[tuple[str, str], list[str]]()
+    for id, profile in view.all(PROFILES):
+        for name in _volume_names(profile.devices):
+            ids.setdefault(name, []).append(id)
+    return ids
 
 
 def _volume_names(devices: Mapping[str, Mapping[str, str]]) -> set[tuple[str, str]]:

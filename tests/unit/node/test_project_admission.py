@@ -20,7 +20,7 @@ from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.networks.records import FORWARDS, NETWORKS, Forward, Network
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import Profile
-from lxdnode.node.projects import addresses, admission, record_budget, restrictions
+from lxdnode.node.projects import addresses, admission, limits, record_budget, restrictions
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects.keys import FEATURES, PROJECT_KEYS
 from lxdnode.node.projects.records import Project
@@ -291,6 +291,7 @@ def test_check_reads_only_the_containers_of_a_limited_project(
     database, decode = Database(config), Mock(wraps=INSTANCES.decode)
     database.create("own", project="p")
     database.create("foreign")
+    limits.usage(Tx(database.state).peek, "p")  # Its indexes read each instance once.
     creation("new")(tx := Tx(database.state))
     monkeypatch.setattr(INSTANCES, "decode", decode)
     admission.check_transaction(tx)
